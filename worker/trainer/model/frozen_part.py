@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.model.needed_tokens import NeededTokens
 from raflora.worker.trainer.modes import asked, computing_dtype
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, ModelError
@@ -37,7 +38,12 @@ class Layers:
     """A model's layers, divided."""
 
     frozen: Sequence[nn.Module]
-    first: nn.Module  # that learns
+    above: Sequence[nn.Module]
+
+    @property
+    def first(self) -> nn.Module:
+        """That learns."""
+        return self.above[0]
 
 
 def list_of_layers(base: nn.Module, names: Sequence[str]) -> str:
@@ -78,7 +84,7 @@ def layers_of(model: AdaptedModel) -> Layers:
             break
         if parameter.requires_grad:
             raise ModelError(f"{key} is trained below the first layer with LoRA, so what it gives cannot be kept")
-    return Layers(layers[:first], layers[first])
+    return Layers(layers[:first], layers[first:])
 
 
 def run_frozen(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.float32]:
@@ -158,6 +164,7 @@ class _Recall:
         embeddings = getattr(model.base.base_model, "embeddings", None)  # of pictures they are worth half a layer
         for module in (*layers_of(model).frozen, *([embeddings] if embeddings is not None else [])):
             module.forward = self._instead_of(module.forward)
+        self._needed = NeededTokens(model.base, layers_of(model).above)
         # LoRA's own dropout stays what the plan says; it is made anew for every round.
         self._frozen = [module for name, module in model.base.named_modules() if "lora_" not in name]
         model.live.register_forward_pre_hook(self._take, with_kwargs=True)
@@ -173,12 +180,14 @@ class _Recall:
         self._states = named.pop(STATES, None)
         if self._states is not None:
             self._states = self._states.to(self._dtype)
+            self._needed.begin(self._states, named.get("attention_mask"))
             for module in self._frozen:
                 module.training = False
         return given, named
 
     def _let_go(self, *_: Any) -> None:
         self._states = None
+        self._needed.end()
 
 
 class _Reached(Exception):  # no error: the way out of a model that need not go on

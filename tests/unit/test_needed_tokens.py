@@ -1,0 +1,78 @@
+"""Layers that leave out the tokens that nobody reads come to the same loss and gradients, with less work."""
+
+import pytest
+import torch
+import transformers
+from peft import LoraConfig, inject_adapter_in_model
+from torch.utils.flop_counter import FlopCounterMode
+
+from raflora.worker.trainer.model.needed_tokens import DECODERS, ENCODERS, NeededTokens
+
+pytestmark = pytest.mark.torch
+
+RIGHT = torch.tensor([[1, 1, 1, 1, 1], [1, 1, 0, 0, 0], [1, 1, 1, 0, 0]])
+OF_TEXTS = [kind for kind in (*ENCODERS, *DECODERS) if kind != "vit"]
+CASES = [
+    *((kind, head) for kind in OF_TEXTS for head in ("SequenceClassification", "TokenClassification")),
+    *((kind, "CausalLM") for kind in DECODERS),
+    ("vit", "ImageClassification"),
+]
+
+
+def model_of(kind, head):
+    torch.manual_seed(0)
+    shape = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
+    sizes = {"intermediate_size": 24, "hidden_dim": 24, "vocab_size": 20, "image_size": 8, "patch_size": 4}
+    config = transformers.AutoConfig.for_model(kind, **shape, **sizes, pad_token_id=1, initializer_range=0.2)
+    model = getattr(transformers, f"AutoModelFor{head}").from_config(config)
+    return inject_adapter_in_model(LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False), model).eval()
+
+
+def batch_of(head, mask):
+    classes = torch.tensor([0, 1, 0])
+    if head == "ImageClassification":
+        return {"pixel_values": torch.rand(3, 3, 8, 8), "labels": classes}
+    ids = torch.randint(2, 20, mask.shape).masked_fill(mask == 0, 1)
+    labels = classes if head == "SequenceClassification" else (ids % 2).masked_fill(mask == 0, -100)
+    return {"input_ids": ids, "attention_mask": mask, "labels": labels}
+
+
+def both_ways(model, batch):
+    """Loss with gradients, and the products of the way forward: of all tokens, and of the needed ones."""
+    needed = NeededTokens(model, next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList)))
+    needed.begin(torch.empty(3, 5, 16), batch.get("attention_mask"))
+    found = []
+    for _ in range(2):
+        torch.manual_seed(1)
+        with FlopCounterMode(display=False) as counter:
+            loss = model(**batch).loss
+        needed.end()
+        gradients = torch.autograd.grad(loss, [each for each in model.parameters() if each.requires_grad])
+        found.append(((loss, *gradients), counter.get_total_flops()))
+    return found[::-1]
+
+
+@pytest.mark.parametrize("side", ["right", "left"])
+@pytest.mark.parametrize(("kind", "head"), CASES)
+def test_loss_and_gradients_are_the_same_for_fewer_products(kind, head, side):
+    model = model_of(kind, head)
+    (whole, all_products), (found, products) = both_ways(
+        model, batch_of(head, RIGHT if side == "right" else RIGHT.flip(1))
+    )
+    torch.testing.assert_close(found, whole, rtol=1e-3, atol=1e-5)
+    assert side == "left" or products < 0.8 * all_products
+
+
+def test_a_model_whose_padding_reaches_its_neighbours_computes_all_tokens():
+    head = "SequenceClassification"
+    (_, all_products), (_, products) = both_ways(model_of("convbert", head), batch_of(head, RIGHT))
+    assert products == all_products
+
+
+@pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
+@pytest.mark.parametrize(("kind", "head"), list(dict(CASES).items()))
+def test_checkpointed_layers_compute_the_same_on_the_way_back(kind, head):
+    model = model_of(kind, head).train()
+    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    (whole, _), (found, _) = both_ways(model, batch_of(head, RIGHT))
+    torch.testing.assert_close(found, whole)
