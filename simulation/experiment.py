@@ -21,7 +21,9 @@ ARM_SECTIONS = ("model", "data", "clients", "rounds", "training", "privacy", "ho
 Decay = Literal["linear", "cosine", "constant"]
 _INSTEAD_OF_ACCURACY = {"token-classification": "F1 of whole entities", "causal-lm": "answers right to the letter"}
 WITHOUT_CLASSES = frozenset(_INSTEAD_OF_ACCURACY)  # tasks whose records belong to no class
-_LATER = frozenset({"image_size", "spans_column", "prompt_column", "response_column", "prompt_template"})
+_LATER = frozenset(
+    {"image_size", "spans_column", "prompt_column", "response_column", "prompt_template", "max_response_chars"}
+)
 
 
 class ModelSection(Section):
@@ -75,6 +77,8 @@ class DataSection(Section):
     """Likewise."""
     prompt_template: str = "{prompt}"
     """Likewise."""
+    max_response_chars: int = Field(default=0, ge=0)
+    """Of a language model: records with a longer response are left out, of the test data too; 0: none is."""
     labels: tuple[str, ...] = ()
     """The classes' names in the order of their numbers; entities and language models have none."""
     labels_file: Path | None = None
@@ -183,6 +187,8 @@ class Arm(MethodConfig):
     """The global adapter's rank, where it is larger than any client's; 0: the largest of theirs."""
     rank: int = Field(default=0, ge=0)
     """Set: all clients have this rank (a reference)."""
+    alone: bool = False
+    """No federation, and so no method: each client trains by itself, for as many steps as on average in one."""
     set: dict[str, Any] = Field(default_factory=dict)
     """Other settings of the sections above for this arm, such as "clients.alpha" = 0.1."""
 
@@ -201,6 +207,12 @@ class TuningSection(Section):
     """Schedules over the rounds."""
     seeds: tuple[int, ...] = (100,)
     """None of the experiment's, so that no choice is made on a partition that is reported."""
+    by: Literal["accuracy", "loss"] = "accuracy"
+    """What chooses; the loss is steadier where few answers are right."""
+    num_rounds: int = Field(default=0, ge=0)
+    """A run of the grid has at most so many; short ones favour high rates. 0: as many as every run."""
+    also_untuned: bool = True
+    """Every arm also runs at training.learning_rate, whatever it chose."""
 
 
 class ExperimentConfig(Section):
@@ -227,7 +239,9 @@ class ExperimentConfig(Section):
     """Other settings where torch sees no GPU, such as "rounds.num_rounds" = 2."""
 
     @model_validator(mode="after")
-    def _labels_fit_the_task(self) -> "ExperimentConfig":
+    def _data_fit_the_task(self) -> "ExperimentConfig":
+        if self.data.max_response_chars and self.model.task != "causal-lm":
+            raise ValueError(f"data.max_response_chars: task {self.model.task!r} has no responses; leave it out")
         has_labels = bool(self.data.labels) or self.data.labels_file is not None
         if self.data.train != "digits" and has_labels == (self.model.task in WITHOUT_CLASSES):
             raise ValueError(

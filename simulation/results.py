@@ -13,6 +13,8 @@ from typing import Any, TypeVar, get_type_hints
 from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError
 
+ALONE = "alone"  # the method of a run without a federation, and what a client keeps that gained nothing by one
+
 
 @dataclass(frozen=True, order=True)
 class RunKey:

@@ -24,6 +24,7 @@ from raflora.coordinator.config import (
 )
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
+from raflora.simulation.alone import results_alone
 from raflora.simulation.contents import Contents
 from raflora.simulation.experiment import ModelSection
 from raflora.simulation.federation import (
@@ -40,7 +41,7 @@ from raflora.simulation.gains import Over, gains_of
 from raflora.simulation.handout import Handout
 from raflora.simulation.local_work import EvaluationSet, LocalWork, WorkDiverged
 from raflora.simulation.population import SimulatedClient, make_population
-from raflora.simulation.results import RunRow
+from raflora.simulation.results import Results, RunRow
 from raflora.simulation.rows import results_of
 from raflora.simulation.run_store import RunStore, finished_results
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
@@ -101,10 +102,10 @@ def play_on(run: RunPlan, material: Material, folder: Path, on_progress: OnProgr
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy)
     with RunStore(folder, manifest.federation, settings) as store:
         onlooker = _Onlooker(run, setup, on_progress)
-        standing = _played(onlooker, store)
-        results = results_of(run, setup.manifest, population, standing.state)
-        if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
-            results = replace(results, gains=gains_of(run.key, Over(setup, standing), onlooker.came_home))
+        if run.arm.alone:
+            results = results_alone(run, setup, onlooker.trained_alone)
+        else:
+            results = _results_together(run, onlooker, store)
         store.finish(results)
     return results.runs[0]
 
@@ -157,7 +158,8 @@ def settings_of(
         "run": asdict(run.key),
         "method": asdict(run.arm.options)
         | run.arm.adapter_settings
-        | ({"max_change": run.arm.max_change} if run.arm.max_change else {}),
+        | ({"max_change": run.arm.max_change} if run.arm.max_change else {})
+        | ({"alone": True} if run.arm.alone else {}),
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": experiment.clients.model_dump(mode="json"),
@@ -183,6 +185,14 @@ def _model_settings(model: ModelSection) -> dict[str, Any]:
 def _check(run: RunPlan) -> None:
     if run.key.stage == TUNING and run.experiment.data.validation == 0.0:
         raise ConfigError("tuning is judged on the clients' validation parts: set data.validation above 0")
+
+
+def _results_together(run: RunPlan, onlooker: "_Onlooker", store: RunStore) -> Results:
+    setup, standing = onlooker.setup, _played(onlooker, store)
+    results = results_of(run, setup.manifest, setup.population, standing.state)
+    if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
+        return replace(results, gains=gains_of(run.key, Over(setup, standing), onlooker.came_home))
+    return results
 
 
 def _played(onlooker: "_Onlooker", store: RunStore) -> Standing:
@@ -224,6 +234,12 @@ class _Onlooker:
         """So many clients know what they gained, or were trained alone: a sign of life."""
         num_rounds = self.setup.manifest.rounds.num_rounds
         self._tell(num_rounds, clients, len(self.setup.population))
+
+    def trained_alone(self, clients: int) -> None:
+        """So many clients of a run without rounds are done, which is told as that share of the rounds."""
+        everybody = len(self.setup.population)
+        number, rest = divmod(clients * self.setup.manifest.rounds.num_rounds, everybody)
+        self._tell(number, rest, everybody)
 
     def _trained(self, opened: OpenRound, done: int) -> None:
         self._tell(opened.number - 1, done, len(opened.assignments))

@@ -14,7 +14,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.demands import check_core, check_download
 from raflora.simulation.experiment import Arm, ExperimentConfig
-from raflora.simulation.results import Results, RunKey
+from raflora.simulation.results import ALONE, Results, RunKey
 
 SAME, TUNING, BEST = "same", "tuning", "best"
 FINISHED = "finished"
@@ -48,7 +48,8 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
     """
     check_seeds(experiment)
     check_arms(experiment)
-    plans = [_same(experiment, arm, seed) for seed in experiment.seeds for arm in experiment.arms]
+    untuned = experiment.seeds if experiment.tuning.also_untuned or not experiment.tuning.learning_rates else ()
+    plans = [_same(experiment, arm, seed) for seed in untuned for arm in experiment.arms]
     plans += [
         _plan(experiment, arm, RunKey(TUNING, arm.name, rate, decay, seed))
         for seed in experiment.tuning.seeds
@@ -82,6 +83,7 @@ def check_seeds(experiment: ExperimentConfig) -> None:
 def check_arms(experiment: ExperimentConfig) -> None:
     """Raises ConfigError for an arm whose method or settings do not exist, or that has nothing to be tuned on."""
     for arm in experiment.arms:
+        _check_alone(arm, experiment)
         try:
             make_method(arm.options)
             check_download(arm.download, arm.options)
@@ -118,7 +120,7 @@ def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[Choice, 
     for arm in experiment.arms:
         found = {at: _seed_scores(scores, arm.name, at, experiment.tuning.seeds) for at in grid}
         if grid and all(found.values()):
-            chosen.append(_choice(arm.name, found))
+            chosen.append(_choice(arm.name, found, by=experiment.tuning.by))
     return tuple(chosen)
 
 
@@ -138,6 +140,19 @@ def twin_of(plan: RunPlan, plans: Iterable[RunPlan]) -> RunPlan | None:
     return next((other for other in plans if plan.key.stage == BEST and other.key == same), None)
 
 
+def _check_alone(arm: Arm, experiment: ExperimentConfig) -> None:
+    if arm.method == ALONE:
+        raise ConfigError(f"arm {arm.name!r}: {ALONE!r} is no method of merging; write alone = true in its place")
+    if not arm.alone:
+        return
+    if merging := sorted(arm.model_dump(exclude={"name", "alone", "rank", "set"}, exclude_defaults=True)):
+        raise ConfigError(f"arm {arm.name!r}: clients that are alone merge nothing; leave {', '.join(merging)} out")
+    if experiment.for_arm(arm).model.script:
+        raise ConfigError(
+            f"arm {arm.name!r}: model.script and alone: a script trains in rounds only; leave one of them out"
+        )
+
+
 def _same(experiment: ExperimentConfig, arm: Arm, seed: int) -> RunPlan:
     training = experiment.for_arm(arm).training
     return _plan(experiment, arm, RunKey(SAME, arm.name, training.learning_rate, training.decay, seed))
@@ -146,36 +161,41 @@ def _same(experiment: ExperimentConfig, arm: Arm, seed: int) -> RunPlan:
 def _plan(experiment: ExperimentConfig, arm: Arm, key: RunKey) -> RunPlan:
     seen = experiment.for_arm(arm)
     training = seen.training.model_copy(update={"learning_rate": key.learning_rate, "decay": key.decay})
-    return RunPlan(key, arm, seen.model_copy(update={"training": training}))
+    rounds = seen.rounds
+    if key.stage == TUNING and 0 < experiment.tuning.num_rounds < rounds.num_rounds:
+        rounds = rounds.model_copy(update={"num_rounds": experiment.tuning.num_rounds})
+    return RunPlan(key, arm, seen.model_copy(update={"training": training, "rounds": rounds}))
 
 
 Score = float  # validation accuracy; minus infinity for a run that did not finish
+_Judged = tuple[Score, float]  # and the loss
+_LOST = -math.inf, math.inf
 
 
-def _scores(results: Results) -> Mapping[RunKey, Score]:
-    """The validation accuracy of every tuning run after its last round at the global rank."""
-    last: dict[RunKey, float] = {}
+def _scores(results: Results) -> Mapping[RunKey, _Judged]:
+    """Of every tuning run, after its last round at the global rank."""
+    last: dict[RunKey, _Judged] = {}
     runs = {run.key: run for run in results.runs if run.key.stage == TUNING}
     for row in results.accuracy:
         run = runs.get(row.key)
         if run and row.split == "validation" and row.rank == run.global_rank and row.round == run.rounds:
-            last[row.key] = row.accuracy
-    lost = -math.inf
-    return {key: last.get(key, lost) if run.status == FINISHED else lost for key, run in runs.items()}
+            last[row.key] = row.accuracy, row.loss
+    return {key: last.get(key, _LOST) if run.status == FINISHED else _LOST for key, run in runs.items()}
 
 
 def _seed_scores(
-    scores: Mapping[RunKey, Score], arm: str, at: tuple[float, str], seeds: Sequence[int]
-) -> tuple[Score, ...]:
+    scores: Mapping[RunKey, _Judged], arm: str, at: tuple[float, str], seeds: Sequence[int]
+) -> tuple[_Judged, ...]:
     """One score a seed; empty if one is missing."""
     keys = [RunKey(TUNING, arm, *at, seed) for seed in seeds]
     return tuple(scores[key] for key in keys) if all(key in scores for key in keys) else ()
 
 
-def _choice(arm: str, found: Mapping[tuple[float, str], tuple[Score, ...]]) -> Choice:
-    means = {at: fmean(scores) for at, scores in found.items()}
+def _choice(arm: str, found: Mapping[tuple[float, str], tuple[_Judged, ...]], *, by: str) -> Choice:
+    accuracies = {at: fmean(accuracy for accuracy, _ in scores) for at, scores in found.items()}
+    merits = {at: -fmean(loss for _, loss in scores) for at, scores in found.items()} if by == "loss" else accuracies
     # The smaller rate wins a tie, and also where everything diverged.
-    at = max(means, key=lambda each: (means[each], -each[0]))
+    at = max(merits, key=lambda each: (merits[each], -each[0]))
     rates = sorted({rate for rate, _ in found})
     at_the_edge = len(rates) > 1 and at[0] in (rates[0], rates[-1])
-    return Choice(arm, *at, means[at], at_the_edge)
+    return Choice(arm, *at, accuracies[at], at_the_edge)

@@ -25,6 +25,7 @@ from raflora.worker.tables.verdicts import standing
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.entities.spans import spans_in
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+from raflora.worker.trainer.tasks.language.conversations import response_in
 
 DIGITS = "digits"
 ENTITIES = "token-classification"
@@ -85,7 +86,7 @@ def read_train(place: DataPlace, clients: ClientsSection, *, offline: bool, task
 def read_test(place: DataPlace, *, offline: bool, task: str = "") -> Corpus:
     """What is evaluated on. Raises ConfigError or DataError."""
     if task in WITHOUT_CLASSES:
-        rows = _part(_read(place, "test", offline, set()), place.data.max_test)
+        rows = _part(_short(_read(place, "test", offline, set()), place.data), place.data.max_test)
         return Corpus(rows, np.zeros(len(rows), dtype=np.int64), None, ())
     found, names = _rows_and_names(place, "test", offline)
     return _corpus(_part(found, place.data.max_test), names, place.data.label_column)
@@ -94,7 +95,7 @@ def read_test(place: DataPlace, *, offline: bool, task: str = "") -> Corpus:
 def _unclassified(place: DataPlace, clients: ClientsSection, task: str, *, offline: bool) -> Corpus:
     """Records without a class: their group stands for it where clients are divided."""
     column, spans = clients.group_column, place.data.spans_column
-    rows = _part(_read(place, "train", offline, {column} - {""}), place.data.max_train)
+    rows = _part(_short(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train)
     groups = tuple(str(row[column]) if column else "" for row in rows)
     tags: tuple[str, ...] = ()
     if task == ENTITIES:
@@ -157,6 +158,18 @@ def _json_in(path: Path, setting: str) -> Any:
         raise ConfigError(f"{setting}: {path} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
         raise ConfigError(f"{setting}: {path} is not JSON: {error}") from None
+
+
+def _short(rows: Sequence[Row], data: DataSection) -> Sequence[Row]:
+    if not data.max_response_chars:
+        return rows
+    lengths = [len(response_in(row, data.response_column)) for row in rows]
+    if lengths and min(lengths) > data.max_response_chars:
+        raise ConfigError(
+            f"data.max_response_chars {data.max_response_chars} leaves no record: the shortest response "
+            f"({rows[lengths.index(min(lengths))].where}) has {min(lengths)} characters; raise it"
+        )
+    return [row for row, length in zip(rows, lengths, strict=True) if length <= data.max_response_chars]
 
 
 def _part(rows: Sequence[Row], most: int) -> tuple[Row, ...]:

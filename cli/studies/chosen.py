@@ -134,4 +134,6 @@ def rough_seconds(experiment: ExperimentConfig) -> float:
     examples = (data.max_train or _CLASSIC_EXAMPLES) / clients.count
     steps = training.local_steps or math.ceil(training.local_epochs * examples / training.batch_size)
     task_seconds = _SECONDS_A_TASK + steps * _SECONDS_A_STEP[kind]
-    return number_of_runs(experiment) * experiment.rounds.num_rounds * clients.per_round * task_seconds
+    first = [plan.experiment.rounds.num_rounds for plan in first_plans(experiment)]
+    rounds = sum(first) + (number_of_runs(experiment) - len(first)) * experiment.rounds.num_rounds
+    return rounds * clients.per_round * task_seconds

@@ -26,7 +26,7 @@ from raflora.simulation.report.plotting import (
 )
 from raflora.simulation.report.summary import energy_above
 from raflora.simulation.report.tables import MEBI
-from raflora.simulation.results import PartitionRow, Results, RoundRow, RunKey, RunRow
+from raflora.simulation.results import ALONE, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import FINISHED
 
 _WIDE, _HIGH = 7.6, 3.7
@@ -61,8 +61,9 @@ class Material:
 
     @property
     def mixed(self) -> tuple[str, ...]:
-        """The arms whose clients have several ranks."""
-        return tuple(arm for arm in self.arms if self.runs[arm][0].smallest_rank < self.runs[arm][0].global_rank)
+        """The federations whose clients have several ranks."""
+        merged = (arm for arm in self.arms if self.runs[arm][0].method != ALONE)
+        return tuple(arm for arm in merged if self.runs[arm][0].smallest_rank < self.runs[arm][0].global_rank)
 
 
 def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Picture, ...]:
@@ -70,6 +71,8 @@ def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Picture, ...]:
     material = gather(results, arms)
     if not material.arms:
         return ()
+    if all(run.method == ALONE for run in results.runs):
+        return (accuracy_at_ranks(material),) if results.accuracy else ()
     pictures = [accuracy_over_rounds(material)]
     if material.mixed:
         pictures += [energy_above_smallest(material), energy_per_partition(material)]

@@ -11,9 +11,9 @@ from statistics import fmean
 from raflora.simulation.report.html_table import table_of
 from raflora.simulation.report.summary import Spread, spread_of
 from raflora.simulation.report.tables import points, signed_points, spread_text
-from raflora.simulation.results import GainRow, Results
+from raflora.simulation.results import ALONE, GainRow, Results
 
-ALONE, TOGETHER, HOME = "alone", "together", "home"
+TOGETHER, HOME = "together", "home"
 
 
 @dataclass(frozen=True)

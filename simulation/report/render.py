@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from html import escape
 from statistics import fmean
 
@@ -310,21 +311,24 @@ def _tuning_section(report: ExperimentReport) -> str:
     caption = (
         f"The same grid for every arm ({grid}), seeds {', '.join(map(str, tuning.seeds))}, judged on the clients' "
     )
-    caption += "validation parts alone; the test split was looked at after the choice."
+    caption += f"validation parts alone, by {tuning.by}"
+    caption += f" after at most {tuning.num_rounds} rounds" if tuning.num_rounds else ""
+    caption += "; the test split was looked at after the choice."
     chosen = table_of(caption, ["arm", "chosen rate", "schedule", "validation, %", ""], rows)
     return f'<section id="tuning"><h2>Tuning</h2>{chosen}{_grid_table(report)}</section>\n'
 
 
 def _grid_table(report: ExperimentReport) -> str:
-    """Validation accuracy everywhere on the grid."""
+    """What chooses, everywhere on the grid."""
     tuning = report.experiment.tuning
+    what, text_of = ("loss", partial(decimals, places=3)) if tuning.by == "loss" else ("accuracy, %,", points)
     runs = {run.key: run for run in report.results.runs if run.key.stage == TUNING}
     found: dict[tuple[str, float, str], dict[int, float]] = {}
     for row in sorted(report.results.accuracy, key=lambda row: row.round):
         run = runs.get(row.key)
         if run and row.split == "validation" and row.rank == run.global_rank and row.round == run.rounds:
             at = (row.key.arm, row.key.learning_rate, row.key.decay)
-            found.setdefault(at, {})[row.key.seed] = row.accuracy
+            found.setdefault(at, {})[row.key.seed] = getattr(row, tuning.by)
     lost = {
         (key.arm, key.learning_rate, key.decay): run.status.partition(":")[0]
         for key, run in runs.items()
@@ -334,11 +338,11 @@ def _grid_table(report: ExperimentReport) -> str:
 
     def cell(arm: str, rate: float, decay: str) -> str:
         at = (arm, rate, decay)
-        reached = points(fmean(found[at].values())) if at in found else ""
+        reached = text_of(fmean(found[at].values())) if at in found else ""
         return f"{lost[at]} {reached}".strip() if at in lost else reached
 
     rows = [[arm.name, *(cell(arm.name, *at) for at in grid)] for arm in report.experiment.arms]
-    return table_of("Validation accuracy, %, over the whole grid.", ["arm", *(f"{r:g} {d}" for r, d in grid)], rows)
+    return table_of(f"Validation {what} over the whole grid.", ["arm", *(f"{r:g} {d}" for r, d in grid)], rows)
 
 
 def _settings_section(report: ExperimentReport) -> str:

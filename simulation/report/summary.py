@@ -13,7 +13,7 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.watching.warnings import runs_away
 from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.population import rank_counts
-from raflora.simulation.results import PartitionRow, Results, RoundRow, RunKey, RunRow
+from raflora.simulation.results import ALONE, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
 EARLY_ROUNDS = (1, 12)  # at which the energy is reported beside the last round's
@@ -177,8 +177,9 @@ def _paired(one: Mapping[int, float], other: Mapping[int, float]) -> list[float]
 
 
 def rivals_of(summaries: Sequence[ArmSummary]) -> tuple[ArmSummary, ...]:
-    """Who may lead among arms of one setting: several ranks, measured, and no run lost."""
-    return tuple(each for each in summaries if not each.is_reference and each.accuracy.n and not each.lost)
+    """Who may lead among arms of one setting: federations of several ranks, measured, and no run lost."""
+    federations = (each for each in summaries if each.method != ALONE)
+    return tuple(each for each in federations if not each.is_reference and each.accuracy.n and not each.lost)
 
 
 def energy_above(partitions: Iterable[PartitionRow], smallest_rank: int) -> float:

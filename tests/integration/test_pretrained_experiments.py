@@ -74,8 +74,8 @@ def test_an_experiment_runs_from_its_data_to_its_rows(name: str, data: Path, tmp
     if name == "pictures":
         settings["data.image_size"] = "28"
     arguments = ["simulate", name, "--data", str(data), "--out", str(tmp_path / "out"), "--jobs", "1"]
-    arguments += ["--arms", "raflora", "--cache", str(tmp_path / "cache"), "--format", "json"]
+    arguments += ["--arms", "raflora", "alone", "--cache", str(tmp_path / "cache"), "--format", "json"]
     assert main([*arguments, *(word for key, value in settings.items() for word in ("--set", f"{key}={value}"))]) == 0
     results = read_results(tmp_path / "out")
-    assert [run.status for run in results.runs] == ["finished"]
+    assert [(run.method, run.status) for run in results.runs] == [("alone", "finished"), ("raflora", "finished")]
     assert {row.rank for row in results.accuracy} == {4, 8}

@@ -1,5 +1,7 @@
 """Which runs an experiment consists of, and how each arm chooses its rate."""
 
+from dataclasses import replace
+
 import pytest
 from simulated_rows import accuracy_row, run_row
 
@@ -112,3 +114,23 @@ def test_a_best_run_that_equals_the_same_one_has_it_as_twin(rate: float, is_repe
     best = best_plans(tuned(), [Choice("ours", rate, "linear", 0.6, at_the_edge=False)])
     assert [plan.key for plan in best] == [RunKey("best", "ours", rate, "linear", seed) for seed in (0, 1)]
     assert [twin_of(plan, plans) is None for plan in best] == [is_repeated, is_repeated]
+
+
+def test_the_loss_may_choose_instead() -> None:
+    rows = scores(("ours", 0.01, 100, 0.02), ("ours", 0.1, 100, 0.01))
+    rows = replace(rows, accuracy=(rows.accuracy[0], replace(rows.accuracy[1], loss=0.3)))
+    assert choices_of(tuned(seeds=[100]), rows)[0].learning_rate == 0.01
+    assert choices_of(tuned(seeds=[100], by="loss"), rows) == (Choice("ours", 0.1, "linear", 0.01, at_the_edge=True),)
+
+
+@pytest.mark.parametrize(("most", "tuned_for"), [(2, 2), (0, 3), (9, 3)])
+def test_only_the_runs_of_the_grid_are_cut_short(most: int, tuned_for: int) -> None:
+    short = tuned(num_rounds=most)
+    plans = (*first_plans(short), *best_plans(short, [Choice("ours", 0.1, "linear", 0.5, at_the_edge=True)]))
+    rounds = {(plan.key.stage, plan.experiment.rounds.num_rounds) for plan in plans}
+    assert rounds == {("same", 3), ("tuning", tuned_for), ("best", 3)}
+
+
+def test_the_untuned_runs_may_be_left_out_where_there_is_a_grid() -> None:
+    assert {plan.key.stage for plan in first_plans(tuned(also_untuned=False))} == {"tuning"}
+    assert {plan.key.stage for plan in first_plans(tuned(also_untuned=False, learning_rates=[]))} == {"same"}

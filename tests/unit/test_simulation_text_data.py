@@ -237,3 +237,21 @@ def test_pictures_may_come_in_a_zip_with_a_folder_for_each_class(tmp_path: Path)
 def test_settings_about_classes_go_with_a_task_that_has_them(task: str, sections: Any, message: str) -> None:
     with pytest.raises(ValidationError, match=message):
         experiment_of(model={"task": task, "class_name_head": False}, **sections)
+
+
+def test_long_responses_are_left_out_before_a_part_is_taken(tmp_path: Path) -> None:
+    rows = [{"prompt": "?", "response": response} for response in ({"a": "é"}, "x" * 10, *["x" * 11] * 20)]
+    for name in ("train.jsonl", "test.jsonl"):
+        write_rows(tmp_path / name, rows)
+
+    def read(most: int) -> list[Corpus]:
+        data = {"labels_file": None, "max_response_chars": most, "max_train": 2}
+        experiment = experiment_of(model={"task": "causal-lm", "class_name_head": False}, data=data)
+        place, how = DataPlace(experiment.data, tmp_path), {"offline": True, "task": "causal-lm"}
+        return [read_train(place, experiment.clients, **how), read_test(place, **how)]
+
+    assert [[row["response"] for row in corpus.rows] for corpus in read(10)] == [[{"a": "é"}, "x" * 10]] * 2
+    with pytest.raises(ConfigError, match=r"max_response_chars 9 leaves no record.*train\.jsonl.*has 10 characters"):
+        read(9)
+    with pytest.raises(ValidationError, match="has no responses"):
+        experiment_of(data={"max_response_chars": 10})

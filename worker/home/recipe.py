@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from raflora.common.training_plan import TrainingPlan
 
 ROUNDS_AT_HOME = 2  # the steps at home are as many as the last so many rounds had
-_WARM_UP = 0.1  # of the steps at home
+WARM_UP = 0.1  # of the steps at home
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ def leg_at_home(rounds: Sequence[TrainingPlan]) -> Leg:
     """
     steps = sum(plan.local_steps for plan in rounds[-ROUNDS_AT_HOME:])
     rate = max(plan.learning_rate for plan in rounds)
-    plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(_WARM_UP * steps))
+    plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
     return Leg(plan, decays=True)
 
 

@@ -185,7 +185,10 @@ def _response(row: Row, config: DataConfig) -> str:
     if row.values.get(config.response_column) is None and row.values.get(config.choices_column) is not None:
         choices = choices_of(row, config)
         return choices.texts[choices.right]
-    response = unwrapped(row.values.get(config.response_column))
-    if isinstance(response, Mapping):
-        return json.dumps(response, ensure_ascii=False)
-    return row.text(config.response_column)
+    return response_in(row, config.response_column)
+
+
+def response_in(row: Row, column: str) -> str:
+    """As it is learnt: an object is written as JSON. Raises DataError."""
+    response = unwrapped(row.values.get(column))
+    return json.dumps(response, ensure_ascii=False) if isinstance(response, Mapping) else row.text(column)

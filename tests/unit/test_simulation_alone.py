@@ -1,0 +1,103 @@
+"""The arm without a federation: as many steps as in one, from the untouched base, on the same test data."""
+
+from statistics import fmean
+
+import numpy as np
+import pytest
+from numpy_site import NumpyWork, material_on, run_plan
+
+from raflora.common.errors import ConfigError
+from raflora.simulation.local_work import WorkDiverged
+from raflora.simulation.report.render import ExperimentReport, render
+from raflora.simulation.report.summary import rivals_of, summarise
+from raflora.simulation.results import read_results
+from raflora.simulation.run import play_on
+from raflora.simulation.schedule import check_arms
+
+ALONE = {"alone": True}
+
+
+class Watched(NumpyWork):
+    def __init__(self):
+        super().__init__()
+        self.given, self.asked, self.found = [], [], []
+
+    def train(self, task):
+        self.given.append(task)
+        return super().train(task)
+
+    def evaluate(self, adapter, examples, **how):
+        self.asked.append(examples)
+        self.found.append(super().evaluate(adapter, examples, **how))
+        return self.found[-1]
+
+
+def played(folder, work, method=ALONE, **changes):
+    play_on(run_plan(method=method, **changes), material_on(work), folder)
+    return read_results(folder)
+
+
+def test_all_clients_train_once_from_nothing_and_as_many_steps_as_a_federation(tmp_path):
+    alone, together = Watched(), Watched()
+    played(tmp_path / "alone", alone)
+    played(tmp_path / "together", together, {"method": "raflora"})
+    assert len({task.client.client_id for task in alone.given}) == len(alone.given) == 12
+    assert sum(task.plan.local_steps for task in alone.given) == sum(task.plan.local_steps for task in together.given)
+    assert all(task.adapter.rank == task.client.rank for task in alone.given)
+    assert not any(factors.lora_B.any() for task in alone.given for factors in task.adapter.modules.values())
+
+
+def test_the_table_has_the_mean_of_all_clients_on_the_test_data_and_no_traffic(tmp_path):
+    work = Watched()
+    (summary,) = summarise(played(tmp_path, work), run_plan(method=ALONE).experiment)
+    assert {examples.split for examples in work.asked} == {"test"}
+    assert summary.own_ranks.mean == pytest.approx(fmean(each.accuracy for each in work.found))
+    assert (summary.method, summary.download_bytes, summary.upload_bytes) == ("alone", 0, 0)
+    assert not rivals_of([summary]), "it would always have the least download"
+
+
+def test_a_rate_is_judged_on_each_client_s_own_validation_part(tmp_path):
+    work = Watched()
+    results = played(tmp_path, work, stage="tuning")
+    for task, examples in zip(work.given, work.asked, strict=True):
+        assert np.array_equal(examples.indices, task.client.validation)
+    (row,) = results.accuracy
+    assert (row.split, row.rank, row.round) == ("validation", results.runs[0].global_rank, results.runs[0].rounds)
+    assert row.accuracy * row.num_examples == pytest.approx(sum(e.accuracy * e.num_examples for e in work.found))
+
+
+def test_one_client_that_diverges_leaves_no_mean_of_the_others(tmp_path):
+    class Diverging(NumpyWork):
+        def train(self, task):
+            if task.client.rank == 8:
+                raise WorkDiverged("the loss is nan")
+            return super().train(task)
+
+    results = played(tmp_path, Diverging())
+    assert (results.runs[0].status, results.accuracy) == ("diverged: the loss is nan", ())
+    assert "1 diverged" in render(ExperimentReport(run_plan(method=ALONE).experiment, results))
+
+
+def test_the_page_draws_nothing_of_rounds_that_never_were(tmp_path):
+    page = render(ExperimentReport(run_plan(method=ALONE).experiment, played(tmp_path, NumpyWork())))
+    assert 'id="same-accuracy-ranks"' in page
+    assert 'id="same-energy-partitions"' not in page
+
+
+def test_a_federation_s_folder_is_not_taken_for_it(tmp_path):
+    played(tmp_path, NumpyWork(), {"method": "raflora"})
+    with pytest.raises(ConfigError, match=r"method\.alone"):
+        played(tmp_path, NumpyWork())
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"method": ALONE | {"method": "flora"}}, "merge nothing; leave method out"),
+        ({"method": ALONE, "model__script": ["train.py"]}, "model.script and alone"),
+        ({"method": {"method": "alone"}}, "write alone = true"),
+    ],
+)
+def test_what_does_not_go_with_it_is_refused(changes, said):
+    with pytest.raises(ConfigError, match=said):
+        check_arms(run_plan(**changes).experiment)
