@@ -30,6 +30,8 @@ def results_alone(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Re
         status, measured = FINISHED, _measured(run, setup, told)
     except WorkDiverged as error:
         status, measured = f"{DIVERGED}: {error}", {}
+        if isinstance(setup.work, WorksAhead):
+            setup.work.expect(())
     row = RunRow(
         key=run.key,
         method=ALONE,
@@ -92,5 +94,5 @@ def _mean(run: RunRow, rank: int, measured: Sequence[LocalEvaluation]) -> Accura
         rank=rank,
         accuracy=fmean([each.accuracy for each in measured], sizes),
         loss=fmean([each.loss for each in measured], sizes),
-        num_examples=sum(sizes) if is_tuning else sizes[0],
+        num_examples=sum(sizes),  # each as often as it was answered
     )

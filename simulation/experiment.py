@@ -214,6 +214,11 @@ class TuningSection(Section):
     also_untuned: bool = True
     """Every arm also runs at training.learning_rate, whatever it chose."""
 
+    @property
+    def decides_every_rate(self) -> bool:
+        """Whether nothing runs at the rate and schedule of [training]."""
+        return bool(self.learning_rates) and not self.also_untuned
+
 
 class ExperimentConfig(Section):
     """One experiment."""

@@ -103,6 +103,7 @@ def play_on(run: RunPlan, material: Material, folder: Path, on_progress: OnProgr
     with RunStore(folder, manifest.federation, settings) as store:
         onlooker = _Onlooker(run, setup, on_progress)
         if run.arm.alone:
+            onlooker.trained_alone(0)
             results = results_alone(run, setup, onlooker.trained_alone)
         else:
             results = _results_together(run, onlooker, store)

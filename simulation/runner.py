@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean
 from typing import Protocol
 
 from raflora.common.durable import write_durably
@@ -20,10 +21,10 @@ from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.crew import Crew, Encoded, OrderFailed, Prepare, Ready
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.materials import RunPlace, material_of
-from raflora.simulation.results import Results, RunKey, RunRow, read_results, write_results
+from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results
 from raflora.simulation.run import RunProgress, settings_of
 from raflora.simulation.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
-from raflora.simulation.schedule import Choice, RunPlan, best_plans, choices_of, first_plans, twin_of
+from raflora.simulation.schedule import Choice, RunPlan, best_plans, choices_of, first_plans, twin_of, untuned_plans
 from raflora.simulation.spread.crew import SpreadCrew
 from raflora.simulation.spread.pool import Fleet, NodeView
 
@@ -94,7 +95,9 @@ def run_experiment(
     """
     plans = first_plans(experiment)
     with _locked(place.folder):
-        finished = _finished_before(experiment, plans, place)
+        unwanted = untuned_plans(experiment) if experiment.tuning.decides_every_rate else ()
+        finished = _finished_before(experiment, plans + unwanted, place)
+        plans += tuple(plan for plan in unwanted if plan.key in finished)  # they stay, and spare their twins
         _write_experiment(experiment, place.folder)
         with Crew(place, jobs) if fleet is None else SpreadCrew(place, fleet, audience) as crew:
             stage = _Work(crew, place, audience, finished)
@@ -229,6 +232,9 @@ class _Work:
 
 def final_accuracy(results: Results, row: RunRow) -> float:
     """A run's accuracy after its last round at its global rank, on the split of its stage; nan if it has none."""
+    if row.method == ALONE:  # the mean of its clients
+        rows = results.of_key(row.key).accuracy
+        return fmean([each.accuracy for each in rows], [each.num_examples for each in rows]) if rows else math.nan
     at = (row.key, row.rounds, row.global_rank)
     return next((each.accuracy for each in results.accuracy if (each.key, each.round, each.rank) == at), math.nan)
 

@@ -48,8 +48,7 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
     """
     check_seeds(experiment)
     check_arms(experiment)
-    untuned = experiment.seeds if experiment.tuning.also_untuned or not experiment.tuning.learning_rates else ()
-    plans = [_same(experiment, arm, seed) for seed in untuned for arm in experiment.arms]
+    plans = [] if experiment.tuning.decides_every_rate else list(untuned_plans(experiment))
     plans += [
         _plan(experiment, arm, RunKey(TUNING, arm.name, rate, decay, seed))
         for seed in experiment.tuning.seeds
@@ -58,6 +57,11 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
         for rate in experiment.tuning.learning_rates
     ]
     return tuple(plans)
+
+
+def untuned_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
+    """The stage "same", whether it is wanted or not."""
+    return tuple(_same(experiment, arm, seed) for seed in experiment.seeds for arm in experiment.arms)
 
 
 def check_seeds(experiment: ExperimentConfig) -> None:

@@ -19,7 +19,7 @@ BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
 
 # Of one optimizer step on one core, measured once on a busy machine: an order of magnitude, not a promise.
-_SECONDS_A_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 2.5}
+_SECONDS_A_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
 _SECONDS_A_TASK = 0.05  # whatever the steps: setting up the Trainer
 _CLASSIC_EXAMPLES = 10_000  # of a data set whose size is not known before it is read
 
@@ -88,6 +88,11 @@ def choose(name: str, wanted: Wanted = Wanted()) -> Chosen:
     except ValidationError as error:
         raise ConfigError(f"{path}: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
     decided = (*environment_keys(), *changes, *(override.partition("=")[0] for override in wanted.overrides))
+    for key in ("training.learning_rate", "training.decay"):
+        if key in decided and config.tuning.decides_every_rate:
+            raise ConfigError(
+                f'{key}: every arm of {path.stem} runs at what its tuning chooses; add --set "tuning.learning_rates=[]"'
+            )
     return Chosen(config, path.absolute().parent, decided)
 
 

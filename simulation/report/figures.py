@@ -60,19 +60,21 @@ class Material:
         return len(self.arms) <= _MOST_BANDS
 
     @property
+    def merged(self) -> tuple[str, ...]:
+        """The arms that have a global adapter."""
+        return tuple(arm for arm in self.arms if self.runs[arm][0].method != ALONE)
+
+    @property
     def mixed(self) -> tuple[str, ...]:
         """The federations whose clients have several ranks."""
-        merged = (arm for arm in self.arms if self.runs[arm][0].method != ALONE)
-        return tuple(arm for arm in merged if self.runs[arm][0].smallest_rank < self.runs[arm][0].global_rank)
+        return tuple(arm for arm in self.merged if self.runs[arm][0].smallest_rank < self.runs[arm][0].global_rank)
 
 
 def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Picture, ...]:
     """Every picture of one stage's rows for which there are rows. Raises ConfigError without matplotlib."""
     material = gather(results, arms)
-    if not material.arms:
-        return ()
-    if all(run.method == ALONE for run in results.runs):
-        return (accuracy_at_ranks(material),) if results.accuracy else ()
+    if not material.merged:
+        return (accuracy_at_ranks(material),) if material.test else ()
     pictures = [accuracy_over_rounds(material)]
     if material.mixed:
         pictures += [energy_above_smallest(material), energy_per_partition(material)]
@@ -110,7 +112,7 @@ def accuracy_over_rounds(material: Material) -> Picture:
         found = material.test.get(run.key, {})
         return {number: 100 * accuracy for (number, rank), accuracy in found.items() if rank == run.global_rank}
 
-    ends = _curves(axis, material, material.arms, curve)
+    ends = _curves(axis, material, material.merged, curve)
     whole_rounds(axis, material.last_round)
     axis.set_ylabel("test accuracy, %")
     label_ends(axis, ends)

@@ -19,6 +19,7 @@ from raflora.simulation.report.summary import (
     difference_at_rank,
     rivals_of,
 )
+from raflora.simulation.results import ALONE
 from raflora.simulation.schedule import SAME, Choice
 
 OURS = "raflora"
@@ -41,8 +42,9 @@ def findings_of(summaries: Sequence[ArmSummary], choices: Sequence[Choice] = ())
     """Of one stage's arms, those that speak against first; of each kind the details last."""
     found = [*_lost(summaries), *_ran_away(summaries)]
     for of_setting in by_setting(summaries).values():
-        found += _of_ours(of_setting)
-        found += _about_ranks([each for each in of_setting if each.is_reference and each.accuracy.n])
+        federations = [each for each in of_setting if each.method != ALONE]
+        found += [*_of_ours(federations), *_against_alone(of_setting)]
+        found += _about_ranks([each for each in federations if each.is_reference and each.accuracy.n])
     found += [*_about_rounds(summaries), *_about_trust(summaries), *_about_tuning(summaries, choices)]
     return tuple(sorted(found, key=lambda finding: (not finding.is_against, finding.is_detail)))
 
@@ -91,6 +93,18 @@ def _of_ours(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         if not level:
             for reference in (each for each in measured if each.is_reference):
                 yield from _against_reference(plain, reference)
+
+
+def _against_alone(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
+    """Of the first arm of ours, as the mean over all clients."""
+    for arm in [each for each in summaries if each.method == OURS][:1]:
+        for alone in (each for each in summaries if each.method == ALONE):
+            if (gap := difference(arm, alone).at_own_ranks).n:
+                yield Finding(
+                    f"On the test data of all, a client has {_points(gap)} with {arm.arm} over no federation "
+                    f"({alone.arm}){'' if gap.is_clear else ', not told apart'}; home.test asks on its own records.",
+                    not gap.is_clear or gap.mean < 0,
+                )
 
 
 def _against_rivals(arm: ArmSummary, rivals: Sequence[ArmSummary]) -> Iterator[Finding]:

@@ -23,7 +23,7 @@ from raflora.simulation.report.plotting import inline_svg
 from raflora.simulation.report.stages import Group, Stage, cpu_variant, stages_of
 from raflora.simulation.report.summary import ArmSummary, Spread, differences, rivals_of
 from raflora.simulation.report.tables import decimals, mebi, points, runs_text, share, signed_points, spread_text
-from raflora.simulation.results import Results
+from raflora.simulation.results import ALONE, Results
 from raflora.simulation.schedule import BEST, FINISHED, TUNING, Choice
 
 _NAMED_MISSING = 5  # runs; the others are counted
@@ -231,6 +231,8 @@ def _accuracy_table(group: Group) -> str:
     caption = "Test accuracy after the last round, at the arm's full rank and at the clients' own ranks: the mean over "
     caption += "all clients of the accuracy of the slice that each receives. Mean ± standard deviation over (n) seeds; "
     caption += "differences are paired by seed. Traffic is of all clients over all rounds."
+    if any(each.method == ALONE for each in group.summaries):
+        caption += " Without a federation both are the mean of what the clients learn alone, on the test data of all."
     return table_of(caption, [*head, "finished"], rows)
 
 
@@ -245,6 +247,7 @@ def _energy_table(stage: Stage) -> str:
             spread_text(each.norm, lambda value: decimals(value, 2)),
         ]
         for each in stage.summaries
+        if each.method != ALONE
     ]
     head = ["arm", "rho", "effective rank", *(f"above, round {number}" for number in rounds), "norm"]
     caption = "Where the global update's energy lies. rho: its share within the smallest rank after the last round; "
@@ -314,6 +317,8 @@ def _tuning_section(report: ExperimentReport) -> str:
     caption += f"validation parts alone, by {tuning.by}"
     caption += f" after at most {tuning.num_rounds} rounds" if tuning.num_rounds else ""
     caption += "; the test split was looked at after the choice."
+    if any(arm.alone for arm in report.experiment.arms):
+        caption += " Without a federation each client is judged on its own part, which is easier."
     chosen = table_of(caption, ["arm", "chosen rate", "schedule", "validation, %", ""], rows)
     return f'<section id="tuning"><h2>Tuning</h2>{chosen}{_grid_table(report)}</section>\n'
 

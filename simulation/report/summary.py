@@ -246,6 +246,8 @@ def _summary(runs: Sequence[tuple[RunRow, _View]], census: Census) -> ArmSummary
     }
     own_ranks = {run.key.seed: _at_own_ranks(view.final(run), census.clients_of_rank) for run, view in finished}
     own_ranks = {seed: accuracy for seed, accuracy in own_ranks.items() if math.isfinite(accuracy)}
+    if first.method == ALONE:
+        full_rank = own_ranks  # there is no global adapter
     return ArmSummary(
         stage=first.key.stage,
         arm=first.key.arm,

@@ -78,6 +78,14 @@ def test_every_built_in_experiment_can_be_read() -> None:
     assert rough_seconds(choose("json").config) > 3600, "language models take their time"
 
 
+def test_a_rate_that_no_run_would_have_is_refused() -> None:
+    rate = "training.learning_rate=0.1"
+    with pytest.raises(ConfigError, match="every arm of texts runs at what its tuning chooses"):
+        choose("texts", Wanted(overrides=(rate,)))
+    untuned = choose("texts", Wanted(overrides=(rate, "tuning.learning_rates=[]"))).config
+    assert {plan.key.learning_rate for plan in first_plans(untuned)} == {0.1}
+
+
 def test_the_command_line_narrows_an_experiment(settings: str, tmp_path: Path) -> None:
     wanted = Wanted((7,), ("flexlora",), tmp_path, ("rounds.num_rounds=5",))
     chosen = choose(settings, wanted)

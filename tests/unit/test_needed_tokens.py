@@ -19,11 +19,11 @@ CASES = [
 ]
 
 
-def model_of(kind, head):
+def model_of(kind, head, **more):
     torch.manual_seed(0)
     shape = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
     sizes = {"intermediate_size": 24, "hidden_dim": 24, "vocab_size": 20, "image_size": 8, "patch_size": 4}
-    config = transformers.AutoConfig.for_model(kind, **shape, **sizes, pad_token_id=1, initializer_range=0.2)
+    config = transformers.AutoConfig.for_model(kind, **shape, **sizes, **more, pad_token_id=1, initializer_range=0.2)
     model = getattr(transformers, f"AutoModelFor{head}").from_config(config)
     return inject_adapter_in_model(LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False), model).eval()
 
@@ -63,9 +63,10 @@ def test_loss_and_gradients_are_the_same_for_fewer_products(kind, head, side):
     assert side == "left" or products < 0.8 * all_products
 
 
-def test_a_model_whose_padding_reaches_its_neighbours_computes_all_tokens():
+@pytest.mark.parametrize(("kind", "more"), [("convbert", {}), ("bert", {"chunk_size_feed_forward": 1})])
+def test_a_model_that_mixes_neighbours_or_divides_its_tokens_computes_all(kind, more):
     head = "SequenceClassification"
-    (_, all_products), (_, products) = both_ways(model_of("convbert", head), batch_of(head, RIGHT))
+    (_, all_products), (_, products) = both_ways(model_of(kind, head, **more), batch_of(head, RIGHT))
     assert products == all_products
 
 

@@ -7,12 +7,14 @@ import pytest
 from numpy_site import NumpyWork, material_on, run_plan
 
 from raflora.common.errors import ConfigError
+from raflora.simulation.experiment import Arm
 from raflora.simulation.local_work import WorkDiverged
 from raflora.simulation.report.render import ExperimentReport, render
 from raflora.simulation.report.summary import rivals_of, summarise
-from raflora.simulation.results import read_results
+from raflora.simulation.results import Results, read_results
 from raflora.simulation.run import play_on
-from raflora.simulation.schedule import check_arms
+from raflora.simulation.runner import final_accuracy
+from raflora.simulation.schedule import check_arms, first_plans
 
 ALONE = {"alone": True}
 
@@ -49,9 +51,12 @@ def test_all_clients_train_once_from_nothing_and_as_many_steps_as_a_federation(t
 
 def test_the_table_has_the_mean_of_all_clients_on_the_test_data_and_no_traffic(tmp_path):
     work = Watched()
-    (summary,) = summarise(played(tmp_path, work), run_plan(method=ALONE).experiment)
+    unequal = {"clients__rank_weights": [4, 1, 1]}
+    results = played(tmp_path, work, **unequal)
+    (summary,) = summarise(results, run_plan(method=ALONE, **unequal).experiment)
     assert {examples.split for examples in work.asked} == {"test"}
-    assert summary.own_ranks.mean == pytest.approx(fmean(each.accuracy for each in work.found))
+    told = [summary.own_ranks.mean, summary.accuracy.mean, final_accuracy(results, results.runs[0])]
+    assert told == pytest.approx([fmean(each.accuracy for each in work.found)] * 3)
     assert (summary.method, summary.download_bytes, summary.upload_bytes) == ("alone", 0, 0)
     assert not rivals_of([summary]), "it would always have the least download"
 
@@ -82,6 +87,23 @@ def test_the_page_draws_nothing_of_rounds_that_never_were(tmp_path):
     page = render(ExperimentReport(run_plan(method=ALONE).experiment, played(tmp_path, NumpyWork())))
     assert 'id="same-accuracy-ranks"' in page
     assert 'id="same-energy-partitions"' not in page
+
+
+def test_beside_a_federation_it_says_nothing_about_ranks(tmp_path):
+    arms = (Arm(name="ours"), Arm(name="small", alone=True, rank=2))
+    experiment, results = run_plan().experiment.model_copy(update={"arms": arms, "seeds": (0,)}), Results()
+    for plan in first_plans(experiment):
+        play_on(plan, material_on(NumpyWork()), tmp_path / plan.arm.name)
+        results += read_results(tmp_path / plan.arm.name)
+    page = render(ExperimentReport(experiment, results))
+    assert "with ours over no federation (small), not told apart" in page
+    assert "everybody at rank 2" not in page
+
+
+def test_more_clients_than_are_asked_for_at_once_all_train(tmp_path):
+    work = Watched()
+    played(tmp_path, work, clients__count=70, clients__partition="iid")
+    assert len({task.client.client_id for task in work.given}) == len(work.found) == 70
 
 
 def test_a_federation_s_folder_is_not_taken_for_it(tmp_path):

@@ -194,3 +194,12 @@ def test_who_interrupts_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         run_experiment(run_plan().experiment, place, 1, Interrupting(), AllBusy(1))
     assert "run" not in {thread.name for thread in threading.enumerate()}
+
+
+def test_untuned_runs_that_lie_there_spare_their_twins_though_nobody_wants_them(tmp_path: Path) -> None:
+    place = RunPlace(tmp_path, tmp_path / "results", tmp_path)
+    run_experiment(run_plan(method={"alone": True}).experiment, place, 1, Silent(), Threads(2))
+    tuned = run_plan(method={"alone": True}, tuning__learning_rates=[0.5], tuning__also_untuned=False).experiment
+    outcome = run_experiment(tuned, place, 1, Silent(), Threads(2))
+    assert {run.key.stage for run in outcome.results.runs} == {"same", "tuning", "best"}
+    assert not (place.folder / "runs" / "best").exists()

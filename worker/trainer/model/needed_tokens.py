@@ -26,7 +26,8 @@ class NeededTokens:
         self._first: torch.Tensor | None = None  # likewise
         kind = base.config.model_type
         reads_first = kind in ENCODERS and type(base).__name__.endswith(_CLASSIFIERS)
-        for layer in layers if kind in (*ENCODERS, *DECODERS) else ():
+        is_known = kind in (*ENCODERS, *DECODERS) and not getattr(base.config, "chunk_size_feed_forward", 0)
+        for layer in layers if is_known else ():
             for name, module in layer.named_modules():
                 if type(module) is nn.Linear and not module.weight.requires_grad:
                     is_shared = layer is not layers[-1] or not _READ_BY_OTHER_TOKENS.isdisjoint(name.split("."))
