@@ -54,4 +54,4 @@ class NeededTokens:
             return own(inputs)
         rows = inputs.flatten(0, 1)
         found = own(rows.index_select(0, places))
-        return found.new_zeros(len(rows), found.shape[1]).index_copy_(0, places, found).unflatten(0, inputs.shape[:2])
+        return found.new_zeros(len(rows), found.shape[1]).index_copy_(0, places, found).view(*inputs.shape[:2], -1)
