@@ -101,8 +101,9 @@ def _against_alone(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         for alone in (each for each in summaries if each.method == ALONE):
             if (gap := difference(arm, alone).at_own_ranks).n:
                 yield Finding(
-                    f"On the test data of all, a client has {_points(gap)} with {arm.arm} over no federation "
-                    f"({alone.arm}){'' if gap.is_clear else ', not told apart'}; home.test asks on its own records.",
+                    f"On the test data of all, the mean client has {_points(gap)} with {arm.arm} over no federation "
+                    f"({alone.arm}){'' if gap.is_clear else ', not told apart'}. "
+                    "To compare on each one's own records, add --set home.test=0.2.",
                     not gap.is_clear or gap.mean < 0,
                 )
 
