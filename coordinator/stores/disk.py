@@ -1,7 +1,7 @@
 """Room on the state folder's disk: how much is used, and whether another upload may begin.
 
 What was announced and is still to arrive counts as used, so uploads that began together cannot fill the disk together.
-Nothing here writes, deletes or waits; the folder is walked at most every MEASURE_SECONDS, never for each call.
+Nothing here writes or deletes; the folder is walked at most every MEASURE_SECONDS, by one thread, never for each call.
 """
 
 import os
@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 
 import structlog
@@ -64,14 +65,17 @@ class Disk:
         *,
         clock: Callable[[], float] = time.monotonic,
         free_bytes: Callable[[Path], int] | None = None,
+        bytes_below: Callable[[Path], int] | None = None,
     ) -> None:
         self._folder = folder
         self._limits = limits
         self._clock = clock
         self._free_bytes = free_bytes or _free_bytes
+        self._bytes_below = bytes_below or _bytes_below
         self._lock = threading.Lock()
+        self._walking = threading.Lock()
         self._awaited: dict[str, tuple[int, float]] = {}  # by the upload's owner, and when it was last heard
-        self._measured_at = -float("inf")
+        self._measured_at = -inf
         self._used_bytes = 0
         self._arrived_bytes = 0  # since it was measured
         self.refusal = ""  # the newest one; empty again once an upload may begin
@@ -116,9 +120,8 @@ class Disk:
 
     def measure(self) -> None:
         """Walks the folder. Blocking; call it after a sweep."""
-        used = _bytes_below(self._folder)
-        with self._lock:
-            self._used_bytes, self._arrived_bytes, self._measured_at = used, 0, self._clock()
+        with self._walking:
+            self._walk()
 
     def _room(self) -> Room:
         since = self._clock() - KEPT_SECONDS
@@ -126,8 +129,23 @@ class Disk:
         return Room(self._used_bytes + self._arrived_bytes, self._free_bytes(self._folder), awaited_bytes)
 
     def _measure_if_old(self) -> None:
-        if self._clock() - self._measured_at >= MEASURE_SECONDS:
-            self.measure()
+        # Threads that walk together hand each other the interpreter at every file: 32 of them take a hundred times as
+        # long as one, and no upload moves meanwhile. So the others go on with the last figure, if there is one.
+        if not self._walking.acquire(blocking=self._measured_at == -inf):
+            return
+        try:
+            if self._clock() - self._measured_at >= MEASURE_SECONDS:
+                self._walk()
+        finally:
+            self._walking.release()
+
+    def _walk(self) -> None:
+        arrived_before = self._arrived_bytes
+        used_bytes = self._bytes_below(self._folder)
+        with self._lock:
+            self._used_bytes, self._measured_at = used_bytes, self._clock()
+            # What came meanwhile may lie where the walk had been: better counted twice until the next one than never.
+            self._arrived_bytes -= arrived_before
 
 
 def _free_bytes(folder: Path) -> int:

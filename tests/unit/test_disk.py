@@ -1,6 +1,8 @@
 """Whether an upload may begin: what is used, what is free, and what others were promised."""
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Event
 
 import pytest
 
@@ -139,6 +141,31 @@ def test_the_folder_is_walked_now_and_then_and_not_for_each_upload(tmp_path: Pat
         bench.spool.begin("ada", DIGEST, SIZE)
     bench.clock.seconds += MEASURE_SECONDS
     bench.spool.begin("ada", DIGEST, SIZE)
+
+
+def test_uploads_go_on_while_one_thread_walks_and_what_they_bring_is_counted(tmp_path: Path) -> None:
+    clock, walks, is_walking, may_end = Clock(), [], Event(), Event()
+
+    def large_folder(_: Path) -> int:
+        walks.append(clock.seconds)
+        if len(walks) == 2:
+            is_walking.set()
+            assert may_end.wait(30)
+        return 100
+
+    disk = Disk(tmp_path, DiskLimits(disk_bytes=150), clock=clock, bytes_below=large_folder)
+    disk.measure()
+    clock.seconds = MEASURE_SECONDS
+    with ThreadPoolExecutor(1) as other:
+        walker = other.submit(disk.reserve, "ada", 10, "client ada")
+        assert is_walking.wait(30)
+        disk.reserve("bob", 40, "client bob")
+        disk.arrived("bob", 40)
+        may_end.set()
+        walker.result()
+    assert walks == [0, MEASURE_SECONDS]
+    with pytest.raises(TooBusy, match="the state folder holds 140 bytes"):
+        disk.reserve("cem", 1, "client cem")
 
 
 def test_an_upload_that_rots_before_it_is_submitted_is_sent_again(tmp_path: Path) -> None:
