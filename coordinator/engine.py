@@ -26,7 +26,7 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.federation.step import Command, Transition, pending, step
 from raflora.coordinator.stores.event_codec import entry_of, snapshot_of
 from raflora.coordinator.stores.journal import Journal
-from raflora.coordinator.stores.replay import replay
+from raflora.coordinator.stores.replay import Replayed, replay
 
 MAX_QUEUE = 1024
 MAX_BATCH = 64  # requests that share one commit
@@ -34,6 +34,9 @@ MAX_BATCH = 64  # requests that share one commit
 # nobody comes; a commit takes a millisecond and more, and of two workers that end together one would wait for two.
 _GATHERING_TURNS = 10
 SNAPSHOT_EVERY = 500  # events; bounds the replay at start
+# A large state is written more seldom, or a round would write the square of its cohort. To replay an event takes about
+# as long as to read so much of a snapshot.
+SNAPSHOT_BYTES_PER_EVENT = 2000
 _LONGEST_NAP_SECONDS = 5.0
 _FULL_DISK_PAUSE_SECONDS = 0.5  # what is overdue would be tried again at once, and again
 _ASKED_AGAIN_SECONDS = 120.0  # workers pause for at most 30 seconds, and a call may take as long
@@ -58,15 +61,17 @@ class Engine:
         journal: Journal,
         carry_out: Callable[[Command], None],
         clock: Callable[[float], FederationClock] = FederationClock,
+        *,
+        replayed: Replayed | None = None,
     ) -> None:
-        """Rebuilds the state from the journal. `carry_out` starts a command and returns at once."""
+        """Rebuilds the state from the journal, unless the caller has. `carry_out` starts a command and returns."""
         self._federation = federation
         self._journal = journal
         self._carry_out = carry_out
-        self.state, self._sequence, at = replay(federation, journal)
+        self.state, self._sequence, at = replayed or replay(federation, journal)
         self._clock = clock(at)
         self._started_at = self._clock.now()
-        self._snapshot_at = self._sequence
+        self._snapshot_due_at = self._sequence + SNAPSHOT_EVERY
         self._queue: asyncio.Queue[_Waiting] = asyncio.Queue(MAX_QUEUE)
         self._changes = Changes()
         self._heard_at: dict[str, float] = {}
@@ -272,7 +277,7 @@ class Engine:
             log.debug("event", kind=entry.kind, sequence=entry.sequence)
             if isinstance(event, ClientJoined):
                 self.hear(event.client.client_id)  # or what it was silent before would count at once
-        if self._sequence - self._snapshot_at >= SNAPSHOT_EVERY:
+        if self._sequence >= self._snapshot_due_at:
             await self._save_snapshot()
         is_for_all = state.phase is Phase.FINISHED or any(
             isinstance(event, RoundOpened | StepOpened) for event in events
@@ -284,12 +289,12 @@ class Engine:
             await self._write(self._write_snapshot, self._sequence, self.state)
         except (TooBusy, Unavailable) as error:  # the events are recorded; only a restart has more to read
             log.warning("no snapshot", why=str(error))
-            return
-        self._snapshot_at = self._sequence
 
     def _write_snapshot(self, sequence: int, state: State) -> None:
         # In the writer's thread: the state holds every round there ever was, and it is frozen.
-        self._journal.save_snapshot(self._federation, sequence, snapshot_of(state))
+        snapshot = snapshot_of(state)
+        self._journal.save_snapshot(self._federation, sequence, snapshot)
+        self._snapshot_due_at = sequence + max(SNAPSHOT_EVERY, len(snapshot) // SNAPSHOT_BYTES_PER_EVENT)
 
     async def _write(self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:

@@ -20,12 +20,13 @@ from raflora.common.channel import Keepalive, rotating_server_credentials, serve
 from raflora.common.descriptors import most_connections
 from raflora.common.errors import ConfigError, NotFirst, TooBusy, Unavailable
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.federation.state import State
 from raflora.coordinator.founding import check_settings
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.manifest import Manifest, as_founded
 from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.quiet import Quiet
-from raflora.coordinator.server_standby import Waiting, unless
+from raflora.coordinator.server_standby import Quarters, Waiting, unless
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers import streams
 from raflora.coordinator.servicers.access import AccessInterceptor
@@ -35,7 +36,6 @@ from raflora.coordinator.servicers.identity import IdentityServicer
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.coordinator.servicers.metrics import Meter, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
-from raflora.coordinator.standby import Place
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.bucket import REST_SECONDS, Bucket
 from raflora.coordinator.stores.cached import CachedBlobs
@@ -124,7 +124,7 @@ async def _run_when_first(config: CoordinatorConfig, given: _Given) -> None:
             config = config.model_copy(update={"server": server})
             tidying = asyncio.create_task(quarters.tidy(config.state_dir))
             try:
-                await _run(config, given, quarters.folder, lambda: journal, quarters.place)
+                await _run(config, given, quarters.folder, lambda: journal, quarters)
             finally:
                 tidying.cancel()
     except (NotFirst, TooBusy, Unavailable) as error:
@@ -142,24 +142,27 @@ async def _run(
     given: _Given,
     folder: Path,
     open_journal: Callable[[], SqlJournal],
-    place: Place | None = None,
+    quarters: Quarters | None = None,
 ) -> None:
     """Serves from a folder that nobody else writes to."""
-    blobs = FileBlobs(folder / "blobs")
+    blobs, place = FileBlobs(folder / "blobs"), quarters.place if quarters else None
     owner = Owner(config.name, place.journal_name) if place is not None else _owner_of(config)
     claim_state_folder(folder, owner, blobs)
     blobs.sweep()
     journal = open_journal()
     try:
+        replayed = quarters.replayed if quarters else replay(config.name, journal)
         if config.store.blobs:
-            stocking = _in_object_store(config, journal, folder, owner)
+            stocking = _in_object_store(config, replayed.state, folder, owner)
             stocked = await unless(given.stopping or asyncio.Event(), stocking, place)
             if stocked is None:
                 return
             blobs = stocked
-        config = _as_founded(config, journal, blobs)
+        config = _as_founded(config, replayed.state, blobs)
         here = config.model_copy(update={"state_dir": folder})
-        service = CoordinatorService(here, journal, blobs, given.on_published, given.security, on_best=given.on_best)
+        service = CoordinatorService(
+            here, journal, blobs, given.on_published, given.security, on_best=given.on_best, replayed=replayed
+        )
         service.place = place
         try:
             await _serve(config, service, given)
@@ -223,13 +226,12 @@ async def _serve(
             await asyncio.to_thread(trackers.close)
 
 
-async def _in_object_store(config: CoordinatorConfig, journal: SqlJournal, folder: Path, owner: Owner) -> FileBlobs:
+async def _in_object_store(config: CoordinatorConfig, state: State, folder: Path, owner: Owner) -> FileBlobs:
     """Blobs that a coordinator elsewhere finds too. Waits for the store if only that has the manifest.
 
     Raises ConfigError without obstore, or if another federation lives there, or the one that this is a copy of.
     """
-    bucket, state = Bucket(config.store.blobs), replay(config.name, journal)[0]
-    digest = state.manifest_digest
+    bucket, digest = Bucket(config.store.blobs), state.manifest_digest
     bucket.connect()
     here = f"{socket.gethostname()}:{config.state_dir.absolute()}"
     owner = Owner(config.name, owner.journal or here, state.copy_id)
@@ -248,9 +250,9 @@ async def _in_object_store(config: CoordinatorConfig, journal: SqlJournal, folde
     return blobs
 
 
-def _as_founded(config: CoordinatorConfig, journal: SqlJournal, blobs: FileBlobs) -> CoordinatorConfig:
+def _as_founded(config: CoordinatorConfig, state: State, blobs: FileBlobs) -> CoordinatorConfig:
     """The settings; where the operator wants it, with what the federation was founded with in place of what differs."""
-    digest = replay(config.name, journal)[0].manifest_digest if config.store.as_founded else ""
+    digest = state.manifest_digest if config.store.as_founded else ""
     if not digest:
         return config
     founded = as_founded(Manifest.from_content(blobs.verify(digest).read_bytes()), config)

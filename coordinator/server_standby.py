@@ -25,7 +25,7 @@ from raflora.coordinator.standby import Place
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock
-from raflora.coordinator.stores.replay import replay
+from raflora.coordinator.stores.replay import Replayed, replay
 from raflora.coordinator.stores.rooms import check_shared, clear_left, enter
 from raflora.coordinator.stores.seat import Seat, Term
 
@@ -47,6 +47,7 @@ class Quarters:
 
     folder: Path  # nobody else writes there
     place: Place
+    replayed: Replayed  # when the place was taken: nobody else has written since
 
     async def tidy(self, state_dir: Path) -> None:
         """Removes what the ones before have left, as soon as they have gone."""
@@ -91,9 +92,9 @@ class Waiting:
         had_others = time.monotonic() - self._waits_since >= SILENCE_SECONDS
         place = Place(self._seat, self._journal, term, had_others=had_others)
         try:
-            folder, lock = await asyncio.to_thread(self._settle, term)
+            folder, lock, replayed = await asyncio.to_thread(self._settle, term)
             try:
-                yield Quarters(folder, place)
+                yield Quarters(folder, place, replayed)
             except NotFirst:
                 raise  # threads of ours may still write there: the lock goes with this process
             except BaseException:
@@ -120,16 +121,16 @@ class Waiting:
             await asyncio.sleep(_PAUSE_SECONDS)
             return None
 
-    def _settle(self, term: Term) -> tuple[Path, StateLock]:
-        """Where to go on."""
+    def _settle(self, term: Term) -> tuple[Path, StateLock, Replayed]:
+        """Where to go on, and from what."""
         self._journal.serve_in(term.number)
-        config, state = self._config, replay(self._config.name, self._journal)[0]  # nobody else writes from now on
-        has_store, keep_rounds = bool(config.store.blobs), config.store.keep_rounds
+        config, replayed = self._config, replay(self._config.name, self._journal)  # nobody else writes from now on
+        state, has_store, keep_rounds = replayed.state, bool(config.store.blobs), config.store.keep_rounds
         folder, lock = enter(config.state_dir, term.folder, term.number, state, keep_rounds, has_store=has_store)
         if folder != config.state_dir / term.folder:
             self._seat.move(term.number, "" if folder == config.state_dir else folder.name)
         log.info("this is the first coordinator", term=term.number, folder=str(folder))
-        return folder, lock
+        return folder, lock, replayed
 
     async def _wait(self, stopping: asyncio.Event) -> Term | None:
         server, healthy = grpc.aio.server(), health.aio.HealthServicer()

@@ -56,6 +56,7 @@ from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.standby import Place
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import Journal
+from raflora.coordinator.stores.replay import Replayed
 
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500
@@ -102,13 +103,14 @@ class CoordinatorService:
         security: Security | None = None,
         *,
         on_best: Callable[[PublishedAdapter], None] | None = None,
+        replayed: Replayed | None = None,
     ) -> None:
         self.config = config
         self.security = security or security_of(config.server)
         self.blobs = blobs
         self.counters = Counters()
         self.sessions = Sessions()
-        self.engine = Engine(config.name, journal, self._carry_out)
+        self.engine = Engine(config.name, journal, self._carry_out, replayed=replayed)
         self._told: tuple[object, str] | None = None  # the last sentence to the sites of a large cohort, and when
         self.foundation = Foundation(config, self.engine, blobs)
         self.intake = Intake(self.foundation, self.known_member, self.security.organisation_of)

@@ -38,7 +38,7 @@ def event_of(entry: Entry) -> Event:
         event = kind.validate_json(entry.body)
     except ValidationError as error:
         raise CorruptStore(f"journal entry {entry.sequence}: not a {entry.kind} {_unlike(error)}") from None
-    _refuse_unknown(json.loads(entry.body), json.loads(kind.dump_json(event)), f"journal entry {entry.sequence}")
+    _check_understood(entry.body, kind.dump_json(event).decode(), f"journal entry {entry.sequence}")
     return event
 
 
@@ -57,7 +57,7 @@ def state_of(snapshot: str) -> State:
         state = _STATE.validate_json(snapshot)
     except ValidationError as error:
         raise CorruptStore(f"journal snapshot: not a state {_unlike(error)}") from None
-    _refuse_unknown(json.loads(snapshot), json.loads(snapshot_of(state)), "journal snapshot")
+    _check_understood(snapshot, snapshot_of(state), "journal snapshot")
     return state
 
 
@@ -66,6 +66,12 @@ def _unlike(error: ValidationError) -> str:
     first = error.errors(include_url=False)[0]
     where = ".".join(map(str, first["loc"]))
     return f"as this version knows it ({where}: {first['msg']}); a newer version wrote it, start that one"
+
+
+def _check_understood(found: str, understood: str, where: str) -> None:
+    # What this version wrote comes back to the letter; field by field takes most of a large federation's start.
+    if found != understood:
+        _refuse_unknown(json.loads(found), json.loads(understood), where)
 
 
 def _refuse_unknown(found: Any, understood: Any, where: str) -> None:

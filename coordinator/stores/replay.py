@@ -1,13 +1,23 @@
 """The state that a federation's journal adds up to."""
 
+from typing import NamedTuple
+
 from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import event_of, state_of
 from raflora.coordinator.stores.journal import Journal
 
 
-def replay(federation: str, journal: Journal) -> tuple[State, int, float]:
-    """State, sequence and federation time at the journal's end. Raises CorruptStore."""
+class Replayed(NamedTuple):
+    """A journal's end."""
+
+    state: State
+    sequence: int
+    at: float  # federation time
+
+
+def replay(federation: str, journal: Journal) -> Replayed:
+    """Takes seconds for a long federation of thousands, so a start does it once. Raises CorruptStore."""
     state, sequence, at = State(), 0, 0.0
     snapshot = journal.latest_snapshot(federation)
     if snapshot is not None:
@@ -17,4 +27,4 @@ def replay(federation: str, journal: Journal) -> tuple[State, int, float]:
         if entry.sequence > sequence:
             state = evolve(state, event_of(entry))
             sequence = entry.sequence
-    return state, sequence, at
+    return Replayed(state, sequence, at)

@@ -22,7 +22,7 @@ from raflora.common.errors import (
     Unavailable,
     UnknownClient,
 )
-from raflora.coordinator.engine import Engine
+from raflora.coordinator.engine import SNAPSHOT_BYTES_PER_EVENT, Engine
 from raflora.coordinator.federation.requests import Evict, Leave, Outcome, Pause, Resume, Tick
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.federation.step import Command, pending
@@ -98,6 +98,20 @@ async def test_a_snapshot_bounds_what_a_restart_reads(monkeypatch: pytest.Monkey
     restarted = bench.engine()
     assert journal.read_after[-1] >= 4
     assert (restarted.state, restarted.now) == (before, 7.0)
+
+
+async def test_snapshots_of_a_large_state_cost_no_more_for_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raflora.coordinator.engine, "SNAPSHOT_EVERY", 1)
+    bench, snapshots, clients = Bench(MemoryJournal()), set(), 300
+    async with bench.running() as engine:
+        await engine.submit(FOUND)
+        for number in range(clients):
+            await play(engine, joins(f"site-{number}"))
+            snapshots.add(bench.journal.latest_snapshot("digits"))
+        before = engine.state
+    assert sum(len(body) for _, body in snapshots) < 2 * clients * SNAPSHOT_BYTES_PER_EVENT
+    assert max(snapshots)[0] > clients / 2
+    assert bench.engine().state == before
 
 
 async def test_a_restart_right_after_a_snapshot_knows_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
