@@ -1,7 +1,9 @@
 """Adapters in an object store: what is acknowledged is there, and a store that is full, gone or slow is waited out."""
 
 import asyncio
+import json
 import shutil
+import subprocess
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -372,3 +374,25 @@ def test_a_measurement_of_traffic_empties_no_prefix_in_use(shelf: Shelf, capsys:
         store_line.main([url])
     assert "is in use, and would be emptied" in capsys.readouterr().err
     assert shelf.objects() == [f"digits/{OWNER_FILE}"]
+
+
+@needs_postgres
+@pytest.mark.search
+@pytest.mark.skipif(sys.platform != "linux", reason="asks /proc")
+def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_database(
+    shelf: Shelf, database: str
+) -> None:
+    command = [sys.executable, "-m", "benchmarks.store_line", URL, "--journal", database, "--format", "json"]
+    command += ["--clients", "4", "--modules", "2", "--rounds", "1"]
+    done = subprocess.run(
+        command, cwd=Path(store_line.__file__).parents[1], capture_output=True, timeout=300, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    measured = json.loads(done.stdout)
+    rounds, update_bytes = {each["arm"]: each for each in measured["rounds"]}, measured["update_bytes"]
+    assert {each["in_bytes"] // update_bytes for each in rounds.values()} == {4}
+    # Four slices go to the sites; four updates and the next adapter, which is its own slice here, to the store.
+    sent = {arm: each["out_bytes"] // update_bytes for arm, each in rounds.items()}
+    assert sent == {"disk": 4, "journal": 4, "store": 9, "direct": 1}
+    assert rounds["journal"]["out_bytes"] > rounds["disk"]["out_bytes"] + 2_000
+    assert shelf.objects() == []

@@ -1,0 +1,179 @@
+"""One federation of `store_line`: a coordinator process whose whole traffic is relayed, and clients that play rounds.
+
+The clients do what workers do but train: they keep a lease by heartbeats and repeat a call that was not answered. None
+sends before all have fetched, for in a real round the training lies between.
+"""
+
+import asyncio
+import math
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import numpy as np
+from sqlalchemy import make_url
+
+from benchmarks.common.cohorts import learnt_adapter, trained_adapter
+from benchmarks.common.processes import Coordinator, settings_of
+from benchmarks.common.relay import Way, relayed
+from benchmarks.common.stand_in import AT_ONCE, Payload, StandIn, closing, first_tasks, layers_of
+from benchmarks.common.usage import MIB, observed
+from raflora.common.codec import Layout, encode
+from raflora.common.errors import RafloraError
+from raflora.worker.contact import Clock, Contact
+from raflora.worker.downloads import Slices
+from raflora.worker.lease import Lease
+from raflora.worker.messages import Outcome, Task
+from raflora.worker.past_coordinator import Transfers
+from raflora.worker.uploads import Upload, send
+
+RANK, SIDE = 16, 768
+ENDPOINT = "AWS_ENDPOINT_URL"
+_SITE = b"User-Agent: Python-urllib"  # a worker at the store, and not the coordinator
+_HEARTBEAT_SECONDS = 10.0  # what a coordinator asks for, unless leases are very short
+_POSTGRES_PORT = 5432
+
+
+@dataclass(frozen=True)
+class Federation:
+    """What is played."""
+
+    clients: int
+    modules: int
+    num_rounds: int  # the last one counts
+    journal: str = ""  # as the settings of `store`
+    blobs: str = ""
+    is_direct: bool = False  # sites use the store
+    line_bytes_per_second: float = math.inf  # the coordinator's, each way
+
+    @property
+    def update_bytes(self) -> int:
+        """Of each client's update, and of the slice."""
+        return Layout(layers_of(self.modules, SIDE), RANK).size_bytes
+
+
+@dataclass(frozen=True)
+class RoundCost:
+    """From the moment when every client holds its task until every one holds the next; all of the coordinator."""
+
+    seconds: float
+    fetching_seconds: float  # of them, until every client has its slice
+    cpu_seconds: float  # with its helper processes
+    peak_mib: float
+    in_bytes: int  # from sites, store and database
+    out_bytes: int
+    repeated_calls: int  # that a client had to make again
+
+
+class _Contact(Contact):
+    """Counts the calls that were not answered."""
+
+    losses = 0
+
+    def lost(self, error: RafloraError) -> None:
+        self.losses += 1
+        super().lost(error)
+
+
+@dataclass(frozen=True)
+class _Site:
+    client: StandIn
+    transfers: Transfers
+    contact: _Contact
+
+
+class _Round:
+    """Of so many sites, of which AT_ONCE move bytes at one time."""
+
+    def __init__(self, clients: int, tell: Callable[[str], None]) -> None:
+        self._places, self._have_fetched = asyncio.Semaphore(AT_ONCE), asyncio.Barrier(clients)
+        self._tell = tell
+        self._began_at, self._accepted = time.monotonic(), 0
+        self.fetching_seconds = 0.0
+
+    async def play(self, sites: Sequence[_Site], tasks: Sequence[Task], payloads: Sequence[Payload]) -> list[Task]:
+        """The next tasks; the failure of one site ends the others."""
+        async with asyncio.TaskGroup() as group:
+            playing = [group.create_task(self._play(*each)) for each in zip(sites, tasks, payloads, strict=True)]
+        return [one.result() for one in playing]
+
+    async def _play(self, site: _Site, task: Task, payload: Payload) -> Task:
+        lease = Lease(task, site.client, site.contact, Clock(), heartbeat_seconds=_HEARTBEAT_SECONDS)
+        await lease.hold(self._work(site, task, payload))
+        outcome = await site.contact.insist(partial(site.client.submit, task, payload))
+        assert outcome in (Outcome.ACCEPTED, Outcome.DUPLICATE), outcome
+        self._places.release()
+        self._accepted += 1
+        self._tell(f"{self._accepted:,} updates accepted")
+        return await site.contact.insist(site.client.next_task)
+
+    async def _work(self, site: _Site, task: Task, payload: Payload) -> None:
+        """Leaves the site with a place."""
+        async with self._places:
+            await Slices(site.client.home / "fetched", site.transfers, site.contact).fetch(task.adapter)
+        self.fetching_seconds = time.monotonic() - self._began_at
+        await self._have_fetched.wait()
+        await self._places.acquire()
+        await send(Upload(payload.path, payload.blob, task.lease_token), site.client, site.contact, site.transfers)
+
+
+async def measure(folder: Path, federation: Federation, tell: Callable[[str], None]) -> RoundCost:
+    """In an empty folder; what it leaves in store and database stays there."""
+    inward, outward = Way(federation.line_bytes_per_second), Way(federation.line_bytes_per_second)
+    async with AsyncExitStack() as stack:
+
+        async def way_to(address: str) -> str:
+            return await stack.enter_async_context(relayed(address, there=outward, back=inward, but_from=_SITE))
+
+        endpoint = os.environ[ENDPOINT]
+        stack.callback(os.environ.update, {ENDPOINT: endpoint})
+        # The coordinator's, which signs addresses for it.
+        os.environ[ENDPOINT] = origin = f"http://{await way_to(endpoint.removeprefix('http://').rstrip('/'))}"
+        store: dict[str, Any] = {"keep_rounds": 1, "blobs": federation.blobs}
+        if federation.journal:
+            url = make_url(federation.journal)
+            host, _, port = (await way_to(f"{url.host}:{url.port or _POSTGRES_PORT}")).rpartition(":")
+            store["journal"] = url.set(host=host, port=int(port)).render_as_string(hide_password=False)
+        settings: dict[str, Any] = settings_of(RANK, federation.clients, num_rounds=federation.num_rounds + 1)
+        # A name of its own, for a database keeps the federations of earlier measurements.
+        coordinator = Coordinator(folder / "coordinator", settings | {"name": f"line-{uuid4().hex}", "store": store})
+        stack.push(coordinator)
+        await asyncio.to_thread(coordinator.start)  # the relays that it needs are ours
+        address = await stack.enter_async_context(relayed(coordinator.address, there=inward, back=outward))
+        clients = [StandIn(address, f"site-{i}", RANK, folder / f"site-{i}") for i in range(federation.clients)]
+        await stack.enter_async_context(closing(clients))
+        allowed = origin if federation.is_direct else ""
+        sites = [_Site(client, Transfers(client, allowed), _Contact(client.home, Clock())) for client in clients]
+        tell("joining")
+        tasks = await first_tasks(clients, layers_of(federation.modules, SIDE))
+        for number in range(federation.num_rounds):
+            payloads = await asyncio.to_thread(_updates, folder, federation, number)
+            before = inward.passed_bytes, outward.passed_bytes, sum(site.contact.losses for site in sites)
+            played = _Round(federation.clients, tell)
+            took, tasks = await observed(coordinator.pid, played.play(sites, tasks, payloads))
+        return RoundCost(
+            seconds=took.own.wall_seconds,
+            fetching_seconds=played.fetching_seconds,
+            cpu_seconds=took.tree_seconds,
+            peak_mib=took.after.peak_bytes / MIB,
+            in_bytes=inward.passed_bytes - before[0],
+            out_bytes=outward.passed_bytes - before[1],
+            repeated_calls=sum(site.contact.losses for site in sites) - before[2],
+        )
+
+
+def _updates(folder: Path, federation: Federation, number: int) -> list[Payload]:
+    """Of all clients for a round."""
+    learnt = learnt_adapter(layers_of(federation.modules, SIDE), RANK)
+    rng, updates = np.random.default_rng(number), []
+    for i in range(federation.clients):
+        path = folder / f"update-{i}"
+        path.write_bytes(encode(trained_adapter(learnt, RANK, rng)))
+        updates.append(Payload.of(path))
+    return updates
