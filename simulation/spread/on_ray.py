@@ -9,7 +9,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
-from raflora.common.errors import ConfigError
+from raflora.common.errors import ConfigError, RafloraError
 from raflora.simulation.crew import SILENCE_SECONDS
 from raflora.simulation.feature_files import Told
 from raflora.simulation.materials import RunPlace
@@ -30,12 +30,18 @@ class RayFleet:
         self._place = place
         self._most = most
         self._on_gpus = with_gpu and has_gpu(self._ray)
-        self._head = str(self._ray.get_runtime_context().gcs_address)
+        context = self._ray.get_runtime_context()
+        self._head, self._here = str(context.gcs_address), context.get_node_id()
 
     def devices(self) -> Sequence[Device]:
-        """See Fleet."""
+        """See Fleet. Raises RafloraError if this machine is no node any more: Ray would let calls wait for ever."""
         kind, resource = ("GPU", "GPU") if self._on_gpus else ("core", "CPU")
         nodes = sorted(self._ray.nodes(), key=lambda node: str(node["NodeID"]))
+        if not any(node["NodeID"] == self._here and node["Alive"] for node in nodes):
+            raise RafloraError(
+                "Ray's node on this machine has gone, and without it no other node can be asked. Start it again (ray "
+                "start); the same command then goes on from the last finished round, with --ray or without"
+            )
         found = [
             Device(node["NodeID"], number, kind, _name_of(node, nodes))
             for node in nodes

@@ -127,7 +127,16 @@ def test_a_cluster_that_is_not_there_is_a_sentence(
     assert f"--ray {address}: nobody answers at {address}" in capsys.readouterr().err
 
 
-def test_without_the_cluster_s_head_the_command_says_how_to_go_on(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("kill", "sentence"),
+    [
+        ("kill_gcs_server", "the head of the Ray cluster has gone: nobody answers at "),
+        ("kill_raylet", "Ray's node on this machine has gone"),
+    ],
+)
+def test_without_the_head_or_its_own_node_the_command_says_how_to_go_on(
+    kill: str, sentence: str, tmp_path: Path
+) -> None:
     (tmp_path / "tiny.toml").write_text(SETTINGS.replace("num_rounds = 3", "num_rounds = 100000"), encoding="utf-8")
     arguments = ["simulate", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "out")]
     patience = {"RAY_gcs_rpc_server_reconnect_timeout_s": "5"}  # Ray's own is a minute
@@ -136,6 +145,7 @@ def test_without_the_cluster_s_head_the_command_says_how_to_go_on(tmp_path: Path
         subprocess.Popen(
             [sys.executable, "-m", "raflora.cli.main", *arguments, "--ray", cluster.address],
             stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
             env=os.environ | patience,
         ) as process,
@@ -143,10 +153,10 @@ def test_without_the_cluster_s_head_the_command_says_how_to_go_on(tmp_path: Path
         assert process.stdout is not None
         try:
             said = list(itertools.takewhile(lambda line: "training on" not in line, process.stdout))
-            cluster.head_node.kill_gcs_server()
+            getattr(cluster.head_node, kill)()
             said += process.stdout
         finally:
             process.kill()
     assert process.returncode == 1
-    assert any("the head of the Ray cluster has gone: nobody answers at " in line for line in said), said
+    assert any(sentence in line for line in said), said
     assert any("the same command then goes on from the last finished round" in line for line in said)
