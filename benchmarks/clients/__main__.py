@@ -23,6 +23,7 @@ from pathlib import Path
 from benchmarks.clients.material import Setting, write_material
 from benchmarks.common.machine import setting as machine
 from benchmarks.common.processes import Program, ProgramFailed, set_up
+from benchmarks.common.ray_home import ray_home
 from benchmarks.common.report import in_words, print_table
 from benchmarks.common.turns import Median, take_turns
 from benchmarks.rivals.environment import Rivals, prepare
@@ -91,7 +92,7 @@ CONTENDERS: Mapping[str, Callable[[Rivals, Path, int], tuple[str, ...]]] = {
 
 def _turn(command: tuple[str, ...], folder: Path) -> float:
     """The median round's seconds; nan if the contender failed, which is told."""
-    with Program(command, folder / "turn.log", environment=_ENVIRONMENT) as program:
+    with Program(command, folder / "turn.log", environment=_ENVIRONMENT | ray_home(folder)) as program:
         return _heard(program)
 
 
