@@ -84,7 +84,7 @@ class RayTrainer:
 
     def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
         """See FarTrainer."""
-        from ray.exceptions import GetTimeoutError, RayError  # noqa: PLC0415
+        from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayError  # noqa: PLC0415
 
         # Who waits for a device or encodes records may take longer, and Ray does not tell of it.
         limit = None if isinstance(order, Hello | Load) else SILENCE_SECONDS
@@ -92,6 +92,8 @@ class RayTrainer:
             return self._ray.get(self._actor.carry_out.remote(order), timeout=limit)
         except GetTimeoutError:
             raise TrainerGone(f"its process said nothing for {SILENCE_SECONDS:.0f} s") from None
+        except ActorUnavailableError:
+            raise TrainerGone("its process or its node does not answer any more") from None
         except RayError as error:  # Trainer answers errors of its own as values: these are about process and node
             lines = [line.strip() for line in str(error).splitlines() if line.strip()]
             raise TrainerGone(lines[-1] if lines else type(error).__name__) from None
@@ -123,11 +125,13 @@ def connected(address: str) -> Any:
         if found := _as_ray_finds(ray, address):
             _check_reachable(found)
         ray.init(address=address, namespace="raflora", log_to_driver=False, logging_level=logging.ERROR)
+        # Or pages of a dead node's log bury our own line about it. Ray has no public switch.
+        ray._private.worker._worker_logs_enabled = False
     except (ConnectionError, RuntimeError, ValueError) as error:
         reason = str(error).strip().splitlines()[0]
         raise ConfigError(
             f"--ray {address}: {reason}. `ray start --head` begins a cluster, and `ray start --address=HOST:PORT` "
-            "makes a machine a node of it; this one must be a node, too"
+            "makes a machine a node of it; this one must be a node, too, and have the cluster's token if it has one"
         ) from None
     return ray
 

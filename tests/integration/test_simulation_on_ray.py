@@ -158,5 +158,6 @@ def test_without_the_head_or_its_own_node_the_command_says_how_to_go_on(
         finally:
             process.kill()
     assert process.returncode == 1
+    assert not any("state-dump" in line for line in said)
     assert any(sentence in line for line in said), said
     assert any("the same command then goes on from the last finished round" in line for line in said)
