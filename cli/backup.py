@@ -1,6 +1,6 @@
 """`raflora backup` and `raflora restore`: a federation's state as a folder, made beside a running coordinator.
 
-Both work on files of this machine and ask nobody over the network.
+Neither asks the coordinator: they work on its files, its database and its object store.
 """
 
 import json
@@ -20,7 +20,7 @@ from raflora.cli.words import plain
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.common.sizes import human_bytes
-from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.config import CoordinatorConfig, StoreConfig
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Backup, Source, back_up
 from raflora.coordinator.stores.backup import restore as restore_backup
 from raflora.coordinator.stores.bucket import Bucket
@@ -36,6 +36,7 @@ def backup(
     without_authority: Annotated[
         bool, Parameter(help="Leave the folder of [server.identity] out; its key can issue every certificate.")
     ] = False,
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
     format: Annotated[Format, Parameter(help="table or json.")] = "table",
 ) -> None:
     """Copies a federation's state into DESTINATION, which must not exist; the coordinator may go on meanwhile.
@@ -43,7 +44,7 @@ def backup(
     STATE_OR_CONFIG is the coordinator's state folder or its settings file. With the settings file the authority's
     folder comes along. Keep the copy as safe as the original: it holds what only the operator may know.
     """
-    source = _source_of(state_or_config, with_authority=not without_authority)
+    source = _source_of(state_or_config, set_, with_authority=not without_authority)
     with _bar("copying", format) as on_progress:
         made = back_up(source, destination, on_progress)
     _tell(made, format, f"{plain(str(destination))}: {_sentence(made)}")
@@ -69,10 +70,15 @@ def restore(
     they are asked for again.
     """
     with _bar("checking", format) as on_progress:
-        journal = load_settings(CoordinatorConfig, config).store.journal if config is not None else ""
-        server = journal if journal and sqlite_file(journal) is None else ""
+        store = load_settings(CoordinatorConfig, config).store if config is not None else StoreConfig()
+        server = store.journal if store.journal and sqlite_file(store.journal) is None else ""
         restored = restore_backup(backup_folder, state_dir, authority, on_progress, journal=server)
     _tell(restored, format, f"{plain(str(state_dir))}: restored, {_sentence(restored)}")
+    if store.blobs:
+        hint(
+            f"give store.blobs a prefix of its own, or remove {plain(store.blobs)}/{OWNER_FILE} if the coordinator "
+            "that was backed up is gone for good: the two cannot share it"
+        )
     if authority is not None:
         hint(
             "the authority is as it was then: revoke again what was revoked after the backup (`raflora site revoke "
@@ -80,15 +86,17 @@ def restore(
         )
 
 
-def _source_of(path: Path, *, with_authority: bool) -> Source:
+def _source_of(path: Path, overrides: tuple[str, ...], *, with_authority: bool) -> Source:
     if path.is_dir():
+        if overrides:
+            raise ConfigError(f"--set changes settings, but {path} is a folder; name the settings file instead")
         if not (path / OWNER_FILE).is_file():
             raise ConfigError(f"{path}: no coordinator's state folder ({OWNER_FILE} is not there)")
         owner = owner_of(path)
         if owner.journal:
             raise ConfigError(f"{path}: its journal is elsewhere ({owner.journal}); name the settings file instead")
         return Source(owner.federation, path, path / JOURNAL_FILE)
-    settings = load_settings(CoordinatorConfig, path)
+    settings = load_settings(CoordinatorConfig, path, overrides=overrides)
     state_dir = folder_there("state_dir", settings.state_dir, path)
     journal = settings.store.journal
     bucket = Bucket(settings.store.blobs, logs=False) if settings.store.blobs else None

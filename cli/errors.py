@@ -17,6 +17,7 @@ from raflora.common.errors import (
     StaleRound,
     StateInUse,
     StorageFailed,
+    StoreAway,
     TooBusy,
     Unavailable,
     UnknownClient,
@@ -56,7 +57,10 @@ class NotUnderstood(Unavailable):
 
 _ADVICE: Mapping[type[RafloraError], str] = {
     Unavailable: "is the coordinator running there? Name it with --coordinator HOST:PORT or RAFLORA_COORDINATOR",
-    OnStandby: "name all coordinators with commas between them, or the other one alone: --coordinator HOST:PORT",
+    OnStandby: (
+        "name all coordinators with commas between them, or the other one alone: --coordinator HOST:PORT. If you have, "
+        "that one does not answer: try again in 15 s, when this one may have taken over"
+    ),
     NotUnderstood: "--coordinator HOST:PORT or RAFLORA_COORDINATOR names another one",
     DatabaseAway: "start it, or correct store.journal",
     NothingPublished: "`raflora status` says what the federation waits for",
@@ -78,7 +82,7 @@ def exit_code_of(error: RafloraError) -> ExitCode:
             return ExitCode.USAGE
         case _ if error.reason in _OF_THIS_SITE or getattr(error, "word", "") in _OF_THIS_SITE:
             return ExitCode.USAGE
-        case Unavailable():
+        case Unavailable() | StoreAway():
             return ExitCode.UNREACHABLE
         case Failed() | CorruptTransfer() | CorruptStore() | StorageFailed():
             return ExitCode.FAILED

@@ -32,6 +32,7 @@
       UploadTakenOver             upload_taken_over      a newer stream of this client carries the upload on
       TooBusy                     too_busy               a limit is reached; try again later
         QuotaExceeded             quota_exceeded         an organisation has used up what it was given for now
+        StoreAway                 store_away             the federation's object store is gone, full or refuses
       NothingPublished            nothing_published      there is no adapter yet
         NoBestAdapter             no_best_adapter        no evaluation was counted yet, so no adapter is the best
       Unavailable                 unavailable            the other side cannot be reached
@@ -260,6 +261,12 @@ class TooBusy(RafloraError):
 
     code = "RESOURCE_EXHAUSTED"
     reason = "too_busy"
+
+
+class StoreAway(TooBusy):
+    """The federation's object store is gone, full or refuses; it is waited out like a full disk."""
+
+    reason = "store_away"
 
 
 class QuotaExceeded(TooBusy):

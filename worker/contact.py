@@ -52,17 +52,19 @@ class Contact:
         self._lost_since: float | None = None
         self._said_at = 0.0
         self._why = ""
+        self._has_answered = False  # the last time, that it is busy
 
     def made(self) -> None:
         """The coordinator has answered."""
         touch_alive(self._state_dir, self._clock.wall_time())
         if self._lost_since is not None:
-            log.info("the coordinator is back", after_seconds=round(self._clock.now() - self._lost_since, 1))
+            ending = "the coordinator goes on" if self._has_answered else "the coordinator is back"
+            log.info(ending, after_seconds=round(self._clock.now() - self._lost_since, 1))
             self._lost_since = None
 
     def lost(self, error: RafloraError) -> None:
         """It has not: says so at once, and then every so often."""
-        self._why = str(error)
+        self._why, self._has_answered = str(error), isinstance(error, TooBusy)
         if self._lost_since is None:
             self._lost_since = self._clock.now()
             self._remind(_LOOK if type(error) is Unavailable else "")

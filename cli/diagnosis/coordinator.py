@@ -112,12 +112,13 @@ def _journal_file(path: Path) -> Check:
 def _object_store(url: str) -> Check:
     """Only reads: whether the coordinator may write there, its start shows."""
     try:
-        bucket = Bucket(url, logs=False)
+        bucket = Bucket(url, logs=False, is_patient=False)
         bucket.connect()
         owner = bucket.read(OWNER_FILE)
     except RafloraError as error:
         return failed("store.blobs", str(error))
-    found = "holds a federation's adapters" if owner else "is empty; the first start claims it"
+    in_use = "holds a federation's adapters; the start checks that they are this one's"
+    found = in_use if owner else "is empty; the first start claims it"
     return ok("store.blobs", f"{url} answers and {found}")
 
 

@@ -19,6 +19,7 @@ from raflora.common.errors import (
     RafloraError,
     Revoked,
     StorageFailed,
+    StoreAway,
     TooBusy,
     Unavailable,
     WrongOffset,
@@ -30,6 +31,8 @@ from raflora.coordinator.quiet import Quiet
 log = structlog.get_logger()
 MAX_MESSAGE_CHARS = 600  # at most 12 bytes each as gRPC escapes them: under its 8 KiB of trailers
 _SHUT_OUT = (NotAuthenticated, NotAllowed, Revoked, BadJoinToken)
+_OF_SITES = "/raflora.v1.FederationService/"
+_STORE_AWAY = "the federation's object store is away or full; nothing is lost, and its operator is told what to mend"
 _Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted when this runs
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Refuse: TypeAlias = Callable[[_Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
@@ -77,6 +80,8 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
         if isinstance(error, StorageFailed):
             self._end_with(error)
             error = Unavailable("the coordinator is ending: its disk failed; ask again later")
+        if isinstance(error, StoreAway) and method.startswith(_OF_SITES):
+            error = StoreAway(_STORE_AWAY)  # its own words are advice about the coordinator's settings
         if not isinstance(error, RafloraError):
             await _abort_unknown(context, error, method)
             return

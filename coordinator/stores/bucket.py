@@ -19,7 +19,7 @@ from uuid import uuid4
 
 import structlog
 
-from raflora.common.errors import ConfigError, CorruptStore, TooBusy
+from raflora.common.errors import ConfigError, CorruptStore, StoreAway
 from raflora.coordinator.stores.signing import Signer
 
 if TYPE_CHECKING:
@@ -48,14 +48,15 @@ log = structlog.get_logger()
 class Bucket:
     """One prefix of a bucket. Blocking, and safe to call from several threads.
 
-    Whatever keeps the store from answering is a TooBusy: it may be back the next time.
+    Whatever keeps the store from answering is a StoreAway: it may be back the next time.
     """
 
-    def __init__(self, url: str, *, logs: bool = True) -> None:
-        """Of a command that tells its errors itself, `logs` is False."""
+    def __init__(self, url: str, *, logs: bool = True, is_patient: bool = True) -> None:
+        """Of a command that tells its errors itself, `logs` is False; who is not patient asks once, and briefly."""
         self.url = url
         self.trouble = ""  # why the store did not do what it was asked last, and what to do about it
         self._logs = logs
+        self._is_patient = is_patient
         self._rests_until = 0.0
         self._asked_at: dict[int, float] = {}  # by thread: since when it waits for an answer
 
@@ -72,8 +73,9 @@ class Bucket:
             raise ConfigError('store.blobs needs more: pip install "raflora[store]"') from None
         name, _, prefix = self.url.removeprefix("s3://").partition("/")
         # Credentials, region and endpoint come from the environment, which obstore reads itself.
-        bounds = {"timeout": f"{REQUEST_SECONDS:g}s", "connect_timeout": f"{_CONNECT_SECONDS:g}s"}
-        return S3Store(name, prefix=prefix, config=bounds, retry_config={"max_retries": _RETRIES})  # type: ignore[arg-type]
+        seconds, retries = (REQUEST_SECONDS, _RETRIES) if self._is_patient else (SLOW_SECONDS, 0)
+        bounds = {"timeout": f"{seconds:g}s", "connect_timeout": f"{_CONNECT_SECONDS:g}s"}
+        return S3Store(name, prefix=prefix, config=bounds, retry_config={"max_retries": retries})  # type: ignore[arg-type]
 
     @cached_property
     def signer(self) -> Signer:
@@ -146,7 +148,7 @@ class Bucket:
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
         if time.monotonic() < self._rests_until:
-            raise TooBusy(self.trouble)
+            raise StoreAway(self.trouble)
         self._asked_at[threading.get_ident()] = time.monotonic()
         try:
             answer = request()
@@ -158,7 +160,7 @@ class Bucket:
             self.trouble = trouble
             if meaning == _UNREACHED:
                 self._rests_until = time.monotonic() + REST_SECONDS
-            raise TooBusy(trouble) from None  # what obstore says may name keys
+            raise StoreAway(trouble) from None  # what obstore says may name keys
         finally:
             del self._asked_at[threading.get_ident()]
         if self.trouble and self._logs:

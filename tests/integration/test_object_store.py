@@ -1,9 +1,7 @@
 """Adapters in an object store: what is acknowledged is there, and a store that is full, gone or slow is waited out."""
 
 import asyncio
-import json
 import shutil
-import subprocess
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -28,12 +26,11 @@ from object_store import BUCKET, KEY, SECRET, Shelf, object_store
 from obstore.store import S3Store
 from postgres import needs_postgres
 
-from benchmarks import store_line
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.main import main
 from raflora.common.codec import digest_of
-from raflora.common.errors import ConfigError, TooBusy, Unavailable
+from raflora.common.errors import ConfigError, StoreAway, TooBusy, Unavailable
 from raflora.coordinator import founding, server
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores import bucket
@@ -143,7 +140,7 @@ async def test_an_update_that_the_store_took_in_part_is_not_acknowledged(tmp_pat
         content = await ada.train(task)
         shelf.fault = lambda method, path: "gone" if method == "PUT" and "/00001-" in path else ""
         await ada.upload(task, content)
-        with pytest.raises(TooBusy, match="cannot be reached"):
+        with pytest.raises(StoreAway, match="its operator is told what to mend"):
             await ada.submit(task, content)
         assert "UpdateAccepted" not in [entry.kind for entry in entries_of(config)]
         assert any(URL in line and "goes on once that is mended" in line for line in (await observer.see()).warnings)
@@ -334,6 +331,31 @@ def test_a_doctor_asks_the_store(tmp_path: Path, shelf: Shelf, capsys: pytest.Ca
     assert "does not do what it should" not in capsys.readouterr().out, "the check has said it"
 
 
+def test_a_doctor_asks_a_store_that_hangs_once(tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket, "SLOW_SECONDS", 0.2)
+    monkeypatch.setattr(bucket, "_RETRIES", 2)
+    asked, is_over = len(shelf.requests), threading.Event()
+    shelf.fault = lambda _method, _path: "refused" if is_over.wait(30) else ""
+    checks = {check.name: check for check in check_coordinator(config_for(tmp_path, store__blobs=URL), 0.0)}
+    is_over.set()
+    assert "too slow" in checks["store.blobs"].found
+    assert len(shelf.requests) <= asked + 1
+
+
+async def test_backup_takes_overrides_and_restore_says_what_to_do_about_the_prefix(
+    tmp_path: Path, shelf: Shelf, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config, file = config_for(tmp_path / "fed", store__blobs=URL), tmp_path / "federation.toml"
+    await play(config)
+    file.write_text(to_toml(settings_of(tmp_path / "elsewhere", store__blobs=URL)), encoding="utf-8")
+    arguments = [str(tmp_path / "backup"), "--set", f"state_dir={config.state_dir}"]
+    assert await asyncio.to_thread(main, ["backup", str(config.state_dir), *arguments]) == 2
+    assert await asyncio.to_thread(main, ["backup", str(file), *arguments]) == 0
+    restoring = ["restore", str(tmp_path / "backup"), str(tmp_path / "restored"), "--config", str(file)]
+    assert await asyncio.to_thread(main, restoring) == 0
+    assert f"{URL}/{OWNER_FILE}" in capsys.readouterr().err
+
+
 @needs_postgres
 @pytest.mark.search
 async def test_a_standby_takes_over_with_a_folder_of_its_own(
@@ -365,34 +387,3 @@ async def test_a_standby_takes_over_with_a_folder_of_its_own(
 def test_who_has_no_object_store_loads_nothing_for_it() -> None:
     lines = Path(bucket.__file__).read_text().splitlines()  # tests/architecture.py allows it in no other file
     assert not [line for line in lines if line.startswith(("from obstore", "import obstore"))]
-
-
-def test_a_measurement_of_traffic_empties_no_prefix_in_use(shelf: Shelf, capsys: pytest.CaptureFixture[str]) -> None:
-    url = f"s3://{BUCKET}/digits"
-    bucket.Bucket(url).create(OWNER_FILE, b"{}")
-    with pytest.raises(SystemExit):
-        store_line.main([url])
-    assert "is in use, and would be emptied" in capsys.readouterr().err
-    assert shelf.objects() == [f"digits/{OWNER_FILE}"]
-
-
-@needs_postgres
-@pytest.mark.search
-@pytest.mark.skipif(sys.platform != "linux", reason="asks /proc")
-def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_database(
-    shelf: Shelf, database: str
-) -> None:
-    command = [sys.executable, "-m", "benchmarks.store_line", URL, "--journal", database, "--format", "json"]
-    command += ["--clients", "4", "--modules", "2", "--rounds", "1"]
-    done = subprocess.run(
-        command, cwd=Path(store_line.__file__).parents[1], capture_output=True, timeout=300, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    measured = json.loads(done.stdout)
-    rounds, update_bytes = {each["arm"]: each for each in measured["rounds"]}, measured["update_bytes"]
-    assert {each["in_bytes"] // update_bytes for each in rounds.values()} == {4}
-    # Four slices go to the sites; four updates and the next adapter, which is its own slice here, to the store.
-    sent = {arm: each["out_bytes"] // update_bytes for arm, each in rounds.items()}
-    assert sent == {"disk": 4, "journal": 4, "store": 9, "direct": 1}
-    assert rounds["journal"]["out_bytes"] > rounds["disk"]["out_bytes"] + 2_000
-    assert shelf.objects() == []

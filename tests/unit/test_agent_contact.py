@@ -66,6 +66,12 @@ async def test_an_outage_is_told_at_once_then_every_thirty_seconds_then_its_end(
     assert logs[-1]["after_seconds"] == 121
 
 
+async def test_a_coordinator_that_was_only_busy_is_not_said_to_be_back(tmp_path: Path) -> None:
+    with capture_logs() as logs:
+        await Contact(tmp_path, Hands().clock).insist(failing(TooBusy("no room")))
+    assert [line["event"] for line in logs] == ["no room; trying again", "the coordinator goes on"]
+
+
 async def test_the_log_is_never_silent_for_longer_than_that_also_within_a_pause(tmp_path: Path) -> None:
     hands, said_at = Hands(), list[float]()
 

@@ -69,6 +69,8 @@ def test_advice_stands_beside_warnings_that_have_none() -> None:
         advice_for("ranks 9-16 had at most one client in each of the last 3 rounds: let more clients take part") == ""
     )
     assert advice_for("something new") == ""
+    assert "disk space" in advice_for("round 3 is closed but not yet published: no room is left")
+    assert advice_for("round 3 is closed but not yet published: the object store s3://b/p is full: make room") == ""
 
 
 def test_of_many_sites_a_round_keeps_the_range() -> None:
