@@ -33,7 +33,7 @@ MAX_BATCH = 64  # requests that share one commit
 # Turns of the event loop in which calls on their way may still join a batch. They take a tenth of a millisecond if
 # nobody comes; a commit takes a millisecond and more, and of two workers that end together one would wait for two.
 _GATHERING_TURNS = 10
-SNAPSHOT_EVERY = 500  # events; bounds the replay at start
+SNAPSHOT_EVERY = 500  # events at least; a start replays those after the last one
 # A large state is written more seldom, or a round would write the square of its cohort. To replay an event takes about
 # as long as to read so much of a snapshot.
 SNAPSHOT_BYTES_PER_EVENT = 2000

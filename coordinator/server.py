@@ -36,6 +36,7 @@ from raflora.coordinator.servicers.identity import IdentityServicer
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.coordinator.servicers.metrics import Meter, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
+from raflora.coordinator.standby import Place
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.bucket import REST_SECONDS, Bucket
 from raflora.coordinator.stores.cached import CachedBlobs
@@ -153,7 +154,7 @@ async def _run(
     try:
         replayed = quarters.replayed if quarters else replay(config.name, journal)
         if config.store.blobs:
-            stocking = _in_object_store(config, replayed.state, folder, owner)
+            stocking = _in_object_store(config, replayed.state, folder, owner, place)
             stocked = await unless(given.stopping or asyncio.Event(), stocking, place)
             if stocked is None:
                 return
@@ -226,7 +227,9 @@ async def _serve(
             await asyncio.to_thread(trackers.close)
 
 
-async def _in_object_store(config: CoordinatorConfig, state: State, folder: Path, owner: Owner) -> FileBlobs:
+async def _in_object_store(
+    config: CoordinatorConfig, state: State, folder: Path, owner: Owner, place: Place | None
+) -> FileBlobs:
     """Blobs that a coordinator elsewhere finds too. Waits for the store if only that has the manifest.
 
     Raises ConfigError without obstore, or if another federation lives there, or the one that this is a copy of.
@@ -235,7 +238,7 @@ async def _in_object_store(config: CoordinatorConfig, state: State, folder: Path
     bucket.connect()
     here = f"{socket.gethostname()}:{config.state_dir.absolute()}"
     owner = Owner(config.name, owner.journal or here, state.copy_id)
-    blobs = CachedBlobs(folder / "blobs", bucket, owner, digest)
+    blobs = CachedBlobs(folder / "blobs", bucket, owner, digest, place.check if place else lambda: None)
     with suppress(TooBusy):  # then it is done when the store is back
         await asyncio.to_thread(blobs.claim)
     quiet = Quiet()

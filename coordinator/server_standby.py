@@ -47,7 +47,7 @@ class Quarters:
 
     folder: Path  # nobody else writes there
     place: Place
-    replayed: Replayed  # when the place was taken: nobody else has written since
+    replayed: Replayed  # when the place was taken: nobody else writes while it is held
 
     async def tidy(self, state_dir: Path) -> None:
         """Removes what the ones before have left, as soon as they have gone."""

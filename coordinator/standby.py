@@ -81,6 +81,11 @@ class Place:
             if self._doubt:
                 raise OnStandby(self._doubt)
 
+    def check(self) -> None:
+        """The same for a thread."""
+        if doubt := self._doubted():
+            raise OnStandby(doubt)
+
     def hang_up(self) -> None:
         """Ends whatever waits for the server."""
         self._seat.lines.hang_up()

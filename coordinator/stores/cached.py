@@ -7,7 +7,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -31,12 +31,23 @@ log = structlog.get_logger()
 class CachedBlobs(FileBlobs):
     """See FileBlobs. What the store cannot do now is a TooBusy, as on a full disk."""
 
-    def __init__(self, root: Path, bucket: Bucket, owner: Owner, manifest_digest: str) -> None:
-        """`manifest_digest` is what the journal says at the start; empty: the federation is not founded."""
+    def __init__(
+        self,
+        root: Path,
+        bucket: Bucket,
+        owner: Owner,
+        manifest_digest: str,
+        check_first: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`manifest_digest` is what the journal says at the start; empty: the federation is not founded.
+
+        Of several coordinators, `check_first` raises Unavailable unless this one is the first.
+        """
         super().__init__(root)
         self._bucket = bucket
         self._owner = owner
         self._manifest_digest = manifest_digest
+        self._check_first = check_first
         self._is_claimed = False
         self._lock = threading.Lock()  # guards what follows; never held while waiting for the store
         self._objects: dict[str, set[str]] = {}  # by digest: what is known to lie in the store
@@ -76,6 +87,8 @@ class CachedBlobs(FileBlobs):
         """
         self.claim()
         listed = self._bucket.objects()
+        # After the listing: what is known here and not needed gets deleted, and a successor's objects must not be.
+        self._check_first()
         with self._lock:
             for digest, names in listed.items():
                 self._objects.setdefault(digest, set()).update(names)

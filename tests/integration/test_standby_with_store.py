@@ -1,0 +1,48 @@
+"""A coordinator that has lost the first place harms nothing that its successor keeps in the object store."""
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sql
+from coordinators import clients_of, config_of, serving
+from object_store import BUCKET, object_store
+from postgres import needs_postgres
+
+from raflora.common.errors import NotFirst
+from raflora.coordinator.server import run_coordinator
+from raflora.coordinator.stores.bucket import Bucket, new_copy
+from raflora.coordinator.stores.seat import Seat
+
+URL = f"s3://{BUCKET}/digits"
+END_FIRST_PLACE = (
+    "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks WHERE locktype = 'advisory'"
+    " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+)
+
+
+@needs_postgres
+async def test_who_loses_the_place_while_it_starts_deletes_no_update_of_its_successor(
+    tmp_path: Path, database: str
+) -> None:
+    config = config_of(tmp_path, store__journal=database, store__blobs=URL, rounds__min_clients=2)
+    (update,), terms = new_copy("ab" * 32, 1), []
+    server = sql.create_engine(database, isolation_level="AUTOCOMMIT", poolclass=sql.NullPool)
+    with object_store() as shelf, closing(Seat(database, config.name, "successor")) as successor:
+
+        def take_over_before_the_listing(method: str, path: str) -> str:
+            if (method, path.strip("/")) == ("GET", BUCKET) and not terms:
+                Bucket(URL).create(update, b"x")
+                while not any(terms):  # the first one may take its place back before the successor asks
+                    with server.connect() as connection:
+                        connection.exec_driver_sql(END_FIRST_PLACE)
+                    terms.append(successor.take(1.0))
+            return ""
+
+        async with serving(config) as address, clients_of(address, {"ada": 2}):
+            pass  # founded
+        shelf.fault = take_over_before_the_listing
+        with pytest.raises(NotFirst):
+            await asyncio.wait_for(run_coordinator(config), 60)
+        assert f"digits/{update}" in shelf.objects()
