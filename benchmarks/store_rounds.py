@@ -38,6 +38,7 @@ ENDPOINT = "AWS_ENDPOINT_URL"
 _SITE = b"User-Agent: Python-urllib"  # a worker at the store, and not the coordinator
 _HEARTBEAT_SECONDS = 10.0  # what a coordinator asks for, unless leases are very short
 _POSTGRES_PORT = 5432
+_LOOK_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,7 @@ class RoundCost:
     seconds: float
     fetching_seconds: float  # of them, until every client has its slice
     cpu_seconds: float  # with its helper processes
-    peak_mib: float
+    peak_mib: float  # without them
     in_bytes: int  # from sites, store and database
     out_bytes: int
     repeated_calls: int  # that a client had to make again
@@ -145,6 +146,8 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
         coordinator = Coordinator(folder / "coordinator", settings | {"name": f"line-{uuid4().hex}", "store": store})
         stack.push(coordinator)
         await asyncio.to_thread(coordinator.start)  # the relays that it needs are ours
+        watching = await stack.enter_async_context(asyncio.TaskGroup())
+        stack.callback(watching.create_task(_watch(coordinator)).cancel)
         address = await stack.enter_async_context(relayed(coordinator.address, there=inward, back=outward))
         clients = [StandIn(address, f"site-{i}", RANK, folder / f"site-{i}") for i in range(federation.clients)]
         await stack.enter_async_context(closing(clients))
@@ -166,6 +169,13 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
             out_bytes=outward.passed_bytes - before[1],
             repeated_calls=sum(site.contact.losses for site in sites) - before[2],
         )
+
+
+async def _watch(coordinator: Coordinator) -> None:
+    """Ends the measurement with the coordinator, for which its clients would wait for ever."""
+    while True:
+        coordinator.check_running()
+        await asyncio.sleep(_LOOK_SECONDS)
 
 
 def _updates(folder: Path, federation: Federation, number: int) -> list[Payload]:

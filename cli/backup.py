@@ -76,8 +76,8 @@ def restore(
     _tell(restored, format, f"{plain(str(state_dir))}: restored, {_sentence(restored)}")
     if store.blobs:
         hint(
-            f"give store.blobs a prefix of its own, or remove {plain(store.blobs)}/{OWNER_FILE} if the coordinator "
-            "that was backed up is gone for good: the two cannot share it"
+            f"if {plain(store.blobs)} is the prefix of the coordinator that was backed up, give store.blobs another, "
+            f"or remove {plain(store.blobs)}/{OWNER_FILE} if that one is gone for good: the two cannot share it"
         )
     if authority is not None:
         hint(

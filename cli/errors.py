@@ -68,6 +68,7 @@ _ADVICE: Mapping[type[RafloraError], str] = {
     UnknownClient: "`raflora clients` lists them",
     WrongRank: "choose a rank in that range",
     TooBusy: "try again in a minute",
+    StoreAway: "then run the command again",
     CorruptTransfer: "run the command again",
 }
 

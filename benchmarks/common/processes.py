@@ -171,6 +171,11 @@ class Coordinator:
         self._program = Program((*self._command, str(file)), log, environment=one_thread, answers=False)
         self.address = self._listening()
 
+    def check_running(self) -> None:
+        """Raises ProgramFailed if it has ended."""
+        if self._running.has_ended:
+            raise self._running.complaint("has ended")
+
     def stop(self) -> None:
         """SIGTERM, and its end."""
         self._running.signal(signal.SIGTERM)

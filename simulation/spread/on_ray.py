@@ -125,7 +125,7 @@ def connected(address: str) -> Any:
         if found := _as_ray_finds(ray, address):
             _check_reachable(found)
         ray.init(address=address, namespace="raflora", log_to_driver=False, logging_level=logging.ERROR)
-        # Or pages of a dead node's log bury our own line about it. Ray has no public switch.
+        # All that Ray would print here: pages of a dead node's log bury our line about it. There is no public switch.
         ray._private.worker._worker_logs_enabled = False
     except (ConnectionError, RuntimeError, ValueError) as error:
         reason = str(error).strip().splitlines()[0]

@@ -40,7 +40,7 @@ def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_data
     command = [sys.executable, "-m", "benchmarks.store_line", URL, "--journal", database, "--format", "json"]
     command += ["--clients", "4", "--modules", "2", "--rounds", "1"]
     done = subprocess.run(
-        command, cwd=Path(store_line.__file__).parents[1], capture_output=True, timeout=300, check=False
+        command, cwd=Path(store_line.__file__).parents[1], capture_output=True, timeout=240, check=False
     )
     assert done.returncode == 0, done.stderr
     measured = json.loads(done.stdout)

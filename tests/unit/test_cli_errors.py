@@ -5,7 +5,15 @@ import pytest
 from raflora.cli.connection import Connection
 from raflora.cli.errors import ExitCode, Failed, Refused, exit_code_of, sentence_of
 from raflora.common.channel import Tls
-from raflora.common.errors import ConfigError, CorruptTransfer, NothingPublished, RafloraError, StaleRound, Unavailable
+from raflora.common.errors import (
+    ConfigError,
+    CorruptTransfer,
+    NothingPublished,
+    RafloraError,
+    StaleRound,
+    StoreAway,
+    Unavailable,
+)
 from raflora.common.settings import coordinator_address
 
 
@@ -14,6 +22,7 @@ from raflora.common.settings import coordinator_address
     [
         (ConfigError("x"), ExitCode.USAGE),
         (Unavailable("x"), ExitCode.UNREACHABLE),
+        (StoreAway("x"), ExitCode.UNREACHABLE),
         (StaleRound("x"), ExitCode.REFUSED),
         (Refused("x"), ExitCode.REFUSED),
         (CorruptTransfer("x"), ExitCode.FAILED),
