@@ -277,7 +277,8 @@ def test_a_head_that_is_trained_whole_learns(tmp_path: Path, dtype: str, monkeyp
     assert (after[0] != before).any()
     # Of the whole change: AdamW makes much of the rounding of a single small gradient, and that differs by processor.
     apart = np.linalg.norm(after[0] - after[1]) / np.linalg.norm(after[0] - before)
-    assert apart < (1e-4 if dtype == "float32" else 2e-2)
+    assert apart < (1e-4 if dtype == "float32" else 1e-2)
+    np.testing.assert_allclose(*after, atol=1e-3 if dtype == "float32" else 2e-3)
 
 
 def test_a_gpu_needs_no_c_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
