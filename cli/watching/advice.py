@@ -15,13 +15,22 @@ _ADVICE = (
     ("ranks ", _NOBODY),
     ("rank ", _NOBODY),
 )
-_SAYS_WHAT_TO_DO = (": found ", ": let ", "; let ", "; look at ", ": give ", ": start ", ": set ", "`raflora ")
-_OF_THE_STORE = "the object store "  # says what to do, whatever it keeps from happening
+_SAYS_WHAT_TO_DO = (
+    ": found ",
+    ": let ",
+    "; let ",
+    "; look at ",
+    ": give ",
+    ": start ",
+    ": set ",
+    "`raflora ",
+    "the object store ",
+)
 
 
 def advice_for(warning: str) -> str:
     """What to do; nothing if the warning says it."""
-    if _OF_THE_STORE in warning or any(words in warning for words in _SAYS_WHAT_TO_DO):
+    if any(words in warning for words in _SAYS_WHAT_TO_DO):
         return ""
     return next((advice for beginning, advice in _ADVICE if warning.startswith(beginning)), "")
 
