@@ -21,8 +21,8 @@ from matplotlib.ticker import PercentFormatter
 from raflora.simulation.report.plotting import FAINT, INK, PAPER, new_figure
 
 TITLES = {
-    "raflora": "raFLoRA: a rank is averaged over its owners",
-    "flexlora": "FlexLoRA: a rank is averaged over everybody",
+    "raflora": "raFLoRA: average over the sites that train a rank",
+    "flexlora": "FlexLoRA: average over all sites",
 }
 # Viridis from its dark end: even steps of lightness, told apart without colour vision, too.
 LOWEST_SHADE, HIGHEST_SHADE = 0.12, 0.95
