@@ -5,7 +5,7 @@ common`, or a look whether there is a `cli`, finds nothing, as if raflora were n
 """
 
 import sys
-from collections.abc import Container
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
@@ -13,35 +13,35 @@ _MACHINERY = frozenset({"_frozen_importlib", "importlib._bootstrap", "importlib"
 _ASKED_FOR = ("name", "mod_name")  # what it calls the module in question
 
 
-def means_ours(package: str, moved: Container[str]) -> bool:
-    """Call it from a finder. `moved`: parts that have another name today."""
+def means_ours(package: str, current_path: Callable[[str], str]) -> bool:
+    """Call it from a finder. `current_path` maps an old module path to the current one."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_globals.get("__name__") not in _MACHINERY:
         frame = frame.f_back  # the finder's own
     home = ""
     while frame is not None and frame.f_globals.get("__name__") in _MACHINERY:
         # `import common.errors` imports `common` first, and further up stands what it is for.
-        if any(_is_part(frame.f_locals.get(word), package, moved) for word in _ASKED_FOR):
+        if any(_is_part(frame.f_locals.get(word), package, current_path) for word in _ASKED_FOR):
             return True
         home, frame = str(frame.f_globals["__name__"]), frame.f_back
     is_statement = home in ("_frozen_importlib", "importlib._bootstrap")
-    return is_statement and frame is not None and _says_so(frame, package, moved)
+    return is_statement and frame is not None and _says_so(frame, package, current_path)
 
 
-def _is_part(name: object, package: str, moved: Container[str]) -> bool:
+def _is_part(name: object, package: str, current_path: Callable[[str], str]) -> bool:
     if not isinstance(name, str) or not name.startswith(f"{package}."):
         return False
-    place = Path(__file__).parent.joinpath(*name.split("."))
-    return name in moved or place.is_dir() or place.with_name(f"{place.name}.py").is_file()
+    place = Path(__file__).parent.joinpath(*current_path(name).split("."))
+    return place.is_dir() or place.with_name(f"{place.name}.py").is_file()
 
 
-def _says_so(frame: FrameType, package: str, moved: Container[str]) -> bool:
+def _says_so(frame: FrameType, package: str, current_path: Callable[[str], str]) -> bool:
     """Whether the code around a bare `import common` imports more of ours."""
     names = frame.f_code.co_names
     if "raflora" in frame.f_globals or any(name.partition(".")[0] == "raflora" for name in names):
         return True
     parts = (f"{package}.{name}" for name in _imported_from(frame))
-    return any(_is_part(name, package, moved) for name in (*names, *parts))
+    return any(_is_part(name, package, current_path) for name in (*names, *parts))
 
 
 def _imported_from(frame: FrameType) -> tuple[str, ...]:

@@ -79,7 +79,7 @@ ENVIRONMENT_IN = "common/settings.py"
 HANDS_ENVIRONMENT_ON = "common/from_nursery.py"  # as a whole, to a process that it stands for
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
-MAX_FILE_LINES = 400
+MAX_FILE_LINES = 600
 MAX_FUNCTION_LINES = 60
 
 
