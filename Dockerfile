@@ -1,13 +1,12 @@
-# One file, two images:
-#   docker build --target coordinator -t raflora-coordinator .     the server and the command line, without torch
+# This file builds two images:
+#   docker build --target coordinator -t raflora-coordinator .     the coordinator and the CLI, without torch
 #   docker build --target worker      -t raflora-worker .          the same plus torch, transformers and PEFT
 #
-# TORCH is what pip installs as torch, TORCH_INDEX the package index it comes from (unset: pip's own), for
-# a build of torch that fits your driver or that has no CUDA at all. MORE names further packages of the worker, such as
-# bitsandbytes for 4-bit base models.
+# To get a torch build that matches your driver, or one without CUDA, set TORCH (the pip requirement) and TORCH_INDEX
+# (its package index; default: pip's). MORE lists additional packages for the worker, such as bitsandbytes for QLoRA.
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 
-# --- what is common: a virtual environment with the coordinator's dependencies
+# --- shared by both images: a virtual environment with the coordinator's dependencies
 FROM ${PYTHON_IMAGE} AS dependencies
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PATH=/opt/raflora/bin:$PATH
 WORKDIR /source
@@ -17,7 +16,7 @@ RUN python3 -m venv /opt/raflora \
     && python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['dependencies'], sep='\n')" > /tmp/requirements.txt \
     && pip install --quiet --constraint constraints.txt --requirement /tmp/requirements.txt
 
-# --- the project itself, in a stage of its own so that a change of code keeps the layers above
+# --- the project itself, in a separate stage so that a code change does not invalidate the layers above
 FROM dependencies AS coordinator-build
 COPY README.md LICENSE ./
 COPY proto proto
@@ -46,7 +45,7 @@ EXPOSE 7070
 HEALTHCHECK --interval=10s --timeout=30s --start-period=30s --retries=3 CMD ["raflora", "health"]
 CMD ["coordinator", "--config", "/etc/raflora/federation.toml"]
 
-# --- the worker: torch first and alone, then the rest without letting pip choose another torch
+# --- the worker: torch is installed first, so that pip does not select a different build for the other packages
 FROM dependencies AS worker-dependencies
 ARG TORCH=torch==2.13.0
 ARG TORCH_INDEX=

@@ -1,9 +1,9 @@
-# Workers on the GPUs of this machine (needs the NVIDIA Container Toolkit):
+# Runs the workers on this machine's GPUs (needs the NVIDIA Container Toolkit):
 #
 #   docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build
 #
-# Docker gives each container of a service the same devices: here all workers share the first GPU, each with a model of its
-# own in its memory. With more GPUs write a service a GPU in a file of your own, and no containers of `worker` itself:
+# Docker gives all containers of a service the same devices, so all workers share the first GPU and each loads its own
+# copy of the model. To use more GPUs, write an override file with one service per GPU and no replicas of `worker`:
 #
 #   services:
 #     worker:
@@ -13,14 +13,14 @@
 #       environment: {RAFLORA__MODEL__DEVICE: cuda}
 #       deploy: {replicas: 1, resources: {reservations: {devices: [{driver: nvidia, device_ids: ["1"], capabilities: [gpu]}]}}}
 #
-# torch's default build fits current drivers. For another one, set RAFLORA_TORCH (for example torch==2.13.0+cu126)
-# and RAFLORA_TORCH_INDEX (the address of the wheel index that PyTorch's install page names for it).
+# The default torch build works with current drivers. For a different build, set RAFLORA_TORCH (for example
+# torch==2.13.0+cu126) and RAFLORA_TORCH_INDEX (the wheel index URL that PyTorch's install page gives for that build).
 version: "3.8"
 
 services:
   worker:
     environment:
-      RAFLORA__MODEL__DEVICE: cuda # a missing GPU is an error, not a slow worker
+      RAFLORA__MODEL__DEVICE: cuda # fail if there is no GPU, instead of falling back to the CPU
     deploy:
       resources:
         reservations:

@@ -1,21 +1,21 @@
-# A whole federation on one machine:
+# Runs a complete federation on one machine:
 #
-#   docker compose up --build                     a coordinator and five workers of ranks 2, 4, 8, 16, 32
-#   docker compose up --build --scale worker=8    eight workers; the cycle of ranks begins anew
+#   docker compose up --build                     start a coordinator and five workers with ranks 2, 4, 8, 16, 32
+#   docker compose up --build --scale worker=8    start eight workers; the ranks repeat
 #   docker compose exec coordinator raflora status
-#   docker compose logs web                       where the page is that shows it, with its login, and the metrics
-#   docker compose down --volumes                 forget it all; the next `up` begins a new federation
+#   docker compose logs web                       show the web dashboard's URL and login, and the metrics URL
+#   docker compose down --volumes                 delete all state; the next `up` starts a new federation
 #
-# Everybody shows a certificate: at its first start the coordinator makes an authority, and a join token that workers of
-# this machine read from the volume `join`. To let a worker of another machine in:
+# All connections use mutual TLS. At its first start, the coordinator creates a certificate authority (CA) and a join
+# token, which the local workers read from the volume `join`. To enroll a worker from another machine, run:
 #
 #   docker compose exec coordinator raflora site add clinic-a --folder /state/federation --coordinator HOST:7070
 #
-# (and publish the port to others than this machine, below; add HOST to server.identity.names in
-# examples/compose/federation.toml).
+# Also publish the port to other machines (see `ports` below), and add HOST to server.identity.names in
+# examples/compose/federation.toml.
 #
-# Debian's docker-compose 1.29 works as well. When the last round is over the workers end, the coordinator goes on
-# answering, and the adapter lies in the volume `adapter` as a PEFT folder.
+# Debian's docker-compose 1.29 also works. After the last round, the workers exit and the coordinator keeps serving
+# requests. The adapter is a PEFT folder in the volume `adapter`.
 version: "3.8"
 
 services:
@@ -36,8 +36,8 @@ services:
         && exec raflora coordinator --config /etc/raflora/federation.toml
     environment:
       RAFLORA_IDENTITY: /state/federation/operator # for `raflora status` in this container
-      no_grpc_proxy: coordinator # where Docker hands this machine's proxy on to containers
-      RAFLORA__ROUNDS__MIN_CLIENTS: ${RAFLORA_MIN_CLIENTS:-5} # to start with fewer workers than five
+      no_grpc_proxy: coordinator # in case Docker passes the host's proxy settings to containers
+      RAFLORA__ROUNDS__MIN_CLIENTS: ${RAFLORA_MIN_CLIENTS:-5} # lower it to start with fewer than five workers
     volumes:
       - ./examples/compose/federation.toml:/etc/raflora/federation.toml:ro
       - coordinator-state:/state
@@ -47,18 +47,18 @@ services:
     networks:
       - sites
       - operators
-    ports: # for this machine alone
+    ports: # published on localhost only
       - "127.0.0.1:${RAFLORA_PORT:-7070}:7070"
       - "127.0.0.1:${RAFLORA_METRICS_PORT:-9464}:9464"
     healthcheck:
       test: ["CMD", "raflora", "health"]
       interval: 5s
-      timeout: 30s # while five workers load torch at once
+      timeout: 30s # the check is slow while five workers import torch at once
       start_period: 30s
       retries: 6
     restart: on-failure
 
-  # The page in the browser, as somebody who may only look on. Its log says where to look.
+  # The web dashboard, with the read-only observer role. Its log shows the URL.
   web:
     image: raflora-coordinator
     init: true
@@ -68,7 +68,7 @@ services:
       coordinator:
         condition: service_healthy
     entrypoint: ["sh", "-ec"]
-    command: # in plain HTTP, for the port is published to this machine alone
+    command: # plain HTTP, because the port is published on localhost only
       - echo "metrics for Prometheus at http://127.0.0.1:${RAFLORA_METRICS_PORT:-9464}/metrics"
         && exec raflora web --identity=/look/identity --listen=0.0.0.0:7071 --plain-http
         --url=http://127.0.0.1:${RAFLORA_WEB_PORT:-7071}
@@ -81,7 +81,7 @@ services:
     ports:
       - "127.0.0.1:${RAFLORA_WEB_PORT:-7071}:7071"
     healthcheck:
-      disable: true # the image's own asks a coordinator
+      disable: true # the image's health check is for a coordinator
     restart: on-failure
 
   worker:
@@ -98,7 +98,7 @@ services:
     depends_on:
       coordinator:
         condition: service_healthy
-    # Each container takes the shard of the digits that its host name says; then it is a worker like any other.
+    # Each container selects a shard of the digits by its host name, then starts an ordinary worker.
     entrypoint: ["sh", "-ec"]
     command:
       - raflora digits /state/example --sample-for "$$HOSTNAME" > /dev/null && exec raflora worker --config /etc/raflora/worker.toml
@@ -107,7 +107,7 @@ services:
     volumes:
       - ./examples/compose/worker.toml:/etc/raflora/worker.toml:ro
       - join:/join:ro
-      # /state is an unnamed volume of each container: who it is and what it holds is no other worker's business.
+      # /state is an anonymous volume per container, so no worker can read another worker's identity or data.
     networks:
       - sites
     restart: on-failure
@@ -115,7 +115,7 @@ services:
       replicas: 5
 
 networks:
-  sites: # nothing on it reaches the outside
+  sites: # has no external access
     internal: true
   operators:
 

@@ -1,4 +1,4 @@
-# One worker for all federations of a site, on its GPU: a settings file for each in /etc/raflora/sites.
+# Runs all federations of a site on one GPU, with one settings file per federation in /etc/raflora/sites.
 #   docker compose -f sites.yml up -d
 services:
   worker:
@@ -10,7 +10,7 @@ services:
     volumes:
       - /etc/raflora:/etc/raflora:ro
       - /srv/raflora:/srv/raflora:ro
-      - state:/state # each file's state_dir is a folder in it
+      - state:/state # each settings file uses a subfolder as its state_dir
     deploy:
       resources:
         reservations:
@@ -19,7 +19,7 @@ services:
               count: 1
               capabilities: [gpu]
     healthcheck:
-      disable: true # the image's own looks at one worker
+      disable: true # the image's health check supports only a single worker
     restart: on-failure
 
 volumes:

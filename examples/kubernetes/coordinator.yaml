@@ -1,4 +1,4 @@
-# The coordinator: one pod, one volume that holds everything it knows, one port.
+# The coordinator: one pod, one volume that holds all its state, and one port.
 #   kubectl apply -f coordinator.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -8,23 +8,23 @@ data:
   federation.toml: |
     name = "cluster"
     state_dir = "/state/journal"
-    export_dir = "/state/adapter"        # the newest adapter as a PEFT folder
+    export_dir = "/state/adapter"        # the latest adapter as a PEFT folder
 
     [server]
     listen = "0.0.0.0:7070"
 
-    [server.identity]                    # certificates for everybody; made by the init container
+    [server.identity]                    # mutual TLS; the init container creates the folder
     folder = "/state/federation/authority"
-    names = ["raflora-coordinator", "fl.example.org", "localhost"]   # by which workers and people reach it
+    names = ["raflora-coordinator", "fl.example.org", "localhost"]   # the coordinator's host names
 
     [model]
-    base_model = "llama-3.2-3b"          # a name for people; every worker says where its copy is
+    base_model = "llama-3.2-3b"          # a display name; each worker sets its own model.path
     task = "causal-lm"
 
     [adapter]
     target_modules = ["q_proj", "v_proj"]
     global_rank = 64
-    download = "whole" # a site computes with the whole adapter, and trains its rank of it
+    download = "whole" # each site downloads the full adapter and trains its rank slice
     wire_dtype = "bfloat16"
 
     [rounds]
@@ -35,15 +35,15 @@ data:
 
     [aggregation]
     shrinkage = "sqrt-share"
-    max_change = 4.0                   # times what is usual; an update that changes more is clipped
+    max_change = 4.0                   # clip an update that exceeds this multiple of the typical change
 
     [training]
     learning_rate = 1e-4
     local_steps = 100
-    batch_size = 32                      # a multiple of every worker's number of processes
+    batch_size = 32                      # must be a multiple of each worker's number of processes
 ---
-# Workers of this cluster use the name raflora-coordinator. For workers elsewhere make it a LoadBalancer (plain TCP: a
-# proxy that opens TLS cannot stand in between) whose name is one of server.identity.names.
+# Workers in this cluster connect to raflora-coordinator. For external workers, make the Service a LoadBalancer whose
+# host name is in server.identity.names. Use plain TCP: a proxy that terminates TLS does not work.
 apiVersion: v1
 kind: Service
 metadata:
@@ -63,7 +63,7 @@ metadata:
   name: raflora-coordinator
 spec:
   serviceName: raflora-coordinator
-  replicas: 1                            # never more: one journal, one writer
+  replicas: 1                            # do not increase: the journal allows only one writer
   selector:
     matchLabels:
       app: raflora-coordinator
@@ -79,11 +79,11 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch   # the authority's key stays its owner's alone
+        fsGroupChangePolicy: OnRootMismatch   # keeps the CA key readable only by its owner
         seccompProfile:
           type: RuntimeDefault
       initContainers:
-        - name: authority                # does nothing where it was done before
+        - name: authority                # does nothing if the CA already exists
           image: raflora-coordinator:latest
           command: ["raflora", "init", "/state/federation", "--if-missing", "--federation", "cluster"]
           args: ["--name", "raflora-coordinator"]
@@ -101,7 +101,7 @@ spec:
           env:
             - name: RAFLORA_IDENTITY     # for `kubectl exec raflora-coordinator-0 -- raflora status`
               value: /state/federation/operator
-            - name: RAFLORA_COORDINATOR  # this pod: the Service leads to it only once `raflora health` has said yes
+            - name: RAFLORA_COORDINATOR  # not the Service, which routes here only after `raflora health` succeeds
               value: localhost:7070
           ports:
             - name: grpc

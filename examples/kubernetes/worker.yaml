@@ -1,15 +1,15 @@
-# One worker with two GPUs of one node. It only opens connections, to the coordinator; nothing has to reach it.
+# One worker with two GPUs on one node. It only connects outbound, to the coordinator.
 #   kubectl create secret generic clinic-a-token --from-file=token=clinic-a.token
 #   kubectl apply -f worker.yaml
-# For a second worker copy the file with another name, volume and token.
+# For a second worker, copy this file and change the name, the volume and the token.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: clinic-a
 data:
   worker.toml: |
-    name = "gpu-0"                       # not the pod's name, which is another one after every restart
-    rank = 16                            # the largest LoRA rank that one of the GPUs can train
+    name = "gpu-0"                       # a fixed name, because the pod's name changes with every restart
+    rank = 16                            # the largest LoRA rank that one GPU can train
     state_dir = "/state/worker-state"
 
     [coordinator]
@@ -24,12 +24,12 @@ data:
     test = "/data/test.jsonl"
 
     [launch]
-    processes = 2                        # as many as nvidia.com/gpu below
+    processes = 2                        # must match nvidia.com/gpu below
 
     [policy]
     max_rank = 16
 ---
-# The worker's key and certificate, and the list of what has left: must outlive the pod.
+# This volume holds the worker's key, certificate and egress log, so it must outlive the pod.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -45,10 +45,10 @@ kind: Job
 metadata:
   name: clinic-a
 spec:
-  backoffLimit: 20                       # a worker goes on where it was; with status 3 no retry helps
+  backoffLimit: 20                       # a restarted worker resumes; a retry cannot fix exit status 3
   podFailurePolicy:
     rules:
-      - action: FailJob                  # refused for good, or settings that cannot be read: its log says what to do
+      - action: FailJob                  # permanently rejected, or invalid settings; the log says what to do
         onExitCodes:
           containerName: worker
           operator: In
@@ -64,7 +64,7 @@ spec:
     spec:
       restartPolicy: Never
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 60  # to say goodbye
+      terminationGracePeriodSeconds: 60  # time to notify the coordinator
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -116,21 +116,21 @@ spec:
           secret:
             secretName: clinic-a-token
             defaultMode: 0440
-            optional: true               # it is used up at the first start; delete it then
-        - name: models                   # yours
+            optional: true               # the first start uses up the token; delete the secret afterwards
+        - name: models                   # you provide this claim
           persistentVolumeClaim:
             claimName: models
             readOnly: true
-        - name: data                     # yours
+        - name: data                     # you provide this claim
           persistentVolumeClaim:
             claimName: clinic-a-data
             readOnly: true
-        - name: shared-memory            # NCCL's, between the processes of a group; 64 MiB are too few
+        - name: shared-memory            # for NCCL within the process group; 64 MiB is not enough
           emptyDir:
             medium: Memory
             sizeLimit: 4Gi
 ---
-# Outbound only: nobody reaches the worker, and it reaches the coordinator and the name service alone.
+# Blocks all inbound traffic, and allows outbound traffic only to the coordinator's port and DNS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -143,7 +143,7 @@ spec:
   ingress: []
   egress:
     - ports:
-        - port: 7070                     # the coordinator, wherever it is; narrow it by `to:`
+        - port: 7070                     # the coordinator's port on any host; restrict it with `to:`
           protocol: TCP
     - ports:
         - port: 53

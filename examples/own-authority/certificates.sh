@@ -1,6 +1,7 @@
 #!/bin/sh
-# Certificates for a federation with [server.tls], in this folder: an authority, a coordinator, a worker and an operator.
-# What each must say: docs/security.md, "Certificates of your own authority".
+# Creates certificates in the current folder for a federation with [server.tls]: a certificate authority (CA), a
+# coordinator, a worker and an operator. For the required fields, see "Use your own certificate authority" in
+# docs/how-to/access-control.md.
 set -eu
 umask 077
 

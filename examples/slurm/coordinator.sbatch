@@ -1,5 +1,5 @@
 #!/bin/bash
-# The coordinator of a federation whose workers are jobs of the same cluster (workers.sbatch). No GPU, no torch.
+# Runs the coordinator for workers that are jobs on the same cluster (workers.sbatch). It needs no GPU and no torch.
 #SBATCH --job-name=raflora-coordinator
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
@@ -14,16 +14,16 @@ cd "${SLURM_SUBMIT_DIR:?submit it with sbatch}"
 : "${FED:?export FED=FOLDER, a folder on the shared disk}"
 node=$(hostname --fqdn)
 
-# Both do nothing where they were done before, so this job may be submitted again.
+# Both raflora commands are idempotent, so you can submit this job again.
 umask 077
 raflora init "$FED" --if-missing --federation cluster --name "$node"
 raflora site add workers --if-missing --workers 1000 --days 30 --folder "$FED" \
   --coordinator "$node:7070" --out "$FED/workers.token"
 
-# On a disk of this node's: the journal's write-ahead log does not work over a network file system (see the README).
+# Use a node-local disk: the journal's write-ahead log does not work on a network file system (see the README).
 state=${STATE:-/var/tmp/raflora-$USER/$(basename "$FED")}
-if [ -e "$FED/state/journal.sqlite" ]; then state=$FED/state; fi   # a federation that began there goes on there
-export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK   # srun does not take it over from the job by itself
+if [ -e "$FED/state/journal.sqlite" ]; then state=$FED/state; fi   # keep using an existing journal
+export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK   # srun does not inherit this value from the job
 exec srun --ntasks=1 raflora coordinator --config federation.toml \
   --set "server.identity.folder=$FED/authority" \
   --set "server.identity.names=[\"$node\"]" \

@@ -1,6 +1,6 @@
 #!/bin/bash
-# One worker with four GPUs of one node. Its processes are started by the worker itself ([launch] in worker.toml),
-# so Slurm starts one task.
+# Runs one worker with four GPUs on one node. The worker starts its own processes ([launch] in worker.toml),
+# so Slurm starts only one task.
 #SBATCH --job-name=raflora-worker
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
@@ -15,5 +15,5 @@ set -euo pipefail
 cd "${SLURM_SUBMIT_DIR:?submit it with sbatch}"
 
 export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
-# As a step of Slurm's, because --signal goes to steps: the worker says goodbye before the time is over.
+# Run as a job step, because --signal is sent to steps. The worker can then shut down cleanly before the time limit.
 exec srun --ntasks=1 raflora worker --config worker.toml

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Eight workers of one federation as a job array; worker number N holds the shard train-N.jsonl.
+# Runs eight workers of one federation as a job array. Worker N trains on the shard train-N.jsonl.
 #SBATCH --job-name=raflora-workers
 #SBATCH --array=0-7
 #SBATCH --nodes=1
@@ -18,7 +18,7 @@ cd "${SLURM_SUBMIT_DIR:?submit it with sbatch}"
 : "${SHARDS:=$FED/shards}"
 number=${SLURM_ARRAY_TASK_ID:?submit it with sbatch, as an array}
 
-# The worker waits for its coordinator, but the token must be there.
+# The worker waits for the coordinator by itself, but the token file must exist before the worker starts.
 for _ in $(seq 120); do
   [[ -s "$FED/workers.token" ]] && break
   sleep 5
@@ -26,7 +26,7 @@ done
 
 mkdir -p "$FED/workers"
 export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
-# The name and the folder are the number's, so a job that is queued again is the same client.
+# The name and the state folder depend on the array index, so a requeued job resumes as the same client.
 exec srun --ntasks=1 raflora worker --config array-worker.toml \
   --set "name=gpu-$number" \
   --set "state_dir=$FED/workers/$number" \
