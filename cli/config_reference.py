@@ -12,6 +12,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any, Literal, TypeAlias, Union, get_args, get_origin
 
+from cyclopts import App
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
@@ -26,6 +27,7 @@ OVERRIDES = (
     f"`{ENVIRONMENT_PREFIX}SECTION__KEY` (at the top level `{ENVIRONMENT_PREFIX}KEY`)."
 )
 Told: TypeAlias = Mapping[type[Section], str]  # where a section's keys are explained, as Markdown
+app = App(name="config", help="Prints every setting of a role: key, type, default, meaning.")
 
 
 @dataclass(frozen=True)
@@ -162,3 +164,19 @@ def _sentence(text: str | None) -> str:
 
 def _cell(text: str) -> str:
     return text.replace("|", "\\|")
+
+
+@app.command
+def coordinator() -> None:
+    """Prints the settings of `raflora coordinator`."""
+    from raflora.coordinator.config import CoordinatorConfig  # noqa: PLC0415 - the coordinator's reference needs no worker
+
+    print(reference(CoordinatorConfig), end="")
+
+
+@app.command
+def worker() -> None:
+    """Prints the settings of `raflora worker`."""
+    from raflora.worker.config import WorkerConfig  # noqa: PLC0415 - and the other way round
+
+    print(reference(WorkerConfig), end="")

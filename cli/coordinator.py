@@ -13,7 +13,7 @@ from cyclopts import Parameter
 
 from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.roles import settings_of
-from raflora.common.descriptors import raise_limit
+from raflora.common.children import raise_limit
 from raflora.common.durable import sweep_parts
 from raflora.common.errors import DatabaseAway, NotFirst, TooBusy, Unavailable
 from raflora.common.failpoints import arm_as_planned

@@ -74,7 +74,7 @@ app.command("raflora.cli.spec:spec", group=_SET_UP)
 app.command("raflora.cli.planning.plan:plan", group=_SET_UP)
 app.command("raflora.cli.planning.probe:probe", group=_SET_UP)
 app.command("raflora.cli.example:digits", group=_SET_UP)
-app.command("raflora.cli.config:app", name="config", group=_SET_UP)
+app.command("raflora.cli.config_reference:app", name="config", group=_SET_UP)
 app.command("raflora.cli.version:show_version", name="version", group=_SET_UP)
 
 

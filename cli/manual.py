@@ -7,7 +7,6 @@ from pathlib import Path
 from rich.markdown import Markdown
 
 from raflora.cli.output import stdout_console
-from raflora.cli.page_files import pages_folder
 from raflora.common.errors import ConfigError
 
 # All that stands at an address which messages name, if what was there is a section of another page now.
@@ -24,6 +23,7 @@ _FORMER = {
     "tracking": "operations",
     "try-it": "start",
 }
+_PLACES = (Path(__file__).with_name("pages"), Path(__file__).resolve().parent.parent / "docs")
 
 
 def docs(page: str = "", /, *words: str) -> None:
@@ -109,3 +109,8 @@ def _headings(lines: Sequence[str]) -> list[tuple[int, int, str]]:
 
 def _anchor_of(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-")
+
+
+def pages_folder() -> Path:
+    """The folder `docs` of the repository, wherever it is now."""
+    return next(place for place in _PLACES if place.is_dir())

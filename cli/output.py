@@ -9,10 +9,12 @@ from google.protobuf.message import Message
 from rich.console import Console, RenderableType
 from rich.live import Live
 from rich.progress import Progress
+from rich.table import Table
 
 Format = Literal["table", "json"]
 
 _WIDTH_WITHOUT_TERMINAL = 120  # a pipe or a log has no width; tables stay readable in either
+GAP = 2  # columns of the terminal between two of a table
 
 
 def stdout_console() -> Console:
@@ -66,3 +68,9 @@ def to_json(message: Message) -> dict[str, object]:
         message, preserving_proto_field_name=True, always_print_fields_with_no_presence=True
     )
     return found
+
+
+def open_table(*, shows_header: bool = True, below: int = 0) -> Table:
+    """An empty table with a dim heading and no lines; `below` is the number of blank lines after each row."""
+    padding = (0, GAP, below, 0)
+    return Table(box=None, pad_edge=False, header_style="dim", show_header=shows_header, padding=padding)

@@ -9,9 +9,8 @@ from cyclopts import Parameter
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raflora.cli.output import Format, print_screen
+from raflora.cli.output import Format, open_table, print_screen
 from raflora.cli.roles import folder_there, site_settings_of
-from raflora.cli.tables import open_table
 from raflora.cli.words import counted, plain
 from raflora.common.errors import ConfigError
 from raflora.common.logs import set_up_logs

@@ -14,8 +14,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import NameOID
 
-from raflora.common.errors import InvalidRequest, NotAuthenticated
+from raflora.common.errors import ConfigError, InvalidRequest, NotAuthenticated
 from raflora.common.identity import Subject, subject_of
+from raflora.common.moments import moment
+from raflora.common.sizes import plain
 
 MAX_REQUEST_BYTES = 8_192
 _MAX_COMMON_NAME = 64  # X.520's limit; the URI has the whole name
@@ -149,3 +151,43 @@ def check_issued(certificate_pem: bytes, authority_pem: bytes) -> None:
             certificate.verify_directly_issued_by(authority)
             return
     raise NotAuthenticated("a certificate of another authority than this federation's")
+
+
+_LONGEST_NAME = 100  # of a stranger's certificate, in a sentence
+
+
+@dataclass(frozen=True)
+class Description:
+    """Any certificate, also one that is not of ours."""
+
+    names: tuple[str, ...]  # DNS names and addresses that it is for
+    issuer: str
+    not_before: float  # unix seconds
+    not_after: float
+
+    def validity(self, now: float) -> str:
+        """When it is good, beside the clock of this machine."""
+        return f"good from {moment(self.not_before)} to {moment(self.not_after)}; this machine's clock: {moment(now)}"
+
+
+def describe(der: bytes) -> Description:
+    """What stands in a certificate, DER or PEM. Raises ConfigError if it is none."""
+    try:
+        load = x509.load_pem_x509_certificate if der.startswith(b"-----") else x509.load_der_x509_certificate
+        certificate = load(der)
+        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = (
+            *found.get_values_for_type(x509.DNSName),
+            *(str(address) for address in found.get_values_for_type(x509.IPAddress)),
+        )
+    except x509.ExtensionNotFound:
+        names = ()
+    except ValueError:
+        raise ConfigError("this is no certificate") from None
+    issuer = certificate.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return Description(
+        names=tuple(plain(name, _LONGEST_NAME) for name in names),
+        issuer=plain(str(issuer[0].value) if issuer else certificate.issuer.rfc4514_string(), _LONGEST_NAME),
+        not_before=certificate.not_valid_before_utc.timestamp(),
+        not_after=certificate.not_valid_after_utc.timestamp(),
+    )

@@ -4,9 +4,11 @@ A full disk or too many open files is TooBusy, and what was asked for may be tri
 is StorageFailed, and the end.
 """
 
+import ctypes
 import errno
 import os
 import re
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,13 +18,19 @@ from pathlib import Path
 
 from raflora.common.errors import StorageFailed, TooBusy
 from raflora.common.failpoints import reach
-from raflora.common.write_back import begin_writing
 
 DIGEST = re.compile(r"[0-9a-f]{64}")  # SHA-256; what is stored by content has it for a name
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _CROWDED = frozenset({errno.EMFILE, errno.ENFILE})
 _BROKEN = frozenset({errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE})
 _lost: set[Path] = set()  # what an fsync of this process failed for
+_WRITE = 2  # SYNC_FILE_RANGE_WRITE of Linux's <fcntl.h>: begins with the pages that wait, and waits for none of them
+# What a kernel, a sandbox or a file system says that does not have it.
+_UNKNOWN = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.ESPIPE, errno.EPERM})
+_library = ctypes.CDLL(None, use_errno=True) if sys.platform.startswith("linux") else None
+_sync_file_range = getattr(_library, "sync_file_range", None)
+if _sync_file_range is not None:
+    _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
 def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
@@ -163,3 +171,13 @@ def _named(error: OSError, path: Path) -> TooBusy | StorageFailed:
         name = path.name[:12] if DIGEST.match(path.name) else path.name
         return TooBusy(f"{name}: {shortage}; try again later")
     return StorageFailed(f"{path}: the disk did not keep what it was given: {error.strerror or error}")
+
+
+def begin_writing(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Begins to write these bytes of an open file to its disk. Raises OSError if the disk does not take them."""
+    if _sync_file_range is None or not size_bytes:  # a length of nothing would mean all that follows
+        return
+    if _sync_file_range(descriptor, offset, size_bytes, _WRITE) != 0:
+        number = ctypes.get_errno()
+        if number not in _UNKNOWN:
+            raise OSError(number, os.strerror(number))

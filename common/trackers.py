@@ -22,11 +22,11 @@ from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import structlog
+from pydantic import Field
 
 from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.settings import quiet_trackers
-from raflora.common.tracking import TrackingConfig
+from raflora.common.settings import Section, quiet_trackers
 
 MAX_WAITING = 10_000  # notes, of a few numbers each
 MAX_NAMES = 1000  # of curves in all: who names metrics may not make ever new ones
@@ -41,6 +41,24 @@ _USER = re.compile(r"//[^/@\s]*@")
 _HOW_TO_INSTALL = 'pip install "raflora[tracking]"'
 
 log = structlog.get_logger()
+
+
+class TrackingConfig(Section):
+    """Each one that is set gets the numbers; its library must be installed: pip install "raflora[tracking]"."""
+
+    tensorboard: Path | None = None
+    """A folder for event files; `tensorboard --logdir FOLDER` shows them. Nothing leaves this machine."""
+    mlflow: str = ""
+    """A server's http(s) address or, with the whole of MLflow installed, a database's (sqlite:///runs.db)."""
+    wandb: str = Field(default="", pattern=r"^([A-Za-z0-9_.-]+/)?[A-Za-z0-9_.-]*$")
+    """A Weights & Biases project, or ENTITY/PROJECT; the key is the one that `wandb login` keeps."""
+    run_name: str = Field(default="", max_length=100)
+    """The run's name there; unset: the federation's, and for a worker its own."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether anything is set."""
+        return self.tensorboard is not None or bool(self.mlflow or self.wandb)
 
 
 @dataclass(frozen=True)

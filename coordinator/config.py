@@ -1,6 +1,8 @@
 """What the operator decides: `raflora coordinator --config federation.toml`."""
 
 import re
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -11,16 +13,92 @@ from raflora.common.logs import LogFormat
 from raflora.common.masking.roster import MIN_ORGANISATIONS
 from raflora.common.metrics import MetricsConfig
 from raflora.common.settings import Section
-from raflora.common.tracking import TrackingConfig
+from raflora.common.trackers import TrackingConfig
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.federation.state import RankPolicy
-from raflora.coordinator.limits_config import LimitsConfig
-from raflora.coordinator.lora_options import refusal_of
 from raflora.coordinator.tasks import Task, metric_by_loss, refusal_of_labels
 
+WHY_REFUSED: Mapping[str, str] = {
+    "r": "every client trains at its own rank: write global_rank for the adapter, [ranks] for who trains at which",
+    "lora_dropout": "it belongs to training: write lora_dropout under [training]",
+    "use_rslora": 'write scaling = "alpha_over_sqrt_rank" and lora_alpha: that is rsLoRA',
+    "use_dora": "DoRA divides by the norm of base plus update and learns a magnitude beside it, so an update is no "
+    "longer a product of factors whose rank partitions can be averaged; leave it out",
+    "bias": "only LoRA's factors and modules_to_save are aggregated, and they train no bias of an adapted layer; leave "
+    "it out, or name a whole module in modules_to_save",
+    "rank_pattern": "a client has one rank for all its layers, because the rank partitions are the same in every "
+    "layer; write [ranks] for the clients' ranks and target_modules for the layers",
+    "alpha_pattern": "all layers share one scaling, by which updates of unequal rank are compared; write scaling and "
+    "lora_alpha",
+    "layers_to_transform": 'write the layers as patterns: target_modules = ["layers.1?.self_attn.q_proj"]',
+    "layers_pattern": 'write the layers as patterns: target_modules = ["layers.1?.self_attn.q_proj"]',
+    "exclude_modules": "write in target_modules what is adapted; patterns with * and ? say it shortly",
+    "target_parameters": "only linear layers are adapted: a tensor of many matrices has no one pair of factors; "
+    "name linear layers in target_modules",
+    "init_lora_weights": "the coordinator makes the first adapter from rounds.seed, lora_A random, lora_B zero; other "
+    "starts (PiSSA, OLoRA, LoftQ, ...) change the base model, which every client keeps as it is; leave it out",
+}
 Rank = Annotated[int, Field(ge=1, le=4096)]
 Share = Annotated[float, Field(gt=0, le=1)]
 MAX_CERTIFICATE_DAYS = 398.0
+
+
+def refusal_of(keys: Iterable[str]) -> str:
+    """A sentence for each key that is such an option; empty if none is."""
+    return "; ".join(f"{key}: {WHY_REFUSED[key]}" for key in keys if key in WHY_REFUSED)
+
+
+class OrganisationLimits(Section):
+    """One line of the table of limits; the first that matches an organisation replaces the general ones it sets."""
+
+    organisation: str = Field(min_length=1, max_length=200)
+    """Its name; * and ? stand for anything. Without certificates every client is its own organisation."""
+    max_examples: int | None = Field(default=None, ge=1)
+    """See [limits]."""
+    max_uploads: int | None = Field(default=None, ge=1)
+    """See [limits]."""
+    upload_bytes_per_day: int | None = Field(default=None, ge=1)
+    """See [limits]."""
+
+
+class LimitsConfig(Section):
+    """What the coordinator takes from others; may change with a restart. Unset: no bound beyond those of the code."""
+
+    max_examples: int | None = Field(default=None, ge=1)
+    """num_examples that one client may claim for an update: its weight."""
+    max_partition_norm: float | None = Field(default=None, gt=0)
+    """Frobenius norm of an update within one rank partition, over all layers; a larger one is refused."""
+    max_uploads: int = Field(default=4, ge=1)
+    """Open uploads of one organisation at one time."""
+    upload_bytes_per_day: int | None = Field(default=None, ge=1)
+    """Bytes of updates that one organisation may announce in 24 hours of the federation's clock."""
+    changes: int = Field(default=60, ge=10)
+    """Journal entries that one client may cause at once beside its updates, as by failing; then one in 10 s."""
+    disk_bytes: int | None = Field(default=None, ge=1)
+    """The largest state folder; no upload begins that would make it larger."""
+    min_free_bytes: int = Field(default=64 << 20, ge=0)
+    """Kept free on the state folder's disk for the journal and the next adapter; uploads must leave it."""
+    inspection_seconds: float = Field(default=120.0, gt=0)
+    """The process that examines an upload is ended after so long."""
+    inspection_memory_bytes: int = Field(default=2 << 30, ge=256 << 20)
+    """The most memory that it can have."""
+    adapter_bytes: int = Field(default=2 << 30, ge=1)
+    """The largest global adapter, if the first worker decides on its layers; adapter.spec is not bound by it."""
+    organisations: tuple[OrganisationLimits, ...] = ()
+    """Other limits for some: [[limits.organisations]]."""
+
+    @model_validator(mode="after")
+    def _every_line_can_be_meant(self) -> "LimitsConfig":
+        names = [row.organisation for row in self.organisations]
+        for place, (name, row) in enumerate(zip(names, self.organisations, strict=True)):
+            if not name.isprintable() or name != name.strip() or "[" in name:
+                raise ValueError(f"organisations: {name!r} is no pattern; only * and ? stand for anything")
+            earlier = next((other for other in names[:place] if fnmatchcase(name, other)), None)
+            if earlier is not None:
+                raise ValueError(f"organisations: {name!r} never counts, because {earlier!r} stands before it")
+            if row.model_fields_set <= {"organisation"}:
+                raise ValueError(f"organisations: {name!r} sets no limit")
+        return self
 
 
 class TlsConfig(Section):

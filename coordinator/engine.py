@@ -5,6 +5,7 @@ the commands, and only then answer. There is no lock, because there is no second
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,7 +19,6 @@ import structlog
 from raflora.common.errors import JournalConflict, NotFirst, RafloraError, StorageFailed, TooBusy, Unavailable
 from raflora.common.failpoints import reach
 from raflora.coordinator.changes import Changes
-from raflora.coordinator.clock import FederationClock
 from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.events import ClientJoined, Event, RoundOpened, StepOpened
 from raflora.coordinator.federation.requests import NoteSilence, Request, Tick
@@ -44,6 +44,18 @@ _ASKED_AGAIN_SECONDS = 120.0  # workers pause for at most 30 seconds, and a call
 P = ParamSpec("P")
 
 log = structlog.get_logger()
+
+
+class FederationClock:
+    """Never compared with any other clock, never set back, stands still while no coordinator runs."""
+
+    def __init__(self, start_at: float = 0.0, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._monotonic = monotonic
+        self._offset = start_at - monotonic()
+
+    def now(self) -> float:
+        """Federation seconds."""
+        return self._monotonic() + self._offset
 
 
 @dataclass

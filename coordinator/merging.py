@@ -28,6 +28,7 @@ from raflora.coordinator.aggregation.round import (
 )
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.masking.merging import merge_masked
@@ -206,3 +207,15 @@ def _magnitudes(adapter: Adapter, manifest: Manifest, ranks: Iterable[int]) -> I
         columns = np.maximum.accumulate(largest)  # [rank]: of the first 1, 2, 3 ... columns
         for rank in ranks:
             yield float(columns[min(rank, adapter.rank) - 1]) / manifest.scaling(rank), name_of_lora_B(name)
+
+
+def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
+    """For the open round; None: whatever a site sends is taken whole."""
+    times, opened = manifest.aggregation.max_change, state.open
+    if times is None or opened is None:
+        return None
+    learning_rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds)
+    if not state.history:
+        return ChangeRule(times, learning_rate)
+    report, _ = report_from_json(state.history[-1].report_json)
+    return ChangeRule(times, learning_rate, report.clipping.pace)

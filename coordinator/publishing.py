@@ -12,13 +12,12 @@ from raflora.common.adapter import Adapter
 from raflora.common.durable import shortage_of
 from raflora.common.errors import RafloraError, StorageFailed, TooBusy
 from raflora.common.failpoints import reach
-from raflora.coordinator.bounds import change_rule
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.federation.step import Aggregate, pending
 from raflora.coordinator.founding import Foundation
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import AdapterDiverged, MergedRound, make_pool, merge
+from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.slices import published_form, read_global_adapter
 
 _LOOK_SECONDS = 60.0  # a bound: every change of the state ends the wait

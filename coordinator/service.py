@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import isfinite
 
 import structlog
@@ -18,12 +18,11 @@ from raflora.common.errors import (
     NothingPublished,
     UnknownBlob,
 )
-from raflora.common.plain import plain
+from raflora.common.sizes import plain
 from raflora.common.training_plan import TrainingPlan
 from raflora.common.transfer import check_digest
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.counters import Counters, Progress
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.members import enrolled, member
@@ -45,10 +44,12 @@ from raflora.coordinator.founding import Foundation, check_base_model, check_spe
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_founding_size
+from raflora.coordinator.loading import Loading
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.masking.letters import MaskedRounds, MaskedTask
 from raflora.coordinator.pace import Pace
 from raflora.coordinator.publishing import PublishedAdapter, Publisher
+from raflora.coordinator.readings import Readings
 from raflora.coordinator.removal import Removal
 from raflora.coordinator.revocation import Revocation
 from raflora.coordinator.sessions import Sessions, conflict_of
@@ -63,6 +64,28 @@ MAX_FAILURE_CHARS = 500
 _LARGE_COHORT = 100
 
 log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Progress:
+    """What a worker last said of its task."""
+
+    activity: str = ""
+    step: int = 0
+    total_steps: int = 0
+    train_loss: float = 0.0
+    waiting_seconds: float = 0.0  # for its turn on a device that other federations of its site use, too
+
+
+@dataclass
+class Counters:
+    """Volatile; since this process started."""
+
+    bytes_sent: int = 0  # of adapters, on the wire: of byte planes what they take
+    bytes_received: int = 0
+    progress: dict[str, Progress] = field(default_factory=dict)
+    loading: Loading = field(default_factory=Loading)
+    readings: Readings = field(default_factory=Readings)
 
 
 @dataclass(frozen=True)

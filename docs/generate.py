@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raflora.cli.config_reference import OVERRIDES, tables
 from raflora.common.metrics import MetricsConfig
-from raflora.common.tracking import TrackingConfig
+from raflora.common.trackers import TrackingConfig
 from raflora.coordinator.config import CoordinatorConfig, MethodConfig, TrainingConfig
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.config import WorkerConfig

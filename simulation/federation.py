@@ -9,6 +9,7 @@ import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -16,9 +17,9 @@ import numpy as np
 from raflora.common.adapter import Adapter, Factors, effective
 from raflora.common.codec import check_numbers, decode, digest_of, encode
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
+from raflora.common.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.bounds import change_rule
 from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.requests import (
@@ -40,14 +41,16 @@ from raflora.coordinator.federation.rounds import Assignment, OpenRound, Update
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, pending, step
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.merging import change_rule
 from raflora.simulation.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.handout import Handout, Received
 from raflora.simulation.local_work import BaseChange, LocalTask, LocalUpdate, LocalWork, WorkDiverged, WorksAhead
 from raflora.simulation.population import SimulatedClient
-from raflora.simulation.private_work import privacy_of
 from raflora.simulation.seeds import seeded_generator
 from raflora.simulation.traffic import BaseDownloads, download_bytes, upload_bytes
+from raflora.worker.privacy.accounting import noise_for
+from raflora.worker.trainer_protocol import Privacy
 
 MAX_WAITS = 3  # looks at one attempt: a deadline, its extension, the end; more would be a loop of ours
 MAX_REASON_CHARS = 500  # of a failure, in the journal
@@ -368,3 +371,22 @@ def _told(error: Exception) -> str:
     """As `has_diverged` reads it."""
     reason = error.reason if isinstance(error, RafloraError) else type(error).__name__
     return f"{reason}: {error}"[:MAX_REASON_CHARS]
+
+
+def privacy_of(
+    section: PrivacySection | None, plan: TrainingPlan, num_examples: int, num_rounds: int
+) -> Privacy | None:
+    """How a client trains every one of so many rounds; None without a budget."""
+    if section is None or not section.epsilon:
+        return None
+    per_epoch = -(-num_examples // plan.batch_size)
+    steps = plan.local_steps or -(-per_epoch * plan.local_epochs // 1)
+    rate = min(1.0, plan.batch_size / num_examples)
+    delta = section.delta or 1 / (10 * num_examples)
+    noise = _noise(section.epsilon, delta, rate, int(steps) * num_rounds)
+    return Privacy(noise=noise, clip=section.clip, sampling_rate=rate, steps=int(steps))
+
+
+@lru_cache(maxsize=4096)
+def _noise(epsilon: float, delta: float, rate: float, steps: int) -> float:
+    return noise_for(epsilon, delta, spent=(), planned=[(rate, steps)])

@@ -9,6 +9,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,9 +19,8 @@ from raflora.common.settings import DATA_VARIABLE, data_folder
 from raflora.common.text_files import read_text
 from raflora.simulation import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
-from raflora.simulation.picture_zip import pictures_in
 from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.tables.rows import Row
+from raflora.worker.tables.rows import ClassName, Row
 from raflora.worker.tables.verdicts import standing
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.entities.spans import spans_in
@@ -215,3 +215,20 @@ def _group_of_label(path: Path, known: Labels) -> dict[int, str]:
                     f"clients.groups_file: {path} has the label {label!r} in {group_of[number]!r} and {group!r}"
                 )
     return group_of
+
+
+def pictures_in(path: Path, part: str, data: DataSection) -> list[Row]:
+    """The part's pictures in the order of their names. Raises ConfigError if there are none."""
+    rows = []
+    try:
+        with ZipFile(path) as file:
+            for name in sorted(file.namelist()):
+                folders = name.split("/")
+                if len(folders) == 3 and folders[0] == part and folders[2]:
+                    values = {data.image_column: file.read(name), data.label_column: ClassName(folders[1])}
+                    rows.append(Row(f"{path}, {name}", path.parent, values))
+    except (BadZipFile, OSError) as error:
+        raise ConfigError(f"data.{part}: {path} cannot be read: {error}") from None
+    if not rows:
+        raise ConfigError(f"data.{part}: {path} has no pictures called {part}/CLASS/NAME")
+    return rows

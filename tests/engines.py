@@ -7,8 +7,7 @@ from contextlib import asynccontextmanager
 
 from rounds import EVERYBODY, RULES, Act, joins
 
-from raflora.coordinator.clock import FederationClock
-from raflora.coordinator.engine import Engine
+from raflora.coordinator.engine import Engine, FederationClock
 from raflora.coordinator.federation.requests import Found
 from raflora.coordinator.federation.step import Command
 from raflora.coordinator.stores.entry import Entry

@@ -271,7 +271,7 @@ def test_long_files_and_long_functions_are_caught() -> None:
     long_function = parse("common/b.py", "async def f():\n" + "    x = 1\n" * rules.MAX_FUNCTION_LINES)
     short = parse("common/c.py", "def f():\n" + "    x = 1\n" * (rules.MAX_FUNCTION_LINES - 1))
     assert _sentences(rules.length_breaches([long_file, long_function, short])) == [
-        "common/a.py:1: 401 lines; at most 400 are allowed",
+        "common/a.py:1: 601 lines; at most 600 are allowed",
         "common/b.py:1: f has 61 lines; at most 60 are allowed",
     ]
 

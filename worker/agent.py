@@ -43,13 +43,7 @@ from raflora.common.errors import (
 )
 from raflora.common.masking.roster import MaskedStep
 from raflora.common.version import is_older, software_version
-from raflora.worker.assignment import (
-    NOTHING_TO_EVALUATE,
-    Assignment,
-    Means,
-    record_departure,
-    record_refusal,
-)
+from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.finished import stamp_of
 from raflora.worker.guard import egress, forms, policy
 from raflora.worker.home.at_home import AtHome
@@ -59,7 +53,7 @@ from raflora.worker.messages import Enrolment, RankProfile, Task, Welcome, print
 from raflora.worker.own_code import ScriptLeft, check_code, hand_over
 from raflora.worker.privacy.telling import claim_of, told_examples, told_speed
 from raflora.worker.running import TaskFailed, UploadTimedOut
-from raflora.worker.terms import Terms
+from raflora.worker.terms import Means, Terms, record_departure, record_refusal
 from raflora.worker.trainer_protocol import Load, Loaded
 
 LEAVE_SECONDS = 5.0

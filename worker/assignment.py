@@ -3,9 +3,8 @@
 import asyncio
 import math
 from collections.abc import Coroutine, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,12 +15,8 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.failpoints import reach
 from raflora.common.masking.roster import MaskedStep
 from raflora.common.remainder import RemainderLayout
-from raflora.common.trackers import Trackers
 from raflora.worker import uploads
-from raflora.worker.client import CoordinatorClient
-from raflora.worker.config import PrivacyPolicy, WorkerConfig
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.downloads import REMAINDERS, SLICES, Slices
+from raflora.worker.config import PrivacyPolicy
 from raflora.worker.finished import Finished, blob_of, keep, recall, work_of
 from raflora.worker.guard import egress, forms
 from raflora.worker.guard.policy import check_masks, check_size, check_task, steps_of
@@ -30,15 +25,11 @@ from raflora.worker.lease import Lease
 from raflora.worker.masking.part import Part
 from raflora.worker.masking.vector import KeptTraining
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
-from raflora.worker.metrics import Meter
-from raflora.worker.past_coordinator import Transfers
 from raflora.worker.privacy.ledger import FILE as LEDGER
 from raflora.worker.privacy.ledger import spend
 from raflora.worker.privacy.telling import told_examples, told_metrics, told_progress, told_speed
 from raflora.worker.running import TaskFailed, UploadTimedOut
-from raflora.worker.supervisor import TrainerProcess
-from raflora.worker.terms import Terms
-from raflora.worker.tracking import Course
+from raflora.worker.terms import Means, Terms, record_departure
 from raflora.worker.trainer_protocol import Evaluate, ProgressMade, RemainderFile, Train
 
 NOTHING_TO_EVALUATE = "no_test_data"  # the word of a site that evaluates nothing: asking again would not change it
@@ -48,34 +39,6 @@ Result = TypeVar("Result")
 _UPLOAD = "upload"  # what a transfer is called that brings the update to the coordinator
 
 log = structlog.get_logger()
-
-
-@dataclass(frozen=True)
-class Means:
-    """What a worker works with."""
-
-    config: WorkerConfig
-    client: CoordinatorClient
-    trainer: TrainerProcess
-    contact: Contact
-    clock: Clock
-    course: Course = field(default_factory=lambda: Course(Trackers(())))
-    meter: Meter = field(default_factory=Meter)
-
-    @property
-    def slices(self) -> Slices:
-        """The slices on disk."""
-        return Slices(self.config.state_dir / SLICES, self.transfers, self.contact)
-
-    @property
-    def remainders(self) -> Slices:
-        """What goes with them, where the federation hands out the whole adapter."""
-        return Slices(self.config.state_dir / REMAINDERS, self.transfers, self.contact, "remainder")
-
-    @cached_property
-    def transfers(self) -> Transfers:
-        """Of their bytes, and of updates."""
-        return Transfers(self.client, self.config.coordinator.store)
 
 
 class Assignment:
@@ -362,18 +325,6 @@ class Assignment:
         self._lease.progress = replace(told_progress(policy, self._task, progress), train_loss=told.get("loss", 0.0))
         self._means.course.at(self._task, progress)
         self._means.meter.at(self._task, made)
-
-
-async def record_departure(means: Means, departure: egress.Departure) -> None:
-    """Writes down, durably, what is about to leave."""
-    time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
-    await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time)
-
-
-async def record_refusal(means: Means, refusal: egress.Refusal) -> None:
-    """Writes down, durably, what is not done."""
-    time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
-    await asyncio.to_thread(egress.record_refusal, means.config.state_dir, refusal, time=time)
 
 
 def _finite(metrics: Mapping[str, float]) -> Mapping[str, float]:

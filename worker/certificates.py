@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.x509.oid import NameOID
 
 from raflora.common.certificates import (
     Certificate,
@@ -27,10 +26,8 @@ from raflora.common.join_token import JoinToken, parse_join_token
 from raflora.common.moments import moment
 from raflora.common.text_files import encoding_of
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import printable
 
 _MAX_TOKEN_BYTES = 65_536
-_LONGEST_NAME = 100  # of a stranger's certificate, in a sentence
 
 
 @dataclass(frozen=True)
@@ -39,20 +36,6 @@ class Issued:
 
     certificate: bytes  # PEM
     authority: bytes  # PEM
-
-
-@dataclass(frozen=True)
-class Description:
-    """Any certificate, also one that is not of ours."""
-
-    names: tuple[str, ...]  # DNS names and addresses that it is for
-    issuer: str
-    not_before: float  # unix seconds
-    not_after: float
-
-    def validity(self, now: float) -> str:
-        """When it is good, beside the clock of this machine."""
-        return f"good from {moment(self.not_before)} to {moment(self.not_after)}; this machine's clock: {moment(now)}"
 
 
 def identity_in(state_dir: Path) -> IdentityFolder:
@@ -181,29 +164,6 @@ def authority_of(pem: bytes) -> str:
         return digest_of_key(x509.load_pem_x509_certificate(pem).public_key())
     except ValueError:
         raise ConfigError("this is no authority's certificate in PEM form") from None
-
-
-def describe(der: bytes) -> Description:
-    """What stands in a certificate, DER or PEM. Raises ConfigError if it is none."""
-    try:
-        load = x509.load_pem_x509_certificate if der.startswith(b"-----") else x509.load_der_x509_certificate
-        certificate = load(der)
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        names = (
-            *found.get_values_for_type(x509.DNSName),
-            *(str(address) for address in found.get_values_for_type(x509.IPAddress)),
-        )
-    except x509.ExtensionNotFound:
-        names = ()
-    except ValueError:
-        raise ConfigError("this is no certificate") from None
-    issuer = certificate.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return Description(
-        names=tuple(printable(name, _LONGEST_NAME) for name in names),
-        issuer=printable(str(issuer[0].value) if issuer else certificate.issuer.rfc4514_string(), _LONGEST_NAME),
-        not_before=certificate.not_valid_before_utc.timestamp(),
-        not_after=certificate.not_valid_after_utc.timestamp(),
-    )
 
 
 def expired(certificate: Certificate, folder: IdentityFolder, now: float) -> NotAuthenticated:

@@ -5,19 +5,23 @@ Protobuf and gRPC stay in here. Nothing is retried in here: who holds the file r
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Generator, Mapping
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from io import BufferedIOBase
-from typing import TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 import grpc
 import grpc.aio
 
+from raflora.common import byte_planes
 from raflora.common.byte_planes import BadPlanes
 from raflora.common.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
-from raflora.common.chunk_message import message_of
+from raflora.common.chunk_message import Chunk, message_of, read_chunk
 from raflora.common.errors import CorruptTransfer, RafloraError, Unavailable
+from raflora.common.side_by_side import one_ahead
+from raflora.common.transfer import CHUNK_BYTES, pieces_from
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc
@@ -25,8 +29,6 @@ from raflora.v1 import identity_pb2, identity_pb2_grpc
 from raflora.worker import wire_messages as wire
 from raflora.worker.address import Addresses, tls_of
 from raflora.worker.certificates import Issued
-from raflora.worker.chunks import chunks_to_send
-from raflora.worker.client_upload import Ending, write
 from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import (
     Blob,
@@ -42,7 +44,7 @@ from raflora.worker.messages import (
     Welcome,
 )
 from raflora.worker.reachability import ContactStep, probe
-from raflora.worker.wire_errors import meaning_of
+from raflora.worker.wire_errors import OWN_ERROR, meaning_of
 
 POLL_SECONDS = 45.0  # the most that a coordinator grants
 MAX_CALL_BYTES = 64 << 20  # of one upload call: bounds its deadline, and lets connections be rebalanced
@@ -54,6 +56,7 @@ _PROBE_SECONDS = 3.0  # for each step of finding out why TLS fails
 _SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
 
 Answer = TypeVar("Answer")
+UploadCall: TypeAlias = "grpc.aio.StreamUnaryCall[Chunk, pb.UploadAdapterResponse]"
 
 
 @dataclass(frozen=True)
@@ -362,3 +365,49 @@ class CoordinatorClient:
 
 def _stream_seconds(size_bytes: int) -> float:
     return _STREAM_SECONDS + size_bytes / _SLOWEST_BYTES_PER_SECOND
+
+
+def chunks_to_send(source: BufferedIOBase, offset: int, most_bytes: int, number_bytes: int) -> Generator[Chunk]:
+    """At most so many bytes of a file that stands at the offset; as byte planes if numbers have `number_bytes`."""
+    for chunk in pieces_from(partial(read_chunk, source), offset, CHUNK_BYTES, most_bytes):
+        planes = byte_planes.encode(chunk.data, number_bytes) if number_bytes else None
+        yield chunk if planes is None else Chunk(planes, is_planes=True)
+
+
+class Ending:
+    """The status that an upload was ended with.
+
+    If a chunk is being written at that moment, gRPC puts an error of its own in the place of the status, before or
+    after it has come. A done callback sees both.
+    """
+
+    def __init__(self, call: UploadCall) -> None:
+        self.told: grpc.aio.AioRpcError | None = None
+        call.add_done_callback(self._note)
+
+    def _note(self, call: UploadCall) -> None:
+        code, details = _at_once(call.code()), _at_once(call.details())
+        if (code, details) != (grpc.StatusCode.INTERNAL, OWN_ERROR):
+            metadata = _at_once(call.initial_metadata()), _at_once(call.trailing_metadata())
+            self.told = grpc.aio.AioRpcError(code, *metadata, details)
+
+
+def _at_once(known: Coroutine[Any, Any, Answer]) -> Answer:
+    """What a coroutine returns that has nothing to wait for: in the next turn of the event loop it may be another."""
+    try:
+        known.send(None)
+    except StopIteration as end:
+        return cast(Answer, end.value)
+    raise AssertionError("gRPC waits for the status of a call that is done")
+
+
+async def write(call: UploadCall, chunks: Generator[Chunk]) -> None:
+    """Writes the chunks, or as many as come through until the call is over (its status then says why)."""
+    # write() and not an iterator: an iterator that fails looks like our own cancellation.
+    async with aclosing(one_ahead(chunks)) as pieces:
+        async for chunk in pieces:
+            try:
+                await call.write(chunk)
+            except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
+                return
+    await call.done_writing()

@@ -11,7 +11,7 @@ from raflora.common.logs import LogFormat
 from raflora.common.masking.roster import MIN_ORGANISATIONS
 from raflora.common.metrics import MetricsConfig
 from raflora.common.settings import Section
-from raflora.common.tracking import TrackingConfig
+from raflora.common.trackers import TrackingConfig
 
 _HIGHEST_PORT = 65_535
 LAYER_PATTERN = r"^[A-Za-z0-9_*?-]+(\.[A-Za-z0-9_*?-]+)*$"  # * and ? stand for anything, matched in linear time
@@ -26,6 +26,7 @@ KNOWN_TASKS = (
 )
 CUSTOM = "custom"  # the task of a federation in which every site runs code of its own
 TaskName = Annotated[str, Field(pattern=f"^({'|'.join(KNOWN_TASKS)})$")]
+HUB_IDS = "a hub id is ORGANISATION/NAME, such as distilbert/distilbert-base-uncased"
 
 
 class TlsConfig(Section):
@@ -354,3 +355,10 @@ class WorkerConfig(Section):
         if self.evaluator and not self.rank:
             return min(self.policy.max_rank, global_rank)
         return self.rank
+
+
+def nothing_at(name: str) -> str:
+    """Where a path of this name was looked for on this machine, and how the hub's ids differ from paths."""
+    path = Path(name).expanduser()
+    where = str(path) if path.is_absolute() else f"{path} in {Path.cwd()}"
+    return f"there is no {where}, and {HUB_IDS}"

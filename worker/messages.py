@@ -9,7 +9,7 @@ from enum import Enum
 
 from raflora.common.adapter import AdapterSpec
 from raflora.common.masking.roster import MaskedStep
-from raflora.common.plain import plain
+from raflora.common.sizes import plain
 from raflora.common.training_plan import TrainingPlan
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
 
@@ -18,7 +18,7 @@ _MOST_WARNINGS = 8  # of one answer
 
 
 def printable(text: str, longest: int = MAX_TEXT_CHARACTERS) -> str:
-    """As raflora.common.plain has it, of what the coordinator says."""
+    """As raflora.common.sizes has it, of what the coordinator says."""
     return plain(text, longest)
 
 

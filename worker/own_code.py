@@ -13,14 +13,13 @@ import structlog
 from raflora.common.codec import Layout
 from raflora.common.errors import AdapterMismatch, ConfigError, RafloraError
 from raflora.common.remainder import RemainderLayout
-from raflora.worker.assignment import Means
 from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.guard import forms
 from raflora.worker.messages import Result
 from raflora.worker.running import Running
 from raflora.worker.supervisor import Result as Answer
 from raflora.worker.supervisor import TrainerProcess, tell
-from raflora.worker.terms import Terms
+from raflora.worker.terms import Means, Terms
 from raflora.worker.trainer_protocol import End, Evaluate, RemainderFile, Request
 
 log = structlog.get_logger()

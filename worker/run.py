@@ -7,13 +7,12 @@ from typing import Any
 
 import structlog
 
+from raflora.common.children import ended_by_sigterm
 from raflora.common.errors import Revoked
 from raflora.common.logs import set_up_logs
 from raflora.common.metrics import exposed
-from raflora.common.termination import ended_by_sigterm
 from raflora.common.version import software_version
 from raflora.worker.agent import Agent
-from raflora.worker.assignment import Means
 from raflora.worker.certificates import identity_in
 from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import WorkerConfig
@@ -26,6 +25,7 @@ from raflora.worker.measurement import check_fit
 from raflora.worker.metrics import Meter
 from raflora.worker.running import DEFAULT_COMMAND
 from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.terms import Means
 from raflora.worker.tracking import Course, trackers_of
 from raflora.worker.turns.turn import Turns
 

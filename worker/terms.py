@@ -1,10 +1,23 @@
 """On what a worker has joined: the layers, the files' form and the numbers that every later task is held against."""
 
-from dataclasses import dataclass
+import asyncio
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cached_property
 
 from raflora.common.adapter import AdapterSpec
 from raflora.common.codec import Layout, WireDtype
 from raflora.common.core import core_spec, taught_spec
+from raflora.common.trackers import Trackers
+from raflora.worker.client import CoordinatorClient
+from raflora.worker.config import WorkerConfig
+from raflora.worker.contact import Clock, Contact
+from raflora.worker.downloads import REMAINDERS, SLICES, Slices
+from raflora.worker.guard import egress
+from raflora.worker.metrics import Meter
+from raflora.worker.past_coordinator import Transfers
+from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.tracking import Course
 
 
 @dataclass(frozen=True)
@@ -33,3 +46,43 @@ class Terms:
         if not self.core_beside:
             return self.layout(rank)
         return Layout(taught_spec(self.spec, self.core_beside), rank, self.wire_dtype)
+
+
+@dataclass(frozen=True)
+class Means:
+    """What a worker works with."""
+
+    config: WorkerConfig
+    client: CoordinatorClient
+    trainer: TrainerProcess
+    contact: Contact
+    clock: Clock
+    course: Course = field(default_factory=lambda: Course(Trackers(())))
+    meter: Meter = field(default_factory=Meter)
+
+    @property
+    def slices(self) -> Slices:
+        """The slices on disk."""
+        return Slices(self.config.state_dir / SLICES, self.transfers, self.contact)
+
+    @property
+    def remainders(self) -> Slices:
+        """What goes with them, where the federation hands out the whole adapter."""
+        return Slices(self.config.state_dir / REMAINDERS, self.transfers, self.contact, "remainder")
+
+    @cached_property
+    def transfers(self) -> Transfers:
+        """Of their bytes, and of updates."""
+        return Transfers(self.client, self.config.coordinator.store)
+
+
+async def record_departure(means: Means, departure: egress.Departure) -> None:
+    """Writes down, durably, what is about to leave."""
+    time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
+    await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time)
+
+
+async def record_refusal(means: Means, refusal: egress.Refusal) -> None:
+    """Writes down, durably, what is not done."""
+    time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
+    await asyncio.to_thread(egress.record_refusal, means.config.state_dir, refusal, time=time)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from raflora.common.channel import COMMITTED_BYTES_KEY, REASON_KEY, host_of, proxy_for
 from raflora.common.errors import ProtocolTooOld, RafloraError, TooBusy, Unavailable, WrongOffset, by_reason
-from raflora.common.plain import plain
+from raflora.common.sizes import plain
 
 _OFFSET = re.compile(r"[0-9]{1,19}")
 _NOBODY_ANSWERED = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"})

@@ -13,6 +13,7 @@ from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.diagnosis.machine import check_disk, check_private
 from raflora.cli.diagnosis.network import check_certificate_files
 from raflora.cli.words import counted
+from raflora.common.certificates import describe
 from raflora.common.channel import Tls, is_loopback
 from raflora.common.errors import ConfigError, RafloraError, Unavailable
 from raflora.common.moments import moment
@@ -25,7 +26,6 @@ from raflora.coordinator.stores.database import SCHEMA_VERSION, public_name, sql
 from raflora.coordinator.stores.lock import LOCK_FILE
 from raflora.coordinator.stores.owner import OWNER_FILE
 from raflora.coordinator.stores.seat import Seat
-from raflora.worker.certificates import describe
 from raflora.worker.reachability import host_and_port
 
 _CONNECT_SECONDS = 3.0

@@ -37,10 +37,9 @@ from raflora.cli.diagnosis.network import (
 )
 from raflora.cli.diagnosis.turns import check_turns
 from raflora.cli.errors import ExitCode
-from raflora.cli.output import Format, print_screen
+from raflora.cli.output import Format, open_table, print_screen
 from raflora.cli.roles import YOUR_SCRIPT, Role, role_of, site_settings_of
 from raflora.cli.several_workers import files_of
-from raflora.cli.tables import open_table
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.logs import set_up_logs
 from raflora.common.settings import load_settings

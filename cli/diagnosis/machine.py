@@ -20,10 +20,9 @@ from raflora.common.durable import is_disk_full
 from raflora.common.errors import ConfigError
 from raflora.common.sizes import human_bytes
 from raflora.common.version import software_version
-from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, nothing_at
 from raflora.worker.group.accelerate_file import settled
 from raflora.worker.group.launch import check_launch
-from raflora.worker.sources import HUB_IDS, nothing_at
 from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.tables.rows import DataError
 from raflora.worker.trainer.tasks.data import columns_of

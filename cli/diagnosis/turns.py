@@ -7,7 +7,7 @@ from raflora.cli.diagnosis.checks import Check, ok, warning
 from raflora.cli.words import counted, human_seconds, plain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.turns.devices import Device, devices_of
-from raflora.worker.turns.order import Claim
+from raflora.worker.turns.queue import Claim
 
 
 async def check_turns(config: WorkerConfig) -> list[Check]:

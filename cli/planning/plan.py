@@ -12,8 +12,8 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 
 from raflora.cli.errors import Failed
+from raflora.cli.manual import pages_folder
 from raflora.cli.output import Format, print_screen
-from raflora.cli.page_files import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, clarity_for
 from raflora.cli.planning.census import Census, Counted, sites_of
 from raflora.cli.planning.cost import Links, Question, plan_federation

@@ -5,8 +5,8 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from raflora.cli.output import open_table
 from raflora.cli.planning.private import FEWEST_RECORDS, PrivateForecast
-from raflora.cli.tables import open_table
 from raflora.cli.words import NOTHING, human_seconds, named
 
 

@@ -11,8 +11,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import LiveScreen, stderr_console
-from raflora.cli.tables import open_table
+from raflora.cli.output import LiveScreen, open_table, stderr_console
 from raflora.cli.words import NOTHING, counted, percent, plain
 from raflora.common.sizes import human_bytes
 from raflora.worker.config import WorkerConfig

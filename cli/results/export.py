@@ -4,7 +4,11 @@ Only --merged needs torch. What is asked of the coordinator is what any observer
 """
 
 import json
-from collections.abc import Mapping
+import os
+import secrets
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -18,13 +22,11 @@ from cyclopts.types import UInt32
 from raflora.cli.connection import Connection, reach
 from raflora.cli.errors import Failed
 from raflora.cli.output import Format
-from raflora.cli.results.asked import asked_by
 from raflora.cli.results.card import CARD_FILE, Edition, card_of
 from raflora.cli.results.download import fetch_adapter, read_adapter
-from raflora.cli.results.folder import files_in, free_folder, staged
 from raflora.cli.results.hub import check_can_push, push
 from raflora.cli.results.loading import FEATURES, OWN_CODE, Place, is_of_hub, loading_lines, unknown_base
-from raflora.cli.results.origin import Origin, origin_of, read_origin, write_origin
+from raflora.cli.results.origin import RECORD_FILE, Asked, Origin, origin_of, read_origin, write_origin
 from raflora.cli.results.report import Made, Use, as_json, lines_of
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
@@ -38,18 +40,28 @@ from raflora.cli.results.vllm import (
     unknown_request,
     warnings_for,
 )
+from raflora.cli.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
 from raflora.cli.words import plain
 from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
-from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
+from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
+from raflora.worker.tables.rows import DataError
+from raflora.worker.trainer.tasks.data import read_first
+from raflora.worker.trainer.tasks.language.conversations import format_of, is_chat
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 _READ_BYTES = 1 << 20
 _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # in the order in which one is shown
+# What an export of another kind would leave behind: transformers loads an adapter that lies beside a model, and one
+# file of weights rather than shards.
+_OF_AN_EXPORT = (
+    *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE),
+    *("config.json", "generation_config.json", "model*.safetensors", "model.safetensors.index.json"),
+)
 
 
 @Parameter(name="*")
@@ -326,3 +338,58 @@ def _digest_of_file(path: Path) -> str:
         while block := file.read(_READ_BYTES):
             found.update(block)
     return found.hexdigest()
+
+
+def asked_by(worker: Path) -> Asked:
+    """As the site with these settings puts its questions. Raises ConfigError if that cannot be told here."""
+    # What overrides the settings of a worker that runs here is not meant for this one.
+    config = settings_of(WorkerConfig, worker, environ={})
+    data = config.data
+    kind: str = data.format
+    if kind == "auto" and not data.chat:
+        try:
+            kind = format_of(read_first(data, offline=config.model.offline), data)
+        except DataError as error:
+            raise ConfigError(f"--worker {worker}: data.format is not set there, and its data: {error}") from None
+    return Asked(chat=is_chat(kind, data), prompt_template=data.prompt_template)
+
+
+def free_folder(folder: Path, *, overwrite: bool) -> Path:
+    """The folder's absolute path; the one around it is there. Raises ConfigError if something else is in it."""
+    if folder.exists() and not folder.is_dir():
+        raise ConfigError(f"{folder}: is a file; name a folder")
+    if folder.is_dir() and not overwrite and any(folder.iterdir()):
+        raise ConfigError(f"{folder}: holds files already; name another folder or pass --overwrite")
+    folder = folder.absolute()
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    return folder
+
+
+@contextmanager
+def staged(folder: Path) -> Iterator[Path]:
+    """An empty folder beside it, whose content takes its place when the block ends well; nothing stays otherwise."""
+    staging = folder.with_name(f".{folder.name}.{secrets.token_hex(4)}")
+    staging.mkdir()
+    try:
+        yield staging
+        _put_in_place(staging, folder)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def files_in(folder: Path) -> list[str]:
+    """Every file in it, relative, with slashes, sorted."""
+    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+
+
+def _put_in_place(staging: Path, folder: Path) -> None:
+    if not folder.exists():
+        staging.rename(folder)
+        return
+    for pattern in _OF_AN_EXPORT:
+        for path in folder.glob(pattern):
+            path.unlink()
+    for name in files_in(staging):
+        target = folder / name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        os.replace(staging / name, target)

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.errors import ExitCode
-from raflora.cli.output import print_screen, stdout_console
+from raflora.cli.output import open_table, print_screen, stdout_console
 from raflora.cli.studies.chosen import (
     RESULTS,
     Chosen,
@@ -25,7 +25,6 @@ from raflora.cli.studies.chosen import (
     number_of_runs,
     rough_seconds,
 )
-from raflora.cli.tables import open_table
 from raflora.cli.words import counted
 from raflora.common.errors import ConfigError
 

@@ -10,7 +10,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.tables import GAP, open_table
+from raflora.cli.output import GAP, open_table
 from raflora.cli.words import plain
 from raflora.common.sizes import human_bytes
 from raflora.simulation.experiment import ExperimentConfig

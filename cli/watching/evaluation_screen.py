@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.tables import open_table
+from raflora.cli.output import open_table
 from raflora.cli.words import NOTHING, counted, decimals, percent, plain
 from raflora.common.measures import LOSS, SCORES, SHARES
 from raflora.v1 import status_pb2

@@ -6,7 +6,7 @@ from typing import Protocol
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.tables import open_table
+from raflora.cli.output import open_table
 from raflora.cli.words import NOTHING, counted, percent, plain
 from raflora.v1 import status_pb2
 

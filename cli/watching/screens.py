@@ -14,7 +14,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.tables import open_table
+from raflora.cli.output import open_table
 from raflora.cli.watching.advice import silent_sites
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line

@@ -6,6 +6,7 @@ python -P -m raflora.cli.web.server SETTINGS, where SETTINGS are those of `Setti
 import asyncio
 import gzip
 import json
+import re
 import secrets
 import signal
 import socket
@@ -26,7 +27,6 @@ from raflora.cli.web.answers import Answers
 from raflora.cli.web.board import Board
 from raflora.cli.web.doors import Asking, Doors, Verdict, host_of
 from raflora.cli.web.follower import Follower, Source
-from raflora.cli.web.packing import wants_gzip
 from raflora.common.file_mark import mark_of
 
 MAX_BROWSERS = 200  # answered at one time; who comes beyond is asked to come again by a closed connection
@@ -55,6 +55,8 @@ _HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-cache",
 }
+_PACKED = ("gzip", "x-gzip")
+_WEIGHT = re.compile(r"\s*q\s*=\s*(0(?:\.\d*)?|1(?:\.0*)?)\s*")
 
 
 @dataclass(frozen=True)
@@ -264,3 +266,14 @@ def main() -> int:
 
 if __name__ == "__main__":
     sys.exit(main())
+
+
+def wants_gzip(accepted: str) -> bool:
+    """Who says nothing may be a script that unpacks nothing, and gets the answer as it is."""
+    weights: dict[str, float] = {}
+    for entry in accepted.lower().split(","):
+        coding, has_weight, weight = entry.partition(";")
+        found = _WEIGHT.fullmatch(weight)
+        weights[coding.strip()] = float(found[1]) if found else float(not has_weight)  # what cannot be read is no wish
+    packed = max((weights[coding] for coding in _PACKED if coding in weights), default=weights.get("*", 0.0))
+    return packed > 0 and packed >= weights.get("identity", 0.0)

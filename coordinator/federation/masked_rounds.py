@@ -6,12 +6,10 @@ is asked for until it can be opened. docs/protocol.md has the exchange.
 
 from raflora.common.errors import UnknownTask, UpdateConflict
 from raflora.common.masking.roster import MaskedStep, threshold_of
-from raflora.coordinator.federation.decisions import NOTHING, Decision
 from raflora.coordinator.federation.events import RoundAbandoned, RoundClosed, StepAnswered, StepOpened
-from raflora.coordinator.federation.leases import check_lease_was_given
-from raflora.coordinator.federation.requests import AnswerStep, Outcome
+from raflora.coordinator.federation.requests import NOTHING, AnswerStep, Decision, Outcome
 from raflora.coordinator.federation.rounds import Kind, OpenRound
-from raflora.coordinator.federation.state import Phase, Rules, State
+from raflora.coordinator.federation.state import Phase, Rules, State, check_lease_was_given
 
 _NEXT = {MaskedStep.WORK: MaskedStep.SHARE, MaskedStep.SHARE: MaskedStep.MASK, MaskedStep.MASK: MaskedStep.OPEN}
 ANSWERS = {  # for people

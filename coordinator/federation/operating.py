@@ -2,7 +2,6 @@
 
 from raflora.common.errors import InvalidRequest, StaleRound, WrongRank
 from raflora.common.masking.roster import MaskedStep
-from raflora.coordinator.federation.decisions import NOTHING, Decision
 from raflora.coordinator.federation.events import (
     ClientRevoked,
     ClientWithdrawn,
@@ -15,8 +14,10 @@ from raflora.coordinator.federation.events import (
 from raflora.coordinator.federation.masked_rounds import after_step, given_up, is_masked, needed
 from raflora.coordinator.federation.members import known_client
 from raflora.coordinator.federation.requests import (
+    NOTHING,
     AbortRound,
     CloseRound,
+    Decision,
     Evict,
     Outcome,
     Pause,

@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.masking.roster import MaskedStep
+from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import Profile, Rules
@@ -288,3 +289,7 @@ def _check_memory(profile: Profile, whose: str) -> None:
             f"{whose}: measured quantization {measured.quantization[:50]!r}; one of {', '.join(QUANTIZATIONS)} "
             "is expected"
         )
+
+
+Decision: TypeAlias = tuple[Outcome, tuple[Event, ...]]
+NOTHING: Decision = (Outcome.DUPLICATE, ())

@@ -20,7 +20,6 @@ from raflora.common.errors import (
 )
 from raflora.common.masking.roster import MaskedStep
 from raflora.coordinator.federation import operating
-from raflora.coordinator.federation.decisions import NOTHING, Decision
 from raflora.coordinator.federation.due import due
 from raflora.coordinator.federation.events import (
     AdapterPublished,
@@ -36,16 +35,17 @@ from raflora.coordinator.federation.events import (
     evolve,
 )
 from raflora.coordinator.federation.gains import GainReported, check_gain
-from raflora.coordinator.federation.leases import check_lease_was_given
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.masked_rounds import answer_step, is_masked
 from raflora.coordinator.federation.members import check_num_evaluated, enrolled, known_client
 from raflora.coordinator.federation.requests import (
+    NOTHING,
     AbortRound,
     AnswerStep,
     ChangeRules,
     Claim,
     CloseRound,
+    Decision,
     Evict,
     Fail,
     Found,
@@ -66,7 +66,7 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound
-from raflora.coordinator.federation.state import Membership, Phase, State
+from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_given
 
 _MAX_CASCADE = 8  # one request can at most close, publish and open; more would be a loop of ours
 

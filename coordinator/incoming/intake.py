@@ -28,10 +28,9 @@ from raflora.common.failpoints import reach
 from raflora.common.measures import SHARES
 from raflora.common.side_by_side import OneBehind
 from raflora.common.transfer import check_digest
-from raflora.coordinator.federation.leases import check_lease_holds
 from raflora.coordinator.federation.requests import MAX_EXAMPLES, Outcome, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, Kind
-from raflora.coordinator.federation.state import Client
+from raflora.coordinator.federation.state import Client, check_lease_holds
 from raflora.coordinator.founding import Foundation
 from raflora.coordinator.incoming.inspectors import Allowance, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger

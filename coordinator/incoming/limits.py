@@ -16,8 +16,8 @@ import structlog
 from raflora.common.adapter import AdapterSpec, numbers_of
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, RafloraError, TooManyExamples
 from raflora.common.moments import DAY_SECONDS
+from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.limits_config import LimitsConfig
 
 _BYTES_PER_NUMBER = 4  # the global adapter is float32, whatever travels
 

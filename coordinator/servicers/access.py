@@ -5,8 +5,8 @@ It stands inside the ErrorInterceptor, which turns its refusals into statuses.
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeAlias, cast
 
@@ -15,16 +15,45 @@ import grpc.aio
 
 from raflora.common.certificates import Certificate
 from raflora.common.errors import NotAuthenticated, RafloraError, TooBusy
+from raflora.common.identity import Role
 from raflora.coordinator.identity.caller import set_present_caller
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.servicers.interceptor import method_of
-from raflora.coordinator.servicers.places import MAX_CALLS, MAX_CALLS_IN_THE_CLEAR, Places
 from raflora.coordinator.servicers.requests import messages_in, only_message
 
+# A worker needs a long poll, a heartbeat and a transfer, and again those that a connection that broke left behind.
+MAX_CALLS: Mapping[Role, int] = {
+    Role.WORKER: 32,
+    Role.OBSERVER: 64,  # one identity may be behind many screens
+    Role.OPERATOR: 64,
+    Role.JOIN: 256,  # one token may be for a thousand workers that start in the same moment
+}
+MAX_CALLS_IN_THE_CLEAR = 10_000  # of everybody together: who they are is not known
 _CHECK_SECONDS = 1.0  # between two looks at the calls in progress
 _Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted when this runs
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Read: TypeAlias = Callable[[_Context], Awaitable[Any]]  # what the method is given of what came
+
+
+class Places:
+    """Counts calls in progress by caller."""
+
+    def __init__(self) -> None:
+        self._taken: dict[str, int] = {}
+
+    @contextmanager
+    def one_for(self, who: str, most: int) -> Iterator[None]:
+        """A place for one call. Raises TooBusy if this caller holds so many already."""
+        taken = self._taken.get(who, 0)
+        if taken >= most:
+            raise TooBusy(f"{who}: {taken} calls are in progress, at most {most} at a time; try again later")
+        self._taken[who] = taken + 1
+        try:
+            yield
+        finally:
+            self._taken[who] -= 1
+            if not self._taken[who]:
+                del self._taken[who]
 
 
 @dataclass(eq=False)

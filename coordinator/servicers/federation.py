@@ -13,20 +13,21 @@ import grpc.aio
 from raflora.common.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.failpoints import reach
-from raflora.common.plain import plain
+from raflora.common.masking.roster import MaskedStep
 from raflora.common.side_by_side import one_ahead
+from raflora.common.sizes import plain
 from raflora.common.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
 from raflora.coordinator.aggregation.methods import make_method
-from raflora.coordinator.counters import Progress
 from raflora.coordinator.federation.gains import Gain
-from raflora.coordinator.federation.requests import Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
+from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
 from raflora.coordinator.identity.caller import own_client_id, own_enrol_key, present_caller
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Task
-from raflora.coordinator.servicers import masked
+from raflora.coordinator.masking.letters import MaskedTask
+from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
+from raflora.coordinator.servicers import federation
 from raflora.coordinator.servicers.greeting import greeting
 from raflora.coordinator.servicers.streams import Wanted, chunks_of_download, data_of
 from raflora.coordinator.slices import BlobReference
@@ -47,6 +48,17 @@ _OUTCOMES = {
     Outcome.ROUND_CLOSED: pb.SUBMIT_OUTCOME_ROUND_CLOSED,
 }
 _KINDS = {Kind.TRAIN: pb.TASK_KIND_TRAIN, Kind.EVALUATE: pb.TASK_KIND_EVALUATE}
+_STEPS = {
+    MaskedStep.WORK: pb.MASKED_STEP_WORK,
+    MaskedStep.SHARE: pb.MASKED_STEP_SHARE,
+    MaskedStep.MASK: pb.MASKED_STEP_MASK,
+    MaskedStep.OPEN: pb.MASKED_STEP_OPEN,
+}
+_ANSWERED = {
+    pb.MASKED_STEP_WORK: MaskedStep.WORK,
+    pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
+    pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
+}
 
 
 class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
@@ -222,7 +234,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     async def AnswerStep(self, request: pb.AnswerStepRequest, context: _Context) -> pb.AnswerStepResponse:
         """Takes a small part of a masked sum."""
-        outcome = await self._service.masked.answer(masked.answer_of(request), request.enrol_key, request.content)
+        outcome = await self._service.masked.answer(federation.answer_of(request), request.enrol_key, request.content)
         reach("step.answering")
         return pb.AnswerStepResponse(outcome=_OUTCOMES[outcome])
 
@@ -318,7 +330,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             deadline_seconds=task.deadline_seconds,
             manifest_digest=self._service.foundation.known_manifest.digest,
             num_rounds=self._service.engine.state.known_rules.num_rounds,
-            masked=None if task.masked is None else masked.message_of(task.masked),
+            masked=None if task.masked is None else federation.message_of(task.masked),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )
 
@@ -397,4 +409,36 @@ def _spec_of(message: pb.AdapterSpec) -> AdapterSpec:
     return AdapterSpec(
         tuple(ModuleShape(m.name, m.out_features, m.in_features) for m in message.modules),
         tuple(TensorShape(t.name, tuple(t.shape)) for t in message.tensors),
+    )
+
+
+def message_of(task: MaskedTask) -> pb.MaskedTask:
+    """What a client is asked for."""
+    return pb.MaskedTask(
+        step=_STEPS[task.step],
+        min_organisations=task.min_organisations,
+        members=[
+            pb.MaskedMember(
+                client_id=letter.client_id,
+                lora_rank=letter.rank,
+                keys=letter.offer,
+                sealed=letter.sealed,
+                has_arrived=letter.has_arrived,
+            )
+            for letter in task.letters
+        ],
+    )
+
+
+def answer_of(request: pb.AnswerStepRequest) -> AnswerStep:
+    """An answer, whose content is not looked at here. Raises InvalidRequest for a step that is not answered so."""
+    if request.step not in _ANSWERED:
+        raise InvalidRequest(f"client {request.client_id[:80]!r}: an answer to step {request.step}, which has none")
+    return AnswerStep(
+        client_id=request.client_id,
+        lease_token=request.lease_token,
+        number=request.round,
+        attempt=request.attempt,
+        step=_ANSWERED[request.step],
+        digest="",
     )

@@ -24,7 +24,7 @@ from raflora.common.errors import (
     Unavailable,
     WrongOffset,
 )
-from raflora.common.plain import plain
+from raflora.common.sizes import plain
 from raflora.coordinator.identity.caller import shown_subject
 from raflora.coordinator.quiet import Quiet
 

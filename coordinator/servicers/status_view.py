@@ -7,7 +7,6 @@ from math import inf
 from raflora.common.version import is_older, software_version
 from raflora.coordinator.aggregation.clipping import Clipped
 from raflora.coordinator.config import AggregationConfig
-from raflora.coordinator.counters import Progress
 from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Kind, RoundRecord
@@ -15,7 +14,7 @@ from raflora.coordinator.federation.scores import Score, counted_examples, score
 from raflora.coordinator.federation.state import Client, Phase, State, Stopping
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import report_from_json, train_loss_of
-from raflora.coordinator.service import CoordinatorService
+from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.watching.warnings import founding_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
 

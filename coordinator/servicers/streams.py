@@ -15,7 +15,7 @@ from raflora.common.byte_planes import BadPlanes
 from raflora.common.chunk_message import Chunk, chunk_in, message_of, read_chunk
 from raflora.common.errors import InvalidRequest
 from raflora.common.transfer import CHUNK_BYTES, chunks_of, pieces_of
-from raflora.coordinator.counters import Counters
+from raflora.coordinator.service import Counters
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
 

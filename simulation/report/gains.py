@@ -8,9 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from raflora.simulation.report.html_table import table_of
 from raflora.simulation.report.summary import Spread, spread_of
-from raflora.simulation.report.tables import points, signed_points, spread_text
+from raflora.simulation.report.tables import points, signed_points, spread_text, table_of
 from raflora.simulation.results import ALONE, GainRow, Results
 
 TOGETHER, HOME = "together", "home"

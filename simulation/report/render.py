@@ -17,12 +17,21 @@ from raflora.simulation.population import rank_counts
 from raflora.simulation.report.figures import draw_all
 from raflora.simulation.report.findings import Finding, best_and_worst, findings_of
 from raflora.simulation.report.gains import gains_table, summarise_gains
-from raflora.simulation.report.html_table import Cell, table_of
 from raflora.simulation.report.page import STYLE
 from raflora.simulation.report.plotting import inline_svg
 from raflora.simulation.report.stages import Group, Stage, cpu_variant, stages_of
 from raflora.simulation.report.summary import ArmSummary, Spread, differences, rivals_of
-from raflora.simulation.report.tables import decimals, mebi, points, runs_text, share, signed_points, spread_text
+from raflora.simulation.report.tables import (
+    Cell,
+    decimals,
+    mebi,
+    points,
+    runs_text,
+    share,
+    signed_points,
+    spread_text,
+    table_of,
+)
 from raflora.simulation.results import ALONE, Results
 from raflora.simulation.schedule import BEST, FINISHED, TUNING, Choice
 

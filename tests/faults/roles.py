@@ -33,7 +33,6 @@ import raflora.coordinator.engine
 import raflora.coordinator.standby
 import raflora.coordinator.stores.database
 import raflora.coordinator.stores.seat
-import raflora.worker.chunks
 import raflora.worker.client
 import raflora.worker.contact
 import raflora.worker.run
@@ -139,7 +138,7 @@ ROLES: Mapping[str, Callable[[Order, Tell], None]] = MappingProxyType(
 
 def _prepare(order: Order) -> None:
     os.environ[FAILPOINTS_VARIABLE] = order.plan
-    raflora.common.transfer.CHUNK_BYTES = raflora.worker.chunks.CHUNK_BYTES = CHUNK_BYTES
+    raflora.common.transfer.CHUNK_BYTES = raflora.worker.client.CHUNK_BYTES = CHUNK_BYTES
     raflora.common.transfer.SYNC_BYTES = SYNC_BYTES
     raflora.coordinator.engine.SNAPSHOT_EVERY = SNAPSHOT_EVERY
     patient = raflora.common.channel.client_options

@@ -21,8 +21,7 @@ from faults.proxy import FaultProxy, Way
 from structlog.testing import capture_logs
 
 import raflora.coordinator.service
-from raflora.coordinator.clock import FederationClock
-from raflora.coordinator.engine import Engine
+from raflora.coordinator.engine import Engine, FederationClock
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.messages import Outcome, Progress, Task
 

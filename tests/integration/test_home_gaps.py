@@ -19,7 +19,6 @@ from worker_site import RANK, SLICE, InstantClock, train
 from raflora.common.codec import WireDtype
 from raflora.common.errors import ConfigError
 from raflora.common.training_plan import TrainingPlan
-from raflora.worker.assignment import Means
 from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import WorkerConfig
 from raflora.worker.contact import Clock, Contact
@@ -34,7 +33,7 @@ from raflora.worker.identity import holding
 from raflora.worker.messages import Polled
 from raflora.worker.run import work
 from raflora.worker.supervisor import TrainerProcess
-from raflora.worker.terms import Terms
+from raflora.worker.terms import Means, Terms
 from raflora.worker.trainer_protocol import Load, ModelOrder
 from raflora.worker.wire_messages import task_of
 

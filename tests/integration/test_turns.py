@@ -17,9 +17,8 @@ from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import TurnsConfig, WorkerConfig
 from raflora.worker.run import work
 from raflora.worker.turns.devices import devices_of
-from raflora.worker.turns.metrics import readings_of
-from raflora.worker.turns.order import Claim
-from raflora.worker.turns.queue import Ticket
+from raflora.worker.turns.queue import Claim, Ticket
+from raflora.worker.turns.turn import readings_of
 
 FEDERATIONS = ("lungs", "eyes", "skin")
 WAITING = "waiting for the CPU"

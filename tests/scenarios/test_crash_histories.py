@@ -19,8 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from rounds import EVERYBODY, RULES, claims, joins, publishes, uploads
 
 from raflora.common.errors import RafloraError
-from raflora.coordinator.clock import FederationClock
-from raflora.coordinator.engine import Engine
+from raflora.coordinator.engine import Engine, FederationClock
 from raflora.coordinator.federation.requests import Found, Outcome, Request, SubmitUpdate, Tick
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Transition

@@ -11,8 +11,7 @@ import pytest
 from rounds import EVERYBODY, RULES, claims, joins
 
 import raflora.coordinator.engine
-from raflora.coordinator.clock import FederationClock
-from raflora.coordinator.engine import Engine
+from raflora.coordinator.engine import Engine, FederationClock
 from raflora.coordinator.federation.requests import Found, Request
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Transition, step

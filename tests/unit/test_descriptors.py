@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common.descriptors import MAX_CONNECTIONS, RESERVE, most_connections
+from raflora.common.children import MAX_CONNECTIONS, RESERVE, most_connections
 from raflora.common.durable import named_failures, sync_folder
 from raflora.common.errors import TooBusy
 from raflora.common.version import software_version

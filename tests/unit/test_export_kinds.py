@@ -11,7 +11,7 @@ import pytest
 from origins import ORIGIN
 
 from raflora.cli.errors import Failed
-from raflora.cli.results.asked import asked_by
+from raflora.cli.results.export import asked_by
 from raflora.cli.results.loading import Place, loading_lines
 from raflora.cli.results.origin import Asked, Origin, read_origin, write_origin
 from raflora.cli.results.vllm import (

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from raflora.common.adapter import AdapterSpec, ModuleShape
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, TooManyExamples
 from raflora.common.moments import DAY_SECONDS
+from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord, Update
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.incoming.limits import (
@@ -19,7 +20,6 @@ from raflora.coordinator.incoming.limits import (
     check_founding_size,
     partition_bounds,
 )
-from raflora.coordinator.limits_config import LimitsConfig
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 

@@ -7,8 +7,7 @@ import pytest
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
-from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.lora_options import WHY_REFUSED
+from raflora.coordinator.config import WHY_REFUSED, CoordinatorConfig
 
 FEDERATION = """
 [model]

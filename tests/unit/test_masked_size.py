@@ -15,7 +15,7 @@ from raflora.common.masking.sharing import SHARE_BYTES
 from raflora.common.masking.vouching import vouched
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.masking.letters import Letter, MaskedTask
-from raflora.coordinator.servicers.masked import message_of
+from raflora.coordinator.servicers.federation import message_of
 from raflora.v1 import federation_pb2 as pb
 
 

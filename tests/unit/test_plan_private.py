@@ -10,7 +10,7 @@ from plans import LLAMA, SMALL, STEP, config_of, site, told_plan
 
 from benchmarks.private_picture import measured
 from raflora.cli.main import main
-from raflora.cli.page_files import pages_folder
+from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, clarity_for
 from raflora.cli.planning.cost import Question
 from raflora.cli.planning.private import LORA, PrivateForecast, forecast_private, noises_of

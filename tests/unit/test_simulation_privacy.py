@@ -8,7 +8,7 @@ from raflora.common.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import plan_by
 from raflora.simulation.experiment import PrivacySection
-from raflora.simulation.private_work import privacy_of
+from raflora.simulation.federation import privacy_of
 from raflora.simulation.schedule import first_plans
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.messages import Blob, Task, TaskKind

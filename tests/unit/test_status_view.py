@@ -12,7 +12,7 @@ from rounds import ADA, BOB, CEM, RANKS, after, claims, joins, started
 
 from raflora.coordinator.aggregation.certificate import RoundCertificate
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
-from raflora.coordinator.clock import FederationClock
+from raflora.coordinator.engine import FederationClock
 from raflora.coordinator.federation.requests import Pause
 from raflora.coordinator.federation.rounds import Contribution, Evaluation, RoundRecord, Update
 from raflora.coordinator.federation.state import State

@@ -22,11 +22,11 @@ from raflora.common.trackers import (
     MAX_WAITING,
     Run,
     Trackers,
+    TrackingConfig,
     check_installed,
     destinations,
     leaves_this_machine,
 )
-from raflora.common.tracking import TrackingConfig
 
 SETTINGS = {"method": "raflora", "global_rank": "64"}
 
@@ -179,7 +179,7 @@ def getaddrinfo(host, *rest, **more):
         raise OSError("no network")
     return real(host, *rest, **more)
 socket.getaddrinfo = getaddrinfo
-from raflora.common.tracking import TrackingConfig
+from raflora.common.trackers import TrackingConfig
 from raflora.common.trackers import Run, Trackers
 folder = Path(sys.argv[1])
 trackers = Trackers.of(TrackingConfig(mlflow=sys.argv[2]), Run("clinics", "one", folder))

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from raflora.common import durable, failpoints, transfer
 from raflora.common.codec import digest_of
+from raflora.common.durable import begin_writing
 from raflora.common.errors import CorruptTransfer, InvalidRequest, StorageFailed, TooBusy, WrongOffset, WrongSize
 from raflora.common.transfer import Expected, PartFile, check_digest, chunks_of
-from raflora.common.write_back import begin_writing
 
 CONTENT = bytes(range(250)) * 4
 

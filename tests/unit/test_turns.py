@@ -3,8 +3,7 @@
 from pathlib import Path
 
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.turns.order import LONGEST_OVERTAKEN_SECONDS, Claim, first_of
-from raflora.worker.turns.queue import Queue, Ticket
+from raflora.worker.turns.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, first_of
 from raflora.worker.turns.turn import Turns, Wish
 
 

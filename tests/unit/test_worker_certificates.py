@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from identities import Identities, request_of
 
-from raflora.common.certificates import new_key, read_certificate
+from raflora.common.certificates import describe, new_key, read_certificate
 from raflora.common.channel import Tls
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
 from raflora.common.identity import Role, Subject
@@ -18,7 +18,6 @@ from raflora.worker.certificates import (
     Issued,
     certificate_in,
     check_files,
-    describe,
     expired,
     identity_in,
     join_token_of,

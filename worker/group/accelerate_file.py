@@ -18,8 +18,7 @@ from raflora.common.text_files import read_text
 from raflora.common.understanding import understood
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.group.deepspeed_file import asked_of_deepspeed, sections_of
-from raflora.worker.group.sections import Said
-from raflora.worker.group.sharing import Asked, FullyShard, Wrap
+from raflora.worker.group.sharing import Asked, FullyShard, Said, Wrap
 
 _DTYPES = {"no": "", "bf16": "bfloat16", "fp16": "float16"}
 _Strategy = Literal["FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD", "HYBRID_SHARD", "HYBRID_SHARD_ZERO2"]

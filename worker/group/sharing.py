@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from pydantic import BaseModel, ConfigDict, model_validator
+
 
 @dataclass(frozen=True)
 class Wrap:
@@ -48,3 +50,20 @@ class Asked:
     federations: Mapping[str, Any] = field(default_factory=dict)  # what the file says and the federation decides
     unused: tuple[str, ...] = ()  # keys without an effect here
     unknown: tuple[str, ...] = ()
+
+
+class Said(BaseModel):
+    """What is null is not said, and keys without a field are kept, to be told."""
+
+    model_config = ConfigDict(frozen=True, extra="allow")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_null(cls, content: Any) -> Any:
+        is_section = isinstance(content, dict)
+        return {str(key): value for key, value in content.items() if value is not None} if is_section else content
+
+    @property
+    def others(self) -> dict[str, Any]:
+        """The keys without a field."""
+        return self.model_extra or {}

@@ -11,7 +11,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.home import past
 from raflora.worker.home.bench import Bench
 from raflora.worker.home.own import Gain, last_gain, made_of, make_own, told_with
-from raflora.worker.home.records import held_out, with_test_of
+from raflora.worker.home.past import held_out, with_test_of
 from raflora.worker.home.standing import Standing, standing_in
 from raflora.worker.home.telling import OWN_CODE
 from raflora.worker.identity import holding, is_held

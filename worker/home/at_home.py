@@ -11,7 +11,6 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.worker.assignment import Means, record_departure
 from raflora.worker.guard.egress import Departure
 from raflora.worker.home import past
 from raflora.worker.home.bench import Bench
@@ -21,7 +20,7 @@ from raflora.worker.home.telling import ASK_LATER, OWN_CODE
 from raflora.worker.messages import Polled, Result
 from raflora.worker.own_code import JoinedScript, fetch_result
 from raflora.worker.privacy.telling import told_metrics
-from raflora.worker.terms import Terms
+from raflora.worker.terms import Means, Terms, record_departure
 from raflora.worker.trainer_protocol import Loaded
 from raflora.worker.turns.turn import LOOK_SECONDS
 

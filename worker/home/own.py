@@ -24,8 +24,7 @@ from raflora.worker.home.choice import Outcomes, choose, share
 from raflora.worker.home.folder import HOME, Made, whole, write_home
 from raflora.worker.home.judging import Judge
 from raflora.worker.home.making import Making
-from raflora.worker.home.past import Past
-from raflora.worker.home.records import held_out
+from raflora.worker.home.past import Past, held_out
 from raflora.worker.home.standing import Course
 from raflora.worker.home.telling import first_sentence, gain_sentence
 from raflora.worker.trainer_protocol import Evaluate

@@ -9,8 +9,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.durable import write_durably
 from raflora.common.training_plan import TrainingPlan
-from raflora.worker.config import CUSTOM, WorkerConfig
-from raflora.worker.home.records import held_out
+from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.messages import Blob, Result, Task
 from raflora.worker.trainer_protocol import Load
 
@@ -129,3 +128,22 @@ def answer(state_dir: Path) -> None:
 
 def _write(state_dir: Path, past: Past) -> None:
     write_durably(state_dir / WORK / _FILE, TypeAdapter(Past).dump_json(past))
+
+
+def held_out(data: DataConfig) -> str:
+    """For people, and to tell them from others; empty where a site's own code brings the data."""
+    if data.test:
+        path = Path(data.test).expanduser()
+        return f"{data.test} ({f'{path.stat().st_size} bytes' if path.is_file() else data.test_split})"
+    by_group = f", by {data.group_column}" if data.group_column else ""
+    return f"{data.holdout:g} of {data.train}{by_group}" if data.train else ""
+
+
+def with_test_of(data: DataConfig, asked: DataConfig | None) -> DataConfig:
+    """What a site trained on, and the test records that who asks names.
+
+    Another share of the training data is not taken: the adapters may have learnt it.
+    """
+    if asked is None or not asked.test:
+        return data
+    return data.model_copy(update={"test": asked.test, "test_split": asked.test_split})

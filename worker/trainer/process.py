@@ -30,12 +30,11 @@ from raflora.common.logs import set_up_logs
 from raflora.common.settings import share_cores
 from raflora.worker.config import WorkerConfig
 from raflora.worker.identity import client_id_of
-from raflora.worker.trainer.device_memory import memory_bytes
 from raflora.worker.trainer.fitting import MicroBatch, free_memory, is_out_of_memory, loaded
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.learnt import tell_if_nothing
 from raflora.worker.trainer.model.handed_out import read_remainder, read_slice
-from raflora.worker.trainer.progress import Progress, Say, Stopped
+from raflora.worker.trainer.progress import Progress, Say, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,

@@ -1,12 +1,12 @@
 """How far the trainer is with what it was asked, and how it hears that nobody wants it any more."""
 
+import os
 import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raflora.common.errors import RafloraError
-from raflora.worker.trainer.device_memory import reserved_bytes
 from raflora.worker.trainer_protocol import Answer, ProgressMade
 
 if TYPE_CHECKING:
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 PROGRESS_SECONDS = 0.2  # between two lines of progress
 
 Say = Callable[[Answer], None]
+if TYPE_CHECKING:
+    import torch
 
 
 class Stopped(RafloraError):
@@ -46,3 +48,21 @@ class Progress:
             return
         self._said_at = now
         self._say(ProgressMade(self._activity, step, total_steps, train_loss, reserved_bytes(self._device)))
+
+
+def memory_bytes(device: "torch.device") -> int:
+    """Of the GPU, or of this machine where training runs on its processors."""
+    if device.type == "cuda":
+        import torch  # noqa: PLC0415
+
+        return int(torch.cuda.get_device_properties(device).total_memory)
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def reserved_bytes(device: "torch.device | None") -> int:
+    """Of the GPU's memory, by torch; 0 where there is none."""
+    if device is None or device.type != "cuda":
+        return 0
+    import torch  # noqa: PLC0415
+
+    return int(torch.cuda.memory_reserved(device))

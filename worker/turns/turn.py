@@ -2,20 +2,18 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from time import monotonic
 
 import structlog
 
-from raflora.common.metrics import Reading
-from raflora.common.plain import plain
+from raflora.common.metrics import Reading, gauge
+from raflora.common.sizes import plain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.turns.devices import Device, devices_of
-from raflora.worker.turns.metrics import readings_of
-from raflora.worker.turns.order import Claim
-from raflora.worker.turns.queue import Ticket
+from raflora.worker.turns.queue import Claim, Ticket
 
 LOOK_SECONDS = 0.25  # between two looks at the queue
 JOIN_SECONDS = 1.0  # after a model was loaded: the first task often comes at once, and needs it
@@ -159,3 +157,26 @@ async def _until_called(device: Device, ticket: Ticket, on_wait: OnWait) -> None
         await asyncio.sleep(LOOK_SECONDS)
     if is_told:
         log.info(f"has the {device.kind}", device=device.name, waited_seconds=round(monotonic() - began, 1))
+
+
+def readings_of(devices: Sequence[Device], worker: str) -> list[Reading]:
+    """As it stands; `worker` is the one that tells it, by its state folder."""
+    now, waiting_seconds = monotonic(), 0.0
+    held: dict[tuple[str, ...], float] = {}
+    queues: dict[tuple[str, ...], float] = {}
+    for device in devices:
+        holder, waiting = device.queue.holder(), device.queue.waiting()
+        queues[device.name,] = len(waiting)
+        if holder is not None:
+            held[device.name, holder.federation] = now - holder.since
+        waiting_seconds = max([waiting_seconds, *(now - claim.since for claim in waiting if claim.worker == worker)])
+    return [
+        Reading(
+            "raflora_device_held_seconds",
+            "For how long this federation's worker has had the device.",
+            held,
+            ("device", "federation"),
+        ),
+        Reading("raflora_device_waiting", "Workers that wait for their turn on the device.", queues, ("device",)),
+        gauge("raflora_worker_waiting_seconds", "Of this worker, for its turn; 0: it does not wait.", waiting_seconds),
+    ]

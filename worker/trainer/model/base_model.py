@@ -20,9 +20,8 @@ from huggingface_hub import snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from transformers import AutoConfig, BitsAndBytesConfig
 
-from raflora.worker.config import ModelConfig
+from raflora.worker.config import ModelConfig, nothing_at
 from raflora.worker.peft_format import CONFIG_FILE
-from raflora.worker.sources import nothing_at
 from raflora.worker.trainer.fitting import is_out_of_memory
 from raflora.worker.trainer.model.leftovers import settings_for
 from raflora.worker.trainer.model.targets import is_linear, is_under, layers_of_the_base

@@ -15,8 +15,7 @@ from torch import nn
 from transformers import AutoConfig
 
 from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape
-from raflora.worker.config import ModelConfig
-from raflora.worker.sources import nothing_at
+from raflora.worker.config import ModelConfig, nothing_at
 from raflora.worker.trainer.model.targets import is_transposed, layers_of_the_base, resolve_heads, resolve_targets
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.task import ModelError

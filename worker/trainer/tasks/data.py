@@ -10,8 +10,7 @@ from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
 
-from raflora.worker.config import DataConfig
-from raflora.worker.sources import nothing_at
+from raflora.worker.config import DataConfig, nothing_at
 from raflora.worker.tables.names import Columns
 from raflora.worker.tables.parquet_rows import class_named
 from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
