@@ -31,9 +31,9 @@ from benchmarks.common.processes import set_up
 from benchmarks.common.report import print_table
 from benchmarks.common.stand_in import layers_of
 from benchmarks.common.turns import Median, Turn, cpu_ratio, take_turns, timed
-from raflora.common.adapter import Adapter
-from raflora.common.codec import encoded_pieces
-from raflora.common.core import with_idle_cores
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import encoded_pieces
+from raflora.common.lora.core_matrix import with_idle_cores
 from raflora.coordinator.config import (
     AdapterConfig,
     AggregationConfig,

@@ -22,7 +22,7 @@ from transformers import Dinov2Config, Dinov2ForImageClassification
 
 from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.frozen_part import RECORD, Recalling, equally_long, run_frozen

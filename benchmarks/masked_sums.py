@@ -15,11 +15,11 @@ from benchmarks.common.processes import set_up
 from benchmarks.common.stand_in import layers_of
 from benchmarks.common.turns import Median, take_turns, timed, wall_ratio
 from benchmarks.rounds.ours import RoundKind, our_rounds
-from raflora.common.adapter import Adapter, Factors, initial_adapter
-from raflora.common.codec import Layout, encode
-from raflora.common.masking.messages import read_opening, read_shares
-from raflora.common.masking.pads import public_of
-from raflora.common.masking.roster import Attempt, Member, Roster
+from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
+from raflora.common.lora.codec import Layout, encode
+from raflora.common.secure_aggregation.crypto import public_of
+from raflora.common.secure_aggregation.messages import read_opening, read_shares
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.coordinator.aggregation.masked import MaskedInputs, mean_change
 from raflora.worker.masking.secrets import Secrets, agree_on_sharers, open_sum, share
 from raflora.worker.masking.vector import KeptTraining, write_vector

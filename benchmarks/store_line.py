@@ -21,7 +21,7 @@ from benchmarks.common.machine import setting
 from benchmarks.common.processes import set_up
 from benchmarks.common.report import in_words, print_table
 from benchmarks.store_rounds import ENDPOINT, Federation, RoundCost, measure
-from raflora.common.children import raise_limit
+from raflora.common.system.processes import raise_limit
 from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.owner import OWNER_FILE
 

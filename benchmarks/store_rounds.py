@@ -24,8 +24,8 @@ from benchmarks.common.processes import Coordinator, settings_of
 from benchmarks.common.relay import Way, relayed
 from benchmarks.common.stand_in import AT_ONCE, Payload, StandIn, closing, first_tasks, layers_of
 from benchmarks.common.usage import MIB, observed
-from raflora.common.codec import Layout, encode
 from raflora.common.errors import RafloraError
+from raflora.common.lora.codec import Layout, encode
 from raflora.worker.contact import Clock, Contact
 from raflora.worker.downloads import Slices
 from raflora.worker.lease import Lease

@@ -23,7 +23,7 @@ from benchmarks.common.processes import set_up
 from benchmarks.common.report import print_table
 from benchmarks.common.stand_in import layers_of
 from benchmarks.common.turns import Median, take_turns
-from raflora.common.codec import encoded_pieces
+from raflora.common.lora.codec import encoded_pieces
 from raflora.coordinator.config import AdapterConfig, BaseModelConfig, CoordinatorConfig, RoundsConfig, TrainingConfig
 from raflora.coordinator.federation.rounds import Contribution, Update
 from raflora.coordinator.federation.step import Aggregate

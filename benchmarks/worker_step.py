@@ -30,7 +30,7 @@ from transformers import AutoModelForCausalLM
 from benchmarks.common import models
 from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
-from raflora.common.adapter import initial_adapter
+from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, Bench, load_bench, measure
 from raflora.worker.trainer.model.adapter import write_adapter

@@ -13,7 +13,7 @@ from rich.table import Table
 
 from raflora.cli.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFolder, open_desk
 from raflora.cli.output import Format, print_screen
-from raflora.common.identity import Role
+from raflora.common.auth.identity import Role
 
 app = App(name="access", help="Lets people look on or operate: add, list, revoke.")
 

@@ -11,12 +11,12 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from raflora.common.certificates import MALFORMED, digest_of_key, new_key, private_key
-from raflora.common.durable import rename_durably
+from raflora.common.auth.certificates import MALFORMED, digest_of_key, new_key, private_key
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.identity import Role
-from raflora.common.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.system.durable import rename_durably
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import IdentityConfig
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE as AUTHORITY_CERTIFICATE
 from raflora.coordinator.identity.authority import load_authority

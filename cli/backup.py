@@ -19,7 +19,7 @@ from raflora.cli.roles import folder_there
 from raflora.cli.words import plain
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.config import CoordinatorConfig, StoreConfig
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Backup, Source, back_up
 from raflora.coordinator.stores.backup import restore as restore_backup

@@ -17,10 +17,10 @@ from cyclopts.types import PositiveFloat
 
 from raflora.cli.errors import NotUnderstood, Refused
 from raflora.cli.serving import serving_address
-from raflora.common.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback, proxy_for
+from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.errors import ConfigError, NotAllowed, RafloraError, Unavailable
-from raflora.common.identity_folder import IdentityFolder
 from raflora.common.settings import coordinator_address, identity_folder
+from raflora.common.transport.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback, proxy_for
 from raflora.worker.wire_errors import meaning_of
 
 # What a server says that does not offer the service, or not to us; no reason of ours stands beside it.

@@ -13,13 +13,13 @@ from cyclopts import Parameter
 
 from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.roles import settings_of
-from raflora.common.children import raise_limit
-from raflora.common.durable import sweep_parts
 from raflora.common.errors import DatabaseAway, NotFirst, TooBusy, Unavailable
-from raflora.common.failpoints import arm_as_planned
-from raflora.common.logs import set_up_logs
-from raflora.common.memory import keep_memory_flat, leave_imports_alone
 from raflora.common.settings import environment_anew, failpoints_plan, take_anew
+from raflora.common.system.durable import sweep_parts
+from raflora.common.system.failpoints import arm_as_planned
+from raflora.common.system.memory import keep_memory_flat, leave_imports_alone
+from raflora.common.system.processes import raise_limit
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores.seat import wait_for_server

@@ -14,7 +14,7 @@ from raflora.cli.output import Format, LiveScreen, stderr_console
 from raflora.cli.roles import folder_there, site_settings_of
 from raflora.cli.words import human_seconds, plain
 from raflora.common.errors import ConfigError
-from raflora.common.logs import set_up_logs
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.home.asking import ask_for_own
 from raflora.worker.home.folder import HOME

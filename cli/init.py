@@ -15,11 +15,11 @@ from cyclopts.types import UInt16
 
 from raflora.cli.authority import ACCESS_DAYS, open_desk
 from raflora.cli.init_model import EXAMPLE, UNKNOWN_HEAD, Subject, asked_for, model_settings, narrowest_layer_of
-from raflora.common.durable import rename_durably, sweep_parts, write_durably
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
-from raflora.common.identity import Role
-from raflora.common.identity_folder import ADDRESS_FILE
-from raflora.common.masking.roster import MIN_ORGANISATIONS
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
+from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
 from raflora.coordinator.stores.owner import OWNER_FILE, owner_of

@@ -13,8 +13,8 @@ from raflora.cli.output import Format, open_table, print_screen
 from raflora.cli.roles import folder_there, site_settings_of
 from raflora.cli.words import counted, plain
 from raflora.common.errors import ConfigError
-from raflora.common.logs import set_up_logs
-from raflora.common.sizes import human_bytes
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.text.formatting import human_bytes
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.privacy.report import PrivacyReport, report_on
 

@@ -6,7 +6,7 @@ import grpc.aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from raflora.common.channel import Tls, addresses_of, client_channel
+from raflora.common.transport.channel import Tls, addresses_of, client_channel
 
 
 async def serving_address(address: str, tls: Tls | None, timeout_seconds: float) -> str:

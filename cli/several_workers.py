@@ -10,9 +10,9 @@ from pathlib import Path
 import structlog
 
 from raflora.cli.errors import ExitCode, exit_code_of, sentence_of
-from raflora.common.children import ended_by_sigterm
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.logs import set_up_logs
+from raflora.common.system.processes import ended_by_sigterm
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.identity import holding
 from raflora.worker.run import work

@@ -14,10 +14,10 @@ from rich.table import Table
 from raflora.cli.authority import DEFAULT_FOLDER, AuthorityFolder, hint, open_desk
 from raflora.cli.output import Format, print_screen
 from raflora.cli.words import NOTHING, counted
-from raflora.common.channel import addresses_of
-from raflora.common.durable import sweep_parts, write_durably
 from raflora.common.errors import ConfigError
-from raflora.common.moments import moment
+from raflora.common.system.durable import sweep_parts, write_durably
+from raflora.common.text.timestamps import moment
+from raflora.common.transport.channel import addresses_of
 from raflora.coordinator.identity.registry import MAX_WORKERS, Organisation
 
 app = App(name="site", help="Lets organisations with workers in: add, list, revoke, remove.")

@@ -9,8 +9,8 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.errors import Failed
-from raflora.common.adapter import AdapterSpec
 from raflora.common.errors import ConfigError, RafloraError
+from raflora.common.lora.adapter import AdapterSpec
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import ModelOrder

@@ -6,7 +6,7 @@ Pure functions from a value to a string; nothing here knows a terminal.
 import math
 from collections.abc import Sequence
 
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.text.timestamps import DAY_SECONDS
 
 NOTHING = "-"  # a value that does not exist (an accuracy that nobody measured)
 

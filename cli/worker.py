@@ -12,9 +12,9 @@ from raflora.cli.joining.join import Joining, settings_by
 from raflora.cli.roles import settings_of
 from raflora.cli.several_workers import files_of, run_together
 from raflora.common.errors import ConfigError
-from raflora.common.failpoints import arm_as_planned
-from raflora.common.memory import keep_memory_flat
 from raflora.common.settings import failpoints_plan
+from raflora.common.system.failpoints import arm_as_planned
+from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.config import WorkerConfig
 from raflora.worker.run import run_worker
 

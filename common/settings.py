@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from raflora.common.errors import ConfigError
-from raflora.common.text_files import NoText, read_text
-from raflora.common.understanding import understood
+from raflora.common.text.text_files import NoText, read_text
+from raflora.common.validation import understood
 
 ENVIRONMENT_PREFIX = "RAFLORA__"
 ADDRESS_VARIABLE = "RAFLORA_COORDINATOR"
@@ -261,7 +261,7 @@ def hub_address(environ: Mapping[str, str] | None = None) -> str:
 
 
 def failpoints_plan(environ: Mapping[str, str] | None = None) -> str:
-    """Where a test wants this process to die or fail (see raflora.common.failpoints); empty: nowhere."""
+    """Where a test wants this process to die or fail (see raflora.common.system.failpoints); empty: nowhere."""
     environment = os.environ if environ is None else environ
     return environment.get(FAILPOINTS_VARIABLE, "")
 

@@ -8,12 +8,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from raflora.common.codec import WireDtype
-from raflora.common.logs import LogFormat
-from raflora.common.masking.roster import MIN_ORGANISATIONS
-from raflora.common.metrics import MetricsConfig
+from raflora.common.lora.codec import WireDtype
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
-from raflora.common.trackers import TrackingConfig
+from raflora.common.telemetry.logs import LogFormat
+from raflora.common.telemetry.metrics import MetricsConfig
+from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.federation.state import RankPolicy
 from raflora.coordinator.tasks import Task, metric_by_loss, refusal_of_labels

@@ -1,7 +1,7 @@
 """What an aggregation method, and masks, demand of the other settings of a federation."""
 
 from raflora.common.errors import ConfigError
-from raflora.common.masking.roster import MIN_BATCHES, largest_roster
+from raflora.common.secure_aggregation.roster import MIN_BATCHES, largest_roster
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig, RanksConfig

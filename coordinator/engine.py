@@ -17,7 +17,7 @@ from typing import ParamSpec
 import structlog
 
 from raflora.common.errors import JournalConflict, NotFirst, RafloraError, StorageFailed, TooBusy, Unavailable
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.changes import Changes
 from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.events import ClientJoined, Event, RoundOpened, StepOpened

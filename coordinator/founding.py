@@ -11,8 +11,6 @@ from typing import ParamSpec, TypeVar
 
 import structlog
 
-from raflora.common.adapter import AdapterSpec, check_rank
-from raflora.common.codec import encode
 from raflora.common.errors import (
     BaseModelMismatch,
     ConfigError,
@@ -23,7 +21,9 @@ from raflora.common.errors import (
     Unavailable,
     WrongRank,
 )
-from raflora.common.failpoints import reach
+from raflora.common.lora.adapter import AdapterSpec, check_rank
+from raflora.common.lora.codec import encode
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.demands import check_core, check_download, check_masked, check_ranks

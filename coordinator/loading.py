@@ -10,7 +10,7 @@ from typing import TypeVar
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.sizes import plain
+from raflora.common.text.formatting import plain
 from raflora.coordinator.federation.members import member
 from raflora.coordinator.federation.state import Membership, Phase, State
 

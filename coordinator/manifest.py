@@ -11,17 +11,17 @@ from typing import Any, Self
 
 from pydantic import ValidationError
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
-from raflora.common.codec import Layout, digest_of
-from raflora.common.core import balanced, core_spec, initial_cores, taught_spec
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
-from raflora.common.masking.roster import MIN_ORGANISATIONS
-from raflora.common.masking.vectors import vector_bytes
-from raflora.common.masking.words import limit_of, steps_of
-from raflora.common.measures import LOSS
-from raflora.common.remainder import RemainderLayout
-from raflora.common.text_files import read_text
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
+from raflora.common.lora.codec import Layout, digest_of
+from raflora.common.lora.core_matrix import balanced, core_spec, initial_cores, taught_spec
+from raflora.common.lora.remainder import RemainderLayout
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.secure_aggregation.quantization import limit_of, steps_of
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
+from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.telemetry.metric_names import LOSS
+from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import (
     AdapterConfig,

@@ -12,10 +12,10 @@ from functools import lru_cache
 import numpy as np
 import structlog
 
-from raflora.common.adapter import Adapter
-from raflora.common.codec import MAX_MAGNITUDE, encoded_pieces, extreme_of, name_of_lora_A, name_of_lora_B
 from raflora.common.errors import CorruptStore, NotFinite, RafloraError
-from raflora.common.failpoints import reach
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import MAX_MAGNITUDE, encoded_pieces, extreme_of, name_of_lora_A, name_of_lora_B
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.report import RoundReport
 from raflora.coordinator.aggregation.round import (

@@ -8,10 +8,10 @@ from functools import partial
 
 import structlog
 
-from raflora.common.adapter import Adapter
-from raflora.common.durable import shortage_of
 from raflora.common.errors import RafloraError, StorageFailed, TooBusy
-from raflora.common.failpoints import reach
+from raflora.common.lora.adapter import Adapter
+from raflora.common.system.durable import shortage_of
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.federation.step import Aggregate, pending

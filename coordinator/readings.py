@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 
-from raflora.common.sizes import plain
+from raflora.common.text.formatting import plain
 
 _MOST_KINDS = 8  # of one client; there are three
 _MOST_CHARACTERS = 64  # of a kind or a digest

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import structlog
 
 from raflora.common.errors import UnknownClient
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Outcome, Withdraw
 from raflora.coordinator.federation.state import Phase, State

@@ -16,9 +16,9 @@ import structlog
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from raflora.common.channel import Keepalive, rotating_server_credentials, server_options
-from raflora.common.children import most_connections
 from raflora.common.errors import ConfigError, NotFirst, TooBusy, Unavailable
+from raflora.common.system.processes import most_connections
+from raflora.common.transport.channel import Keepalive, rotating_server_credentials, server_options
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.founding import check_settings

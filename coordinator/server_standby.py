@@ -17,8 +17,8 @@ import grpc.aio
 import structlog
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from raflora.common.channel import REASON_KEY
 from raflora.common.errors import DatabaseAway, NotFirst, OnStandby, TooBusy, Unavailable
+from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.quiet import Quiet
 from raflora.coordinator.standby import Place

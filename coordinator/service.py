@@ -7,7 +7,6 @@ from math import isfinite
 
 import structlog
 
-from raflora.common.adapter import AdapterSpec
 from raflora.common.errors import (
     CorruptStore,
     CorruptTransfer,
@@ -18,9 +17,10 @@ from raflora.common.errors import (
     NothingPublished,
     UnknownBlob,
 )
-from raflora.common.sizes import plain
-from raflora.common.training_plan import TrainingPlan
-from raflora.common.transfer import check_digest
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.text.formatting import plain
+from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine

@@ -15,12 +15,12 @@ from typing import Any
 
 import structlog
 
-from raflora.common.adapter import Adapter, slice_adapter
-from raflora.common.codec import Layout, WireDtype, decode, encoded_pieces
-from raflora.common.core import as_lora
 from raflora.common.errors import CorruptStore, UnknownBlob
-from raflora.common.failpoints import reach
-from raflora.common.remainder import CoarseAdapter, coarsened
+from raflora.common.lora.adapter import Adapter, slice_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encoded_pieces
+from raflora.common.lora.core_matrix import as_lora
+from raflora.common.lora.remainder import CoarseAdapter, coarsened
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from raflora.cli.config_reference import OVERRIDES, tables
-from raflora.common.metrics import MetricsConfig
-from raflora.common.trackers import TrackingConfig
+from raflora.common.telemetry.metrics import MetricsConfig
+from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.coordinator.config import CoordinatorConfig, MethodConfig, TrainingConfig
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.config import WorkerConfig

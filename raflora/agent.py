@@ -14,9 +14,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.failpoints import arm_as_planned
-from raflora.common.memory import keep_memory_flat
 from raflora.common.settings import failpoints_plan, load_settings, quiet_grpc_core
+from raflora.common.system.failpoints import arm_as_planned
+from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.config import WorkerConfig
 from raflora.worker.identity import holding
 from raflora.worker.own_code import JoinedScript

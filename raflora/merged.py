@@ -7,8 +7,8 @@ from typing import Any, Literal
 
 from safetensors.numpy import save
 
-from raflora.common.adapter import Adapter, UnevenAdapter, slice_adapter
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import Adapter, UnevenAdapter, slice_adapter
 from raflora.worker.peft_adapters import PeftAdapter, config_of_result, scaling_of
 from raflora.worker.peft_format import to_state, write_files
 

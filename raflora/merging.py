@@ -10,7 +10,8 @@ from typing import Any, Literal, TypeAlias
 
 import numpy as np
 
-from raflora.common.adapter import (
+from raflora.common.errors import AdapterMismatch, BaseModelMismatch, InvalidRequest
+from raflora.common.lora.adapter import (
     Adapter,
     AdapterSpec,
     Factors,
@@ -19,7 +20,6 @@ from raflora.common.adapter import (
     UnevenAdapter,
     initial_adapter,
 )
-from raflora.common.errors import AdapterMismatch, BaseModelMismatch, InvalidRequest
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.aggregation.methods import make_method

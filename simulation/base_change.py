@@ -7,9 +7,9 @@ from numpy.typing import NDArray
 from safetensors.numpy import load, save
 from threadpoolctl import threadpool_limits
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.codec import encode
 from raflora.common.errors import NotFinite
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import encode
 from raflora.coordinator.aggregation.report import Participation, RoundReport, report_round
 from raflora.coordinator.aggregation.round import EffectiveUpdate
 from raflora.simulation.local_work import BaseChange

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import write_durably
 
 CONTENTS_FILE = "contents.json"
 _SETTINGS = {"train_examples": "data.train", "test_examples": "data.test", "base_model": "model.path"}

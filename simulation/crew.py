@@ -21,9 +21,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeAlias
 
-from raflora.common.children import how_it_ended
 from raflora.common.errors import ConfigError
 from raflora.common.settings import arrow_without_threads
+from raflora.common.system.processes import how_it_ended
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.materials import Materials, RunPlace, sentence_of
 from raflora.simulation.results import RunRow

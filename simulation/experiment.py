@@ -13,7 +13,7 @@ from pydantic import Field, model_validator
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
-from raflora.common.understanding import understood
+from raflora.common.validation import understood
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
 from raflora.worker.config import Device
 

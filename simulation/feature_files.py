@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.durable import is_disk_full
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import is_disk_full
 
 Told = Callable[[int, int], None]  # records computed, of how many
 

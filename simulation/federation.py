@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, Factors, effective
-from raflora.common.codec import check_numbers, decode, digest_of, encode
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter, Factors, effective
+from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.federation.due import next_deadline

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from raflora.common.masking.words import steps_of
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.secure_aggregation.quantization import steps_of
 from raflora.simulation.federation import Setup, Standing
 from raflora.simulation.handout import Handout, Received
 from raflora.simulation.local_work import Judged, LocalTask, WorkDiverged

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from raflora.common.adapter import Adapter
-from raflora.common.codec import decode, digest_of, encode
-from raflora.common.remainder import CoarseAdapter, Remainder, coarsened, decode_remainder
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import decode, digest_of, encode
+from raflora.common.lora.remainder import CoarseAdapter, Remainder, coarsened, decode_remainder
 from raflora.coordinator.manifest import Manifest
 
 

@@ -11,10 +11,10 @@ from typing import Literal, Protocol, TypeVar, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, AdapterSpec
 from raflora.common.errors import RafloraError
-from raflora.common.remainder import NO_REMAINDER, Remainder
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.simulation.partition import Indices
 from raflora.simulation.population import SimulatedClient

@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import Layout, WireDtype, decode, encode
-from raflora.common.core import core_spec, taught_spec
 from raflora.common.errors import ConfigError
-from raflora.common.remainder import NO_REMAINDER, Remainder, coarsened
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import core_spec, taught_spec
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder, coarsened
 from raflora.simulation.local_work import (
     BaseChange,
     EvaluationSet,

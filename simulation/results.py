@@ -10,8 +10,8 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import write_durably
 
 ALONE = "alone"  # the method of a run without a federation, and what a client keeps that gained nothing by one
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from raflora.common.codec import Layout, decode, digest_of, encode
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError, CorruptStore, StateInUse, UnknownBlob
+from raflora.common.lora.codec import Layout, decode, digest_of, encode
+from raflora.common.system.durable import write_durably
 from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.manifest import Manifest

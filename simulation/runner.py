@@ -15,8 +15,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Protocol
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError, RafloraError, StateInUse
+from raflora.common.system.durable import write_durably
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.crew import Crew, Encoded, OrderFailed, Prepare, Ready
 from raflora.simulation.experiment import ExperimentConfig

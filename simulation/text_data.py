@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import DATA_VARIABLE, data_folder
-from raflora.common.text_files import read_text
+from raflora.common.text.text_files import read_text
 from raflora.simulation import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
 from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows

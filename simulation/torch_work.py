@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from transformers import EvalPrediction
 
-from raflora.common.adapter import Adapter, AdapterSpec
-from raflora.common.measures import SCORES, WHOLE_ANSWERS
-from raflora.common.remainder import NO_REMAINDER, Remainder
+from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder
+from raflora.common.telemetry.metric_names import SCORES, WHOLE_ANSWERS
 from raflora.simulation.local_work import (
     BaseChange,
     EvaluationSet,

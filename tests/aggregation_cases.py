@@ -7,7 +7,7 @@ from dense_reference import Client
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 

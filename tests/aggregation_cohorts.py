@@ -6,7 +6,7 @@ import numpy as np
 from aggregation_cases import RAFLORA, factors_of, single
 from dense_reference import Client
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
 from raflora.coordinator.aggregation.methods import make_method

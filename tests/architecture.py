@@ -38,7 +38,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     GRPC: (
         "coordinator/servicers/*",
         "coordinator/server*.py",
-        "common/channel.py",
+        "common/transport/channel.py",
         "worker/client*.py",
         "cli/*",
     ),
@@ -49,12 +49,12 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
         "worker/wire_messages.py",
         "cli/*",
     ),
-    TRACKING: ("common/trackers.py",),
-    PROMETHEUS: ("common/metrics.py",),
+    TRACKING: ("common/telemetry/trackers.py",),
+    PROMETHEUS: ("common/telemetry/metrics.py",),
     OBJECT_STORES: ("coordinator/stores/bucket.py", "coordinator/stores/signing.py"),
     CRYPTOGRAPHY: (
-        "common/certificates.py",
-        "common/masking/pads.py",
+        "common/auth/certificates.py",
+        "common/secure_aggregation/crypto.py",
         "coordinator/identity/*",
         "worker/certificates.py",
         "cli/*",
@@ -66,7 +66,9 @@ TRAINER_SIDE = "worker/trainer/"
 
 PURE = "coordinator/federation/*"
 # Its refusals are the typed errors of the wire, its reasons tell sizes as every screen does, and a sum's rules are one.
-PURE_MAY_USE = frozenset({"raflora.common.errors", "raflora.common.sizes", "raflora.common.masking.roster"})
+PURE_MAY_USE = frozenset(
+    {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
+)
 # Part of the standard library, but not of a function whose answer depends on its arguments alone.
 IMPURE = frozenset(
     {"asyncio", "datetime", "io", "logging", "os", "pathlib", "random", "secrets", "shutil", "socket"}
@@ -76,7 +78,7 @@ IMPURE = frozenset(
 PEFT_KEY_PREFIX = "base_model." + "model"
 PEFT_KEYS_IN = "worker/peft_format.py"
 ENVIRONMENT_IN = "common/settings.py"
-HANDS_ENVIRONMENT_ON = "common/from_nursery.py"  # as a whole, to a process that it stands for
+HANDS_ENVIRONMENT_ON = "common/system/fork_client.py"  # as a whole, to a process that it stands for
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
 MAX_FILE_LINES = 600

@@ -13,10 +13,10 @@ import numpy as np
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import HealthServicer
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
-from raflora.common.channel import REASON_KEY
-from raflora.common.codec import WireDtype, digest_of, encode
 from raflora.common.errors import RafloraError
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import WireDtype, digest_of, encode
+from raflora.common.transport.channel import REASON_KEY
 from raflora.v1 import admin_pb2, admin_pb2_grpc, status_pb2, status_pb2_grpc
 
 SPEC = AdapterSpec(

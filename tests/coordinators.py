@@ -17,9 +17,9 @@ from typing import Any
 import grpc.aio
 import numpy as np
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode
-from raflora.common.core import core_spec, with_idle_cores
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
+from raflora.common.lora.core_matrix import core_spec, with_idle_cores
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator

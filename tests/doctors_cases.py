@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raflora.common.channel import Pem
-from raflora.common.identity_folder import IdentityFolder
+from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.transport.channel import Pem
 
 
 @contextmanager

@@ -23,8 +23,8 @@ from tiny_models import (
 )
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.codec import digest_of, encode
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import digest_of, encode
 from raflora.v1 import status_pb2
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter

@@ -19,10 +19,10 @@ from tiny_models import (
     word_problems,
 )
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, effective
-from raflora.common.codec import Layout, decode, encode
-from raflora.common.remainder import Remainder, RemainderLayout, coarsened, decode_remainder
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, effective
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.remainder import Remainder, RemainderLayout, coarsened, decode_remainder
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.running import TaskFailed
 from raflora.worker.supervisor import TrainerProcess

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import tiny_trainer
 
-from raflora.common.adapter import TensorShape
+from raflora.common.lora.adapter import TensorShape
 
 
 def main() -> None:

@@ -16,8 +16,8 @@ import grpc.aio
 from scripted_coordinator import MANIFEST_DIGEST, Script, ScriptedCoordinator
 from worker_site import RANK, SLICE, SLICE_DIGEST, TRAINER, InstantClock, Site
 
-from raflora.common.channel import COMMITTED_BYTES_KEY, REASON_KEY, Keepalive, server_options
 from raflora.common.errors import RafloraError, WrongOffset
+from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY, Keepalive, server_options
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc
 from raflora.worker.config import SitePolicy, WorkerConfig

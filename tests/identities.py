@@ -17,11 +17,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from raflora.common.certificates import new_key, private_key, read_certificate, signing_request
-from raflora.common.channel import REASON_KEY, Pem
-from raflora.common.identity import Role, Subject
-from raflora.common.join_token import JoinToken
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.auth.certificates import new_key, private_key, read_certificate, signing_request
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.auth.join_token import JoinToken
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import REASON_KEY, Pem
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, Authority, new_authority
 from raflora.coordinator.identity.issuer import Issuer

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from coordinators import BASE_MODEL, SPEC, config_of
 
-from raflora.common.adapter import initial_adapter
-from raflora.common.codec import digest_of, encode
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import Outcome, SubmitUpdate
 from raflora.coordinator.federation.rounds import Update

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, initial_adapter, slice_adapter
-from raflora.common.codec import Layout, decode, encode
-from raflora.common.masking.messages import read_opening, read_shares
-from raflora.common.masking.pads import public_of
-from raflora.common.masking.roster import Attempt, Member, Roster
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, initial_adapter, slice_adapter
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.secure_aggregation.crypto import public_of
+from raflora.common.secure_aggregation.messages import read_opening, read_shares
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.coordinator.aggregation.masked import MaskedInputs
 from raflora.worker.masking.secrets import Secrets, agree_on_sharers, open_sum, share
 from raflora.worker.masking.vector import KeptTraining, write_vector

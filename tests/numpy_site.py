@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, shrunk_rank
-from raflora.common.remainder import NO_REMAINDER, Remainder
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, shrunk_rank
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.coordinator.config import BaseModelConfig
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.stores.event_codec import event_of

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 import grpc
 import grpc.aio
 
-from raflora.common.channel import COMMITTED_BYTES_KEY, REASON_KEY, Keepalive, server_options
 from raflora.common.errors import CorruptTransfer, RafloraError, UnknownBlob, UnknownTask, WrongOffset
+from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY, Keepalive, server_options
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc
 

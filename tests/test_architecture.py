@@ -131,9 +131,9 @@ def test_the_table_catches_a_worker_that_imports_the_interface() -> None:
 
 
 def test_the_table_catches_a_common_that_imports_anything_of_ours() -> None:
-    planted = parse("common/logs.py", "def f():\n    import raflora.cli.main\n")
+    planted = parse("common/telemetry/logs.py", "def f():\n    import raflora.cli.main\n")
     assert _sentences(rules.table_breaches([planted])) == [
-        "common/logs.py:2: common must not import cli (raflora.cli.main)"
+        "common/telemetry/logs.py:2: common must not import cli (raflora.cli.main)"
     ]
 
 
@@ -176,8 +176,8 @@ def test_an_agent_that_reaches_torch_through_another_file_is_caught() -> None:
 
 
 def test_a_trainer_that_reaches_grpc_is_caught() -> None:
-    trainer = parse("worker/trainer/process.py", "from raflora.common.channel import Tls\n")
-    channel = parse("common/channel.py", "import grpc\n")
+    trainer = parse("worker/trainer/process.py", "from raflora.common.transport.channel import Tls\n")
+    channel = parse("common/transport/channel.py", "import grpc\n")
     [breach] = rules.worker_breaches([trainer, channel])
     assert "the trainer process, which speaks no gRPC" in breach.sentence
 

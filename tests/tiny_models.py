@@ -23,9 +23,9 @@ from transformers import (
 )
 from transformers.models.bit.image_processing_pil_bit import BitImageProcessorPil
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors
-from raflora.common.remainder import Remainder
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors
+from raflora.common.lora.remainder import Remainder
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer_protocol import ModelOrder
 
 WORDS = ("good", "bad", "film", "book", "very", "not", "a", "the")

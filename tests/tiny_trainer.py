@@ -12,10 +12,10 @@ import signal
 import sys
 from pathlib import Path
 
-from raflora.common.adapter import CORE, Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import Layout, WireDtype, decode, encode
-from raflora.common.core import core_spec, with_idle_cores
 from raflora.common.errors import RafloraError
+from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import core_spec, with_idle_cores
 from raflora.worker.trainer_protocol import (
     Answer,
     DryRun,

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raflora.common.nursery import through
 from raflora.common.settings import TRAINERS_VARIABLE, environment_alone, trainers_nursery
+from raflora.common.system.fork_server import through
 
 COMMAND = (sys.executable, "-P", "-m", "raflora.worker.trainer.nursery")
 

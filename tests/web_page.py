@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from canned_coordinator import Canned
 
-from raflora.common.codec import digest_of
+from raflora.common.lora.codec import digest_of
 from raflora.v1 import status_pb2 as pb
 
 SECONDS = 60.0

@@ -11,9 +11,9 @@ from pathlib import Path
 import tiny_trainer
 from scripted_coordinator import MANIFEST_DIGEST, Script, ScriptedCoordinator
 
-from raflora.common.adapter import initial_adapter
-from raflora.common.codec import Layout, decode, encode
-from raflora.common.metrics import MetricsConfig
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.contact import Clock, pause_seconds

@@ -2,8 +2,8 @@
 
 from collections import deque
 
-from raflora.common.channel import IMPATIENT, Keepalive, Tls, addresses_of, is_loopback
 from raflora.common.errors import ConfigError
+from raflora.common.transport.channel import IMPATIENT, Keepalive, Tls, addresses_of, is_loopback
 from raflora.worker.config import CoordinatorAddress
 
 

@@ -10,9 +10,7 @@ from functools import partial
 
 import structlog
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape
-from raflora.common.certificates import private_key, read_certificate
-from raflora.common.codec import WireDtype
+from raflora.common.auth.certificates import private_key, read_certificate
 from raflora.common.errors import (
     AdapterMismatch,
     BadJoinToken,
@@ -41,7 +39,9 @@ from raflora.common.errors import (
     WrongRank,
     WrongSize,
 )
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.codec import WireDtype
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.finished import stamp_of

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 
 import structlog
 
-from raflora.common.codec import check_file, digest_of
 from raflora.common.errors import AdapterMismatch
-from raflora.common.failpoints import reach
-from raflora.common.masking.roster import MaskedStep
-from raflora.common.remainder import RemainderLayout
+from raflora.common.lora.codec import check_file, digest_of
+from raflora.common.lora.remainder import RemainderLayout
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.system.failpoints import reach
 from raflora.worker import uploads
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.finished import Finished, blob_of, keep, recall, work_of

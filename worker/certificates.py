@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from raflora.common.certificates import (
+from raflora.common.auth.certificates import (
     Certificate,
     digest_of_key,
     new_key,
@@ -17,14 +17,14 @@ from raflora.common.certificates import (
     read_certificate,
     signing_request,
 )
-from raflora.common.channel import Pem, Tls
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.auth.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
+from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
-from raflora.common.failpoints import reach
-from raflora.common.identity import Role, Subject
-from raflora.common.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
-from raflora.common.join_token import JoinToken, parse_join_token
-from raflora.common.moments import moment
-from raflora.common.text_files import encoding_of
+from raflora.common.system.failpoints import reach
+from raflora.common.text.text_files import encoding_of
+from raflora.common.text.timestamps import moment
+from raflora.common.transport.channel import Pem, Tls
 from raflora.worker.config import CoordinatorAddress
 
 _MAX_TOKEN_BYTES = 65_536

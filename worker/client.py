@@ -15,13 +15,13 @@ from typing import Any, TypeAlias, TypeVar, cast
 import grpc
 import grpc.aio
 
-from raflora.common import byte_planes
-from raflora.common.byte_planes import BadPlanes
-from raflora.common.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
-from raflora.common.chunk_message import Chunk, message_of, read_chunk
 from raflora.common.errors import CorruptTransfer, RafloraError, Unavailable
-from raflora.common.side_by_side import one_ahead
-from raflora.common.transfer import CHUNK_BYTES, pieces_from
+from raflora.common.transport import byte_planes
+from raflora.common.transport.byte_planes import BadPlanes
+from raflora.common.transport.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
+from raflora.common.transport.chunk_message import Chunk, message_of, read_chunk
+from raflora.common.transport.prefetch import one_ahead
+from raflora.common.transport.transfer import CHUNK_BYTES, pieces_from
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from raflora.common.logs import LogFormat
-from raflora.common.masking.roster import MIN_ORGANISATIONS
-from raflora.common.metrics import MetricsConfig
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
-from raflora.common.trackers import TrackingConfig
+from raflora.common.telemetry.logs import LogFormat
+from raflora.common.telemetry.metrics import MetricsConfig
+from raflora.common.telemetry.trackers import TrackingConfig
 
 _HIGHEST_PORT = 65_535
 LAYER_PATTERN = r"^[A-Za-z0-9_*?-]+(\.[A-Za-z0-9_*?-]+)*$"  # * and ? stand for anything, matched in linear time

@@ -14,9 +14,9 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import CorruptTransfer, Unavailable
-from raflora.common.failpoints import reach
-from raflora.common.side_by_side import OneBehind
-from raflora.common.transfer import Expected, PartFile, check_digest
+from raflora.common.system.failpoints import reach
+from raflora.common.transport.prefetch import OneBehind
+from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.worker.client import CoordinatorClient
 from raflora.worker.contact import Contact
 from raflora.worker.messages import Blob

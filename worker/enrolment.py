@@ -9,8 +9,9 @@ from typing import Protocol
 
 import structlog
 
-from raflora.common.certificates import Certificate, read_certificate
-from raflora.common.channel import Tls
+from raflora.common.auth.certificates import Certificate, read_certificate
+from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.auth.join_token import JoinToken
 from raflora.common.errors import (
     BadJoinToken,
     ConfigError,
@@ -21,10 +22,9 @@ from raflora.common.errors import (
     Revoked,
     StorageFailed,
 )
-from raflora.common.file_mark import Mark, mark_of
-from raflora.common.identity_folder import IdentityFolder
-from raflora.common.join_token import JoinToken
-from raflora.common.moments import moment
+from raflora.common.system.file_stamp import Mark, mark_of
+from raflora.common.text.timestamps import moment
+from raflora.common.transport.channel import Tls
 from raflora.common.version import software_version
 from raflora.worker import certificates
 from raflora.worker.client import CoordinatorClient, Credentials

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 
-from raflora.common.durable import write_durably
+from raflora.common.system.durable import write_durably
 from raflora.worker.config import WorkerConfig
 from raflora.worker.messages import Blob, Task
 from raflora.worker.trainer_protocol import Trained

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raflora.common.durable import sweep_parts, write_durably
 from raflora.common.errors import ConfigError
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import sweep_parts, write_durably
+from raflora.common.system.failpoints import reach
 
 _ENROL_KEY = "enrol-key"
 _LOCK = "lock"

@@ -12,10 +12,10 @@ from typing import Any, Literal, TypeAlias
 import structlog
 from pydantic import Field, ValidationError
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
-from raflora.common.understanding import explained
+from raflora.common.system.durable import write_durably
+from raflora.common.validation import explained
 from raflora.worker.config import WorkerConfig
 from raflora.worker.messages import MemoryMeasurement, Welcome
 from raflora.worker.trainer_protocol import Loaded

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raflora.common.adapter import AdapterSpec
-from raflora.common.masking.roster import MaskedStep
-from raflora.common.sizes import plain
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
 
 MAX_TEXT_CHARACTERS = 1000  # of anything that the coordinator says and a person may read
@@ -18,7 +18,7 @@ _MOST_WARNINGS = 8  # of one answer
 
 
 def printable(text: str, longest: int = MAX_TEXT_CHARACTERS) -> str:
-    """As raflora.common.sizes has it, of what the coordinator says."""
+    """As raflora.common.text.formatting has it, of what the coordinator says."""
     return plain(text, longest)
 
 

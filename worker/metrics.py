@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable
 from time import monotonic
 
-from raflora.common.metrics import Reading, counter, gauge
+from raflora.common.telemetry.metrics import Reading, counter, gauge
 from raflora.worker.messages import Task, TaskKind
 from raflora.worker.trainer_protocol import ProgressMade
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import structlog
 
-from raflora.common.codec import Layout
 from raflora.common.errors import AdapterMismatch, ConfigError, RafloraError
-from raflora.common.remainder import RemainderLayout
+from raflora.common.lora.codec import Layout
+from raflora.common.lora.remainder import RemainderLayout
 from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.guard import forms
 from raflora.worker.messages import Result

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import structlog
 
 from raflora.common.errors import ProtocolTooOld, RafloraError, TooBusy
-from raflora.common.side_by_side import one_ahead
+from raflora.common.transport.prefetch import one_ahead
 from raflora.worker.client import CoordinatorClient
 from raflora.worker.messages import Blob
 from raflora.worker.signed_addresses import Piece, StoreFailed, put_piece, read_piece

@@ -15,8 +15,8 @@ import ml_dtypes
 import numpy as np
 from safetensors import SafetensorError, deserialize
 
-from raflora.common.adapter import Array, Factors, UnevenAdapter
 from raflora.common.errors import AdapterMismatch, NotFinite
+from raflora.common.lora.adapter import Array, Factors, UnevenAdapter
 from raflora.worker.peft_format import CONFIG_FILE, PREFIX, WEIGHTS_FILE, beyond_lora, start_that_changes_base
 
 _FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<factor>[AB])(?:\.[^.]+)?\.weight")  # with an adapter's name or without

@@ -13,9 +13,9 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from raflora.common.adapter import Adapter, AdapterSpec, Array, Factors
-from raflora.common.durable import write_durably
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.system.durable import write_durably
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"

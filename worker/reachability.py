@@ -13,10 +13,10 @@ from enum import StrEnum
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raflora.common.certificates import Description, describe
-from raflora.common.channel import Pem, Tls
+from raflora.common.auth.certificates import Description, describe
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.moments import moment
+from raflora.common.text.timestamps import moment
+from raflora.common.transport.channel import Pem, Tls
 
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # HTTP/2's, with empty settings
 _SETTINGS_FRAME = 4

@@ -7,10 +7,10 @@ from typing import Any
 
 import structlog
 
-from raflora.common.children import ended_by_sigterm
 from raflora.common.errors import Revoked
-from raflora.common.logs import set_up_logs
-from raflora.common.metrics import exposed
+from raflora.common.system.processes import ended_by_sigterm
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.telemetry.metrics import exposed
 from raflora.common.version import software_version
 from raflora.worker.agent import Agent
 from raflora.worker.certificates import identity_in

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.children import how_it_ended, signal_all
 from raflora.common.errors import RafloraError
-from raflora.common.nursery import through
 from raflora.common.settings import SITE_VARIABLE, environment_alone, trainers_nursery
+from raflora.common.system.fork_server import through
+from raflora.common.system.processes import how_it_ended, signal_all
 from raflora.worker.config import LaunchConfig, ScriptConfig
 from raflora.worker.group.launch import Meeting, first_of, group_command, group_environment, launched
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES

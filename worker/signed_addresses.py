@@ -16,7 +16,7 @@ from urllib.error import HTTPError
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from raflora.common.errors import RafloraError
-from raflora.common.transfer import CHUNK_BYTES, pieces_of
+from raflora.common.transport.transfer import CHUNK_BYTES, pieces_of
 
 SILENT_SECONDS = 10.0  # of the store, then the coordinator is asked
 _SLOWEST_BYTES_PER_SECOND = 64 << 10

@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
 
-from raflora.common.adapter import AdapterSpec
-from raflora.common.codec import Layout, WireDtype
-from raflora.common.core import core_spec, taught_spec
-from raflora.common.trackers import Trackers
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.core_matrix import core_spec, taught_spec
+from raflora.common.telemetry.trackers import Trackers
 from raflora.worker.client import CoordinatorClient
 from raflora.worker.config import WorkerConfig
 from raflora.worker.contact import Clock, Contact

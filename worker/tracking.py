@@ -11,7 +11,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import ConfigError
-from raflora.common.trackers import Run, Trackers, check_installed, destinations, leaves_this_machine
+from raflora.common.telemetry.trackers import Run, Trackers, check_installed, destinations, leaves_this_machine
 from raflora.worker.config import WorkerConfig
 from raflora.worker.messages import Progress, Task, TaskKind
 from raflora.worker.peft_format import public_name

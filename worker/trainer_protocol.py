@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # of an evaluation
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # when a generated answer is right

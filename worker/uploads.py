@@ -6,7 +6,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import CorruptTransfer, UnknownBlob, WrongOffset
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 from raflora.worker.client import CoordinatorClient
 from raflora.worker.contact import Contact
 from raflora.worker.messages import Blob, Outcome, Update

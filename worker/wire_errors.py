@@ -3,9 +3,9 @@
 import re
 from collections.abc import Mapping
 
-from raflora.common.channel import COMMITTED_BYTES_KEY, REASON_KEY, host_of, proxy_for
 from raflora.common.errors import ProtocolTooOld, RafloraError, TooBusy, Unavailable, WrongOffset, by_reason
-from raflora.common.sizes import plain
+from raflora.common.text.formatting import plain
+from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY, host_of, proxy_for
 
 _OFFSET = re.compile(r"[0-9]{1,19}")
 _NOBODY_ANSWERED = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"})

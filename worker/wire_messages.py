@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from dataclasses import fields
 
-from raflora.common.adapter import AdapterSpec
-from raflora.common.chunk_message import Chunk, chunk_in
-from raflora.common.codec import WireDtype
 from raflora.common.errors import InvalidRequest
-from raflora.common.masking.roster import MaskedStep
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.transport.chunk_message import Chunk, chunk_in
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.messages import (
     Blob,

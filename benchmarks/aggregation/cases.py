@@ -13,7 +13,7 @@ from benchmarks.aggregation.memory import LAYERS, growth_mib, job_of, write_inpu
 from benchmarks.common.cohorts import Cohort, CohortShape, cohort_of
 from benchmarks.common.report import Figure, Goal, Say, at_most, once
 from benchmarks.common.turns import Median, Turn, cpu_ratio, take_turns, timed
-from raflora.common.codec import digest_of, encode
+from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.aggregation.round import AggregationJob, aggregate
 from raflora.coordinator.merging import MAX_THREADS, make_pool
 

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from benchmarks.common.cohorts import GLOBAL_RANK, Cohort
 from benchmarks.common.turns import Turn
-from raflora.common.adapter import Adapter, Array, Factors
+from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 

@@ -15,9 +15,9 @@ import numpy as np
 
 from benchmarks.common.cohorts import GLOBAL_RANK, RANKS, learnt_adapter, trained_adapter
 from benchmarks.common.usage import MIB, forget_peak, usage_of
-from raflora.common.adapter import AdapterSpec, ModuleShape
-from raflora.common.codec import WireDtype, encode
-from raflora.common.memory import keep_memory_flat
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import WireDtype, encode
+from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import AggregationInput, AggregationJob, aggregate
 from raflora.coordinator.merging import make_pool

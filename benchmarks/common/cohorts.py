@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
 
 GLOBAL_RANK = 64
 RANKS = (8, 16, 32, 48, 64)

@@ -20,8 +20,8 @@ from typing import Any, Self, TypeAlias
 import structlog
 
 from benchmarks.common.usage import children_of
-from raflora.common.memory import keep_memory_flat
 from raflora.common.settings import environment_with
+from raflora.common.system.memory import keep_memory_flat
 
 NICE = 5  # of every process here: a measurement must not starve what else runs on the machine
 _START_SECONDS = 120.0

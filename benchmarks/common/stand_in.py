@@ -17,12 +17,12 @@ import grpc.aio
 import ml_dtypes  # noqa: F401  numpy knows bfloat16 by its name once this is imported
 import numpy as np
 
-from raflora.common.adapter import AdapterSpec, ModuleShape
-from raflora.common.channel import client_channel
-from raflora.common.chunk_message import Chunk
-from raflora.common.codec import Layout
 from raflora.common.errors import RafloraError
-from raflora.common.transfer import CHUNK_BYTES
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout
+from raflora.common.transport.channel import client_channel
+from raflora.common.transport.chunk_message import Chunk
+from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
 from raflora.worker import uploads

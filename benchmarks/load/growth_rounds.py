@@ -13,8 +13,8 @@ from benchmarks.common.processes import Coordinator, settings_of
 from benchmarks.common.stand_in import AT_ONCE, Payload, StandIn, closing, first_tasks, layers_of, observing
 from benchmarks.common.turns import Stopwatch
 from benchmarks.common.usage import MIB, observed, usage_of
-from raflora.common.adapter import AdapterSpec
-from raflora.common.codec import Layout, encode
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import Layout, encode
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Task
 

@@ -17,7 +17,7 @@ from benchmarks.common.stand_in import AT_ONCE, Observer, StandIn, closing, crow
 from benchmarks.common.turns import Stopwatch
 from benchmarks.common.usage import MIB, usage_of
 from benchmarks.load import command
-from raflora.common.codec import Layout
+from raflora.common.lora.codec import Layout
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Task
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.common.stand_in import Payload, StandIn, write_noise
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape
-from raflora.common.codec import Layout
 from raflora.common.errors import RafloraError
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.codec import Layout
 from raflora.worker.messages import Outcome, Task, TaskKind
 
 SPEC = AdapterSpec(

@@ -29,8 +29,8 @@ from benchmarks.common.stand_in import (
 from benchmarks.common.turns import Stopwatch
 from benchmarks.common.usage import MIB, forget_peak, usage_of
 from benchmarks.load import command
-from raflora.common.codec import Layout
 from raflora.common.errors import RafloraError
+from raflora.common.lora.codec import Layout
 from raflora.coordinator.incoming.intake import CHUNK_WAIT_SECONDS
 from raflora.worker.messages import Task
 

@@ -28,8 +28,8 @@ from benchmarks.common.stand_in import (
 )
 from benchmarks.common.usage import MIB, observed, usage_of
 from benchmarks.load import command
-from raflora.common.adapter import AdapterSpec
-from raflora.common.codec import Layout
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import Layout
 from raflora.worker.messages import Outcome, Progress, Task
 
 GROWTH_MIB = 64.0

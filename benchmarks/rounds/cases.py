@@ -22,7 +22,7 @@ from benchmarks.load import idle
 from benchmarks.rivals.environment import prepare
 from benchmarks.rivals.flower import flower_rounds
 from benchmarks.rounds.ours import RANK, SIDE, RoundKind, our_rounds, spec_of
-from raflora.common.codec import Layout
+from raflora.common.lora.codec import Layout
 
 PART = "rounds"
 WORKERS, CROWD, IDLE_WORKERS = 2, 100, 1000

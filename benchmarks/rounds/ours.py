@@ -14,7 +14,7 @@ from benchmarks.common.processes import Coordinator, Program, Settings, settings
 from benchmarks.common.stand_in import layers_of
 from benchmarks.common.turns import Turn
 from benchmarks.common.usage import tree_cpu_seconds
-from raflora.common.adapter import AdapterSpec
+from raflora.common.lora.adapter import AdapterSpec
 
 RANK, SIDE = 16, 3072
 _ROUND_SECONDS = 120.0

@@ -18,10 +18,10 @@ import structlog
 from benchmarks.common.stand_in import NUM_EXAMPLES, Payload, StandIn, first_tasks, write_noise
 from benchmarks.common.turns import Stopwatch
 from benchmarks.rounds.ours import rank_of, spec_of
-from raflora.common.adapter import AdapterSpec
-from raflora.common.codec import Layout
-from raflora.common.masking.roster import MaskedStep
-from raflora.common.memory import keep_memory_flat
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import Layout
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.config import SitePolicy
 from raflora.worker.masking.part import Part
 from raflora.worker.masking.vector import KeptTraining

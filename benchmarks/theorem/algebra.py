@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, effective, initial_adapter, slice_adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, effective, initial_adapter, slice_adapter
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters

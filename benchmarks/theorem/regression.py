@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from benchmarks.theorem.algebra import Participant, draw_cohorts, owner_shares, participants_of, pulled, share_above
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters

@@ -26,7 +26,7 @@ from benchmarks.theorem.algebra import (
     theorem_bound,
 )
 from benchmarks.theorem.regression import METHODS, REGRESSIONS, Fit, Regression, run_regression
-from raflora.common.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.coordinator.aggregation.forecast import forecast_collapse
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MethodOptions

@@ -13,7 +13,7 @@ from benchmarks.common.turns import Median, Turn, cpu_ratio, take_turns, timed, 
 from benchmarks.common.usage import usage_of
 from benchmarks.load.uploads import RANK, spec_of
 from benchmarks.transfer.raw_tcp import RawServer
-from raflora.common.codec import Layout
+from raflora.common.lora.codec import Layout
 from raflora.worker.messages import Task
 
 MEGABYTES = 256

@@ -6,7 +6,7 @@ from benchmarks.common.processes import Coordinator, settings_of
 from benchmarks.common.relay import Way, relayed
 from benchmarks.common.stand_in import StandIn, closing, first_tasks, write_noise
 from benchmarks.load.uploads import RANK, spec_of
-from raflora.common.codec import Layout, WireDtype
+from raflora.common.lora.codec import Layout, WireDtype
 
 
 async def share_of_planes(folder: Path, megabytes: int, seed: int) -> float:

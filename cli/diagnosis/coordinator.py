@@ -13,10 +13,10 @@ from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.diagnosis.machine import check_disk, check_private
 from raflora.cli.diagnosis.network import check_certificate_files
 from raflora.cli.words import counted
-from raflora.common.certificates import describe
-from raflora.common.channel import Tls, is_loopback
+from raflora.common.auth.certificates import describe
 from raflora.common.errors import ConfigError, RafloraError, Unavailable
-from raflora.common.moments import moment
+from raflora.common.text.timestamps import moment
+from raflora.common.transport.channel import Tls, is_loopback
 from raflora.coordinator.config import CoordinatorConfig, ServerConfig
 from raflora.coordinator.founding import read_spec
 from raflora.coordinator.identity.registry import Registry

@@ -41,8 +41,8 @@ from raflora.cli.output import Format, open_table, print_screen
 from raflora.cli.roles import YOUR_SCRIPT, Role, role_of, site_settings_of
 from raflora.cli.several_workers import files_of
 from raflora.common.errors import BadJoinToken, ConfigError
-from raflora.common.logs import set_up_logs
 from raflora.common.settings import load_settings
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.address import tls_of
 from raflora.worker.certificates import identity_in, join_token_of, pem_of

@@ -16,9 +16,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
-from raflora.common.durable import is_disk_full
 from raflora.common.errors import ConfigError
-from raflora.common.sizes import human_bytes
+from raflora.common.system.durable import is_disk_full
+from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, nothing_at
 from raflora.worker.group.accelerate_file import settled

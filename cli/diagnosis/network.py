@@ -15,8 +15,10 @@ from raflora.cli.diagnosis.classes import check_classes, unchecked_classes
 from raflora.cli.diagnosis.machine import check_private
 from raflora.cli.watching.advice import advice_for
 from raflora.cli.words import human_seconds, plain
-from raflora.common.certificates import describe, read_certificate
-from raflora.common.channel import REASON_KEY, Pem, Tls, addresses_of, client_channel, host_of, proxy_for
+from raflora.common.auth.certificates import describe, read_certificate
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.auth.join_token import JoinToken
 from raflora.common.errors import (
     BadJoinToken,
     ConfigError,
@@ -26,10 +28,8 @@ from raflora.common.errors import (
     RafloraError,
     Unavailable,
 )
-from raflora.common.identity import Role
-from raflora.common.identity_folder import IdentityFolder
-from raflora.common.join_token import JoinToken
-from raflora.common.moments import DAY_SECONDS, moment
+from raflora.common.text.timestamps import DAY_SECONDS, moment
+from raflora.common.transport.channel import REASON_KEY, Pem, Tls, addresses_of, client_channel, host_of, proxy_for
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.v1 import federation_pb2, federation_pb2_grpc, status_pb2, status_pb2_grpc
 from raflora.worker.certificates import authority_of, certificate_in, check_files, pem_of

@@ -18,11 +18,11 @@ from raflora.cli.planning.probe_federation import asked_by_coordinator
 from raflora.cli.results.loading import is_of_hub
 from raflora.cli.roles import settings_of
 from raflora.cli.words import plain
-from raflora.common.durable import write_durably
+from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
-from raflora.common.join_token import JoinToken, parse_join_token
-from raflora.common.logs import set_up_logs
-from raflora.common.text_files import read_text
+from raflora.common.system.durable import write_durably
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.text.text_files import read_text
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import forms, policy
 from raflora.worker.guard.policy_file import with_policy_file

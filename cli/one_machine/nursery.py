@@ -1,13 +1,13 @@
 """Coordinators and workers that start at once, for several on one machine: `raflora` with these verbs loaded.
 
-python -P -m raflora.cli.one_machine.nursery FD     # a listening socket; common/nursery.py says how it is used
+python -P -m raflora.cli.one_machine.nursery FD     # a listening socket; common/system/fork_server.py says how it is used
 """
 
 import socket
 import sys
 
-from raflora.common.nursery import born
 from raflora.common.settings import quiet_grpc_core, read_at_import
+from raflora.common.system.fork_server import born
 
 
 def main() -> int:

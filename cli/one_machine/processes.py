@@ -16,9 +16,9 @@ from typing import Any, Self, TypeVar
 
 from raflora.cli.errors import Failed
 from raflora.cli.words import plain
-from raflora.common.children import how_it_ended, signal_all
-from raflora.common.nursery import through
 from raflora.common.settings import environment_for_sites
+from raflora.common.system.fork_server import through
+from raflora.common.system.processes import how_it_ended, signal_all
 
 Result = TypeVar("Result")
 

@@ -18,7 +18,7 @@ from raflora.cli.output import LiveScreen, open_table
 from raflora.cli.watching.evaluation_screen import central_line, eval_loss, headline, value_of
 from raflora.cli.watching.screens import Partitions, energy_bar, energy_bars, energy_comparison, joined_line, phase_name
 from raflora.cli.words import NOTHING, counted, human_seconds, plain, rank_range
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.clipping import told_change
 from raflora.v1 import status_pb2
 

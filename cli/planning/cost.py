@@ -15,12 +15,12 @@ from raflora.cli.planning.footprint import (
     trained_numbers,
     trained_spec,
 )
-from raflora.common.adapter import AdapterSpec, ModuleShape, numbers_of
-from raflora.common.codec import Layout, WireDtype
-from raflora.common.core import core_spec
-from raflora.common.masking.roster import MIN_BATCHES
-from raflora.common.masking.vectors import vector_bytes
-from raflora.common.sizes import human_bytes
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, numbers_of
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.core_matrix import core_spec
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
+from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from raflora.common.adapter import AdapterSpec, numbers_of
-from raflora.common.core import core_spec, taught_spec
 from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import AdapterSpec, numbers_of
+from raflora.common.lora.core_matrix import core_spec, taught_spec
 
 FLOAT32_BYTES = 4  # of a trained number: factors, gradients and both moments of Adam are float32
 ADAM_MOMENTS = 2

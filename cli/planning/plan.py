@@ -22,10 +22,10 @@ from raflora.cli.planning.private import forecast_private
 from raflora.cli.planning.private_screen import private_json, private_screen
 from raflora.cli.planning.tables import Assumed, plan_json, plan_screen
 from raflora.cli.roles import settings_of
-from raflora.common.adapter import AdapterSpec, check_rank
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
-from raflora.common.text_files import read_text
-from raflora.common.understanding import understood
+from raflora.common.lora.adapter import AdapterSpec, check_rank
+from raflora.common.text.text_files import read_text
+from raflora.common.validation import understood
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.founding import read_spec

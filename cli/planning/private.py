@@ -12,7 +12,7 @@ from statistics import NormalDist
 import numpy as np
 
 from raflora.cli.planning.cost import PlannedSite, Question, slowest_training, weights_of
-from raflora.common.masking.roster import MIN_BATCHES
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.coordinator.config import TrainingConfig
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.privacy.accounting import LEAST_DELTA, LEAST_NOISE, MOST_NOISE, noise_for

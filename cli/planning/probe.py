@@ -16,7 +16,7 @@ from raflora.cli.planning.probe_federation import asked_by_coordinator, asked_in
 from raflora.cli.planning.probe_screen import ProbeReport, ProbeScreen, as_json, screen_of
 from raflora.cli.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
-from raflora.common.logs import set_up_logs
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.group.accelerate_file import settled
 from raflora.worker.group.sharing import Asked

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from raflora.cli.output import LiveScreen, open_table, stderr_console
 from raflora.cli.words import NOTHING, counted, percent, plain
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
 from raflora.worker.proposal import Answer, Question

@@ -17,7 +17,7 @@ from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlannedPartitio
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES
 from raflora.cli.planning.private import FEWEST_RECORDS, small_sites
 from raflora.cli.words import NOTHING, counted, human_seconds, named, percent, plain, rank_range
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 
 EXACT, ESTIMATED, MEASURED, GIVEN = "exact", "estimated", "measured", "given"
 _LEVELS_A_TABLE = 5  # columns of a screen of 80

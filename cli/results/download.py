@@ -14,10 +14,10 @@ from safetensors import SafetensorError, safe_open
 
 from raflora.cli.connection import Connection, messages_of, reach
 from raflora.cli.errors import Failed
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
-from raflora.common.codec import Layout, WireDtype, decode, name_of_lora_A, name_of_lora_B
 from raflora.common.errors import AdapterMismatch, InvalidRequest, Unavailable, UnknownBlob
-from raflora.common.transfer import Expected, PartFile, check_digest
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.codec import Layout, WireDtype, decode, name_of_lora_A, name_of_lora_B
+from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 RETRY_SECONDS = (0.0, 1.0, 2.0, 4.0, 8.0)  # after so many failures in a row without a new byte it is over

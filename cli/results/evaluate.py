@@ -19,8 +19,8 @@ from raflora.cli.output import Format, print_screen
 from raflora.cli.results.card import is_hub_id
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.words import NOTHING, plain
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import write_durably
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
 if TYPE_CHECKING:

@@ -43,8 +43,8 @@ from raflora.cli.results.vllm import (
 from raflora.cli.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
 from raflora.cli.words import plain
-from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
+from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import ModelConfig, WorkerConfig

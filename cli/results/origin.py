@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter, ValidationError
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2
 from raflora.worker.peft_format import public_name

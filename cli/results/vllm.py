@@ -14,8 +14,8 @@ import numpy as np
 
 from raflora.cli.errors import Failed
 from raflora.cli.results.origin import Asked, Origin
-from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter, Factors
 
 ACCEPTED_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # of --max-lora-rank; newer versions know 1 as well
 LANGUAGE_MODEL = "causal-lm"

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raflora.cli.output import GAP, open_table
 from raflora.cli.words import plain
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.findings import findings_of
 from raflora.simulation.report.gains import GainSummary, summarise_gains

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from raflora.cli.output import open_table
 from raflora.cli.words import NOTHING, counted, decimals, percent, plain
-from raflora.common.measures import LOSS, SCORES, SHARES
+from raflora.common.telemetry.metric_names import LOSS, SCORES, SHARES
 from raflora.v1 import status_pb2
 
 _MOST_LEVELS = 8  # of ranks in one line

@@ -19,7 +19,7 @@ from raflora.cli.watching.advice import silent_sites
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line
 from raflora.cli.words import NOTHING, counted, decimals, human_seconds, named, percent, plain, rank_range
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
 
 BAR_WIDTH = 40

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raflora.cli.web.numbers import told
-from raflora.common.measures import LOSS, SCORES
+from raflora.common.telemetry.metric_names import LOSS, SCORES
 from raflora.v1 import status_pb2 as pb
 
 MAX_LINES = 8  # sites or ranks that one picture can show

@@ -16,8 +16,8 @@ import grpc.aio
 from raflora.cli.serving import serving_address
 from raflora.cli.web.board import Board
 from raflora.cli.words import counted
-from raflora.common.channel import Tls, client_channel
 from raflora.common.errors import RafloraError, Unavailable
+from raflora.common.transport.channel import Tls, client_channel
 from raflora.v1 import status_pb2 as pb
 from raflora.v1.status_pb2_grpc import StatusServiceStub
 from raflora.worker.wire_errors import meaning_of

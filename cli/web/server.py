@@ -27,7 +27,7 @@ from raflora.cli.web.answers import Answers
 from raflora.cli.web.board import Board
 from raflora.cli.web.doors import Asking, Doors, Verdict, host_of
 from raflora.cli.web.follower import Follower, Source
-from raflora.common.file_mark import mark_of
+from raflora.common.system.file_stamp import mark_of
 
 MAX_BROWSERS = 200  # answered at one time; who comes beyond is asked to come again by a closed connection
 PATIENCE_SECONDS = 20.0  # with a browser that says nothing

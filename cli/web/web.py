@@ -13,10 +13,10 @@ from cyclopts import Parameter
 from raflora.cli.connection import Connection
 from raflora.cli.web.doors import host_of
 from raflora.cli.web.server import Settings
-from raflora.common.channel import is_loopback
 from raflora.common.errors import ConfigError
-from raflora.common.moments import DAY_SECONDS
 from raflora.common.settings import environment_with
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import is_loopback
 
 CERTIFICATE_DAYS = 397.0  # the longest that browsers believe; start the page anew once a year
 _ANYWHERE = frozenset({"0.0.0.0", "::"})  # noqa: S104 - recognised, not chosen

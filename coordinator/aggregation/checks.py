@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raflora.common.adapter import Array, Factors
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NotFinite, WrongRank
+from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import parts_of
 

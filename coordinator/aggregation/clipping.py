@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Array, Factors
+from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 

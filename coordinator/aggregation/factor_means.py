@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import to_single
 from raflora.coordinator.aggregation.low_rank import Matrix, product_singular_values, truncate_product
 from raflora.coordinator.aggregation.method import MergedModule

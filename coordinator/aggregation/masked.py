@@ -13,15 +13,15 @@ from pathlib import Path
 
 import numpy as np
 
-from raflora.common.adapter import AdapterSpec, Array
-from raflora.common.codec import Layout, WireDtype, name_of_lora_A, name_of_lora_B, read_module, read_tensor
 from raflora.common.errors import CorruptTransfer, InvalidRequest
-from raflora.common.masking import pads
-from raflora.common.masking.messages import Opening, open_segments
-from raflora.common.masking.roster import Roster
-from raflora.common.masking.sharing import recover
-from raflora.common.masking.vectors import METERS, pieces_of, segment_words
-from raflora.common.masking.words import WORD_BYTES, Numbers, Words, from_words
+from raflora.common.lora.adapter import AdapterSpec, Array
+from raflora.common.lora.codec import Layout, WireDtype, name_of_lora_A, name_of_lora_B, read_module, read_tensor
+from raflora.common.secure_aggregation import crypto
+from raflora.common.secure_aggregation.messages import Opening, open_segments
+from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, from_words
+from raflora.common.secure_aggregation.roster import Roster
+from raflora.common.secure_aggregation.shamir import recover
+from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
 from raflora.coordinator.aggregation.factor_means import moved
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import weight_rule
@@ -133,11 +133,11 @@ class _Unmasking:
             if member.client_id not in arrived:
                 continue
             total += np.memmap(arrived[member.client_id], "<u2", "r", offset * WORD_BYTES, (count,))
-            pads.Pad(self._seed(member.client_id, segment), segment).subtract_from(total)
+            crypto.Pad(self._seed(member.client_id, segment), segment).subtract_from(total)
             for lost, key in self._lost_keys.items():
                 if self._roster.member(lost).rank < self._roster.segments[segment][1]:
                     continue
-                pad = pads.Pad(pads.agreed(key, member.mask_key, b"mask" + self._roster.digest), segment)
+                pad = crypto.Pad(crypto.agreed(key, member.mask_key, b"mask" + self._roster.digest), segment)
                 if member.client_id < lost:  # it has added the pad of the two
                     pad.subtract_from(total)
                 else:
@@ -150,7 +150,7 @@ class _Unmasking:
         lost = sorted(set(self._inputs.seed_digests) - set(self._inputs.vectors))
         keys = {client_id: self._secret(client_id, 0) for client_id in lost}
         for client_id, key in keys.items():
-            if pads.public_of(key) != self._roster.member(client_id).mask_key:
+            if crypto.public_of(key) != self._roster.member(client_id).mask_key:
                 raise _false_share(client_id)
         return keys
 

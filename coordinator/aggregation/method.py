@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from raflora.common.adapter import Array, Factors
+from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.certificate import NOTHING_DECOMPOSED, MergeCertificate
 from raflora.coordinator.aggregation.low_rank import Matrix
 

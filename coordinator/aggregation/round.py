@@ -16,11 +16,19 @@ from typing import Protocol, TypeVar
 import numpy as np
 from threadpoolctl import ThreadpoolController, threadpool_limits
 
-from raflora.common.adapter import Adapter, AdapterSpec, Array, Factors, UnevenAdapter
-from raflora.common.codec import Layout, WireDtype, read_module, read_tensor
-from raflora.common.core import balanced, core_spectra, cores_beside, name_of_core, started_from, step_of, taught_to
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NotFinite
-from raflora.common.memory import keep_memory_flat
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, UnevenAdapter
+from raflora.common.lora.codec import Layout, WireDtype, read_module, read_tensor
+from raflora.common.lora.core_matrix import (
+    balanced,
+    core_spectra,
+    cores_beside,
+    name_of_core,
+    started_from,
+    step_of,
+    taught_to,
+)
+from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.certificate import worst_of
 from raflora.coordinator.aggregation.clipping import (
     NOBODY_CLIPPED,
@@ -97,7 +105,7 @@ class AggregationJob:
 
 @dataclass(frozen=True)
 class EffectiveUpdate:
-    """One client's trained adapter in memory, its scaling folded in (raflora.common.adapter.effective)."""
+    """One client's trained adapter in memory, its scaling folded in (raflora.common.lora.adapter.effective)."""
 
     client_id: str
     adapter: Adapter | UnevenAdapter

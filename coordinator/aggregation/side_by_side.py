@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from raflora.common.adapter import Array, Factors
+from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.svd.stack import Weighted
 

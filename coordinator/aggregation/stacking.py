@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from raflora.common.adapter import Array, Factors
+from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.checks import check_finite, check_shapes, to_single
 from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, truncate_by_squares, truncate_product
 from raflora.coordinator.aggregation.method import MergedModule
@@ -58,7 +58,7 @@ def combine(
 ) -> MergedModule:
     """Combine one module's factors into the next global factors of the same rank.
 
-    `taught` [out_features, rank] is what all clients together have added to the previous lora_B (raflora.common.core).
+    `taught` [out_features, rank] is what all clients together have added to the previous lora_B (raflora.common.lora.core_matrix).
 
     The rows of the previous lora_A are orthonormal, as in every global adapter of these methods. Raises
     InvalidRequest, WrongRank or AdapterMismatch for factors that do not fit together, NotFinite if the result

@@ -7,9 +7,9 @@ from typing import overload
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, Array, Factors, effective
-from raflora.common.codec import Layout, name_of_lora_A, name_of_lora_B, read_into, read_module
 from raflora.common.errors import NotFinite
+from raflora.common.lora.adapter import Adapter, Array, Factors, effective
+from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, read_into, read_module
 from raflora.coordinator.aggregation.clipping import clipped_factors, taken
 from raflora.coordinator.aggregation.updates import Part, Updates
 

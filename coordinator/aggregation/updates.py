@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raflora.common.adapter import Array, Factors
+from raflora.common.lora.adapter import Array, Factors
 
 
 class Part(Protocol):

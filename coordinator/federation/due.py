@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from math import inf
 
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     EvaluationClosed,
     Event,

@@ -7,7 +7,7 @@ later versions of the rules cannot rewrite an old federation. Names are for ever
 from dataclasses import dataclass, replace
 from typing import TypeAlias, assert_never
 
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.gains import GainReported
 from raflora.coordinator.federation.leaving import ClientLost, with_membership, withdrawn, without_identity
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR

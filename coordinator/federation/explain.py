@@ -1,6 +1,6 @@
 """Why nothing happens, and why there is no best adapter, in one sentence, for people."""
 
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.due import awaited, is_waiting_for_members
 from raflora.coordinator.federation.masked_rounds import ANSWERS, needed
 from raflora.coordinator.federation.requests import DIVERGED

@@ -5,7 +5,7 @@ is asked for until it can be opened. docs/protocol.md has the exchange.
 """
 
 from raflora.common.errors import UnknownTask, UpdateConflict
-from raflora.common.masking.roster import MaskedStep, threshold_of
+from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
 from raflora.coordinator.federation.events import RoundAbandoned, RoundClosed, StepAnswered, StepOpened
 from raflora.coordinator.federation.requests import NOTHING, AnswerStep, Decision, Outcome
 from raflora.coordinator.federation.rounds import Kind, OpenRound

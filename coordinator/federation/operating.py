@@ -1,7 +1,7 @@
 """What operators may decide of a federation, and what comes of it."""
 
 from raflora.common.errors import InvalidRequest, StaleRound, WrongRank
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     ClientRevoked,
     ClientWithdrawn,

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import assert_never
 
-from raflora.common.masking.roster import largest_roster
-from raflora.common.sizes import human_bytes
+from raflora.common.secure_aggregation.roster import largest_roster
+from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.federation.state import Client, MeasuredMemory, Profile, RankPolicy, Rules, part_of
 
 SET_BY_OPERATOR = "set by the operator"

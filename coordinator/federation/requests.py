@@ -10,7 +10,7 @@ from math import isfinite
 from typing import TypeAlias
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update

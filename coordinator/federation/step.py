@@ -18,7 +18,7 @@ from raflora.common.errors import (
     UnknownTask,
     UpdateConflict,
 )
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation import operating
 from raflora.coordinator.federation.due import due
 from raflora.coordinator.federation.events import (

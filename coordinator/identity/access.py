@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
+from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import NotAllowed
-from raflora.common.identity import Role, Subject
 
 _EVERYBODY = frozenset({Role.WORKER, Role.OBSERVER, Role.OPERATOR, Role.JOIN})
 _LOOKS_ON = frozenset({Role.OBSERVER, Role.OPERATOR})

@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raflora.common.certificates import MALFORMED, new_key, private_key
+from raflora.common.auth.certificates import MALFORMED, new_key, private_key
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.auth.identity_folder import AUTHORITY_FILE
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.identity import Role, Subject
-from raflora.common.identity_folder import AUTHORITY_FILE
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.text.timestamps import DAY_SECONDS
 
 AUTHORITY_SECONDS = 3650 * DAY_SECONDS
 BACKDATED_SECONDS = 600.0  # a site whose clock is late must not find its certificate "not yet valid"

@@ -3,9 +3,9 @@
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from raflora.common.certificates import Certificate
+from raflora.common.auth.certificates import Certificate
+from raflora.common.auth.identity import Role
 from raflora.common.errors import NotAllowed
-from raflora.common.identity import Role
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from functools import lru_cache
 
-from raflora.common.certificates import Certificate, read_certificate
+from raflora.common.auth.certificates import Certificate, read_certificate
+from raflora.common.auth.identity import Role
 from raflora.common.errors import BadJoinToken, NotAuthenticated
-from raflora.common.identity import Role
 from raflora.coordinator.identity.access import authorise
 from raflora.coordinator.identity.caller import Caller, set_shown_subject
 from raflora.coordinator.identity.registry import Registry, organisation_of

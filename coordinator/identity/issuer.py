@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from raflora.common.certificates import (
+from raflora.common.auth.certificates import (
     Certificate,
     digest_of_key,
     key_of_request,
@@ -10,10 +10,10 @@ from raflora.common.certificates import (
     private_key,
     read_certificate,
 )
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.auth.join_token import JoinToken
 from raflora.common.errors import NotAllowed
-from raflora.common.identity import Role, Subject
-from raflora.common.join_token import JoinToken
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.identity.authority import Authority
 from raflora.coordinator.identity.registry import (
     Organisation,

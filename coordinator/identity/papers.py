@@ -5,11 +5,11 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from raflora.common.certificates import Certificate, check_pair, new_key, private_key, read_certificate
-from raflora.common.channel import Pem, Tls
+from raflora.common.auth.certificates import Certificate, check_pair, new_key, private_key, read_certificate
+from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.file_mark import Mark, mark_of
-from raflora.common.identity import Role, Subject
+from raflora.common.system.file_stamp import Mark, mark_of
+from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.identity.authority import Authority
 
 log = structlog.get_logger()

@@ -16,8 +16,8 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from raflora.common.certificates import Certificate
-from raflora.common.durable import shortage_of, sweep_parts, write_durably
+from raflora.common.auth.certificates import Certificate
+from raflora.common.auth.identity import Role, Subject, is_name
 from raflora.common.errors import (
     BadJoinToken,
     ConfigError,
@@ -27,10 +27,10 @@ from raflora.common.errors import (
     Revoked,
     TooBusy,
 )
-from raflora.common.failpoints import reach
-from raflora.common.file_mark import NO_FILE, Mark, mark_of
-from raflora.common.identity import Role, Subject, is_name
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.system.durable import shortage_of, sweep_parts, write_durably
+from raflora.common.system.failpoints import reach
+from raflora.common.system.file_stamp import NO_FILE, Mark, mark_of
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import MAX_CERTIFICATE_DAYS
 
 MAX_WORKERS = 10_000  # of one token

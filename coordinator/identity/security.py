@@ -4,9 +4,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raflora.common.channel import Tls, is_loopback
 from raflora.common.errors import ConfigError
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import Tls, is_loopback
 from raflora.coordinator.config import IdentityConfig, ServerConfig, TlsConfig
 from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.gate import Gate

@@ -17,8 +17,9 @@ from typing import Any, BinaryIO, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import CORE, AdapterSpec, ModuleShape, TensorShape
-from raflora.common.codec import (
+from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import CORE, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.codec import (
     Layout,
     WireDtype,
     blocks_of,
@@ -28,8 +29,7 @@ from raflora.common.codec import (
     name_of_lora_B,
     read_part,
 )
-from raflora.common.core import cores_beside
-from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.core_matrix import cores_beside
 
 _BLOCK_NUMBERS = 1 << 18  # of a matrix in one go: bounds the memory of a norm
 _NO_LIMIT = resource.RLIM_INFINITY

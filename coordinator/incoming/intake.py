@@ -24,10 +24,10 @@ from raflora.common.errors import (
     TooBusy,
     UnknownBlob,
 )
-from raflora.common.failpoints import reach
-from raflora.common.measures import SHARES
-from raflora.common.side_by_side import OneBehind
-from raflora.common.transfer import check_digest
+from raflora.common.system.failpoints import reach
+from raflora.common.telemetry.metric_names import SHARES
+from raflora.common.transport.prefetch import OneBehind
+from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.federation.requests import MAX_EXAMPLES, Outcome, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, Kind
 from raflora.coordinator.federation.state import Client, check_lease_holds

@@ -13,9 +13,9 @@ from fnmatch import fnmatchcase
 
 import structlog
 
-from raflora.common.adapter import AdapterSpec, numbers_of
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, RafloraError, TooManyExamples
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.lora.adapter import AdapterSpec, numbers_of
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.state import State
 

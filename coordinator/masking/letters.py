@@ -11,12 +11,12 @@ from functools import cached_property, partial
 from itertools import pairwise
 from typing import Any
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import InvalidRequest
-from raflora.common.failpoints import reach
-from raflora.common.masking.messages import Shares, read_offer, read_opening, read_shares
-from raflora.common.masking.roster import MaskedStep, Roster, room_for_keys
-from raflora.common.masking.vouching import signer_of
+from raflora.common.lora.codec import digest_of
+from raflora.common.secure_aggregation.messages import Shares, read_offer, read_opening, read_shares
+from raflora.common.secure_aggregation.roster import MaskedStep, Roster, room_for_keys
+from raflora.common.secure_aggregation.signatures import signer_of
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.masked_rounds import is_masked
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome
 from raflora.coordinator.federation.rounds import OpenRound

@@ -2,7 +2,7 @@
 
 import structlog
 
-from raflora.common.masking.messages import read_opening
+from raflora.common.secure_aggregation.messages import read_opening
 from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggregate_masked
 from raflora.coordinator.aggregation.round import Aggregated
 from raflora.coordinator.federation.rounds import OpenRound

@@ -1,8 +1,8 @@
 """Who sums what with whom in a masked round, read from what its members have sent."""
 
-from raflora.common.masking.messages import Offer, Shares, read_offer, read_shares
-from raflora.common.masking.roster import Attempt, Roster
-from raflora.common.masking.vouching import member_of, signer_of
+from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
+from raflora.common.secure_aggregation.roster import Attempt, Roster
+from raflora.common.secure_aggregation.signatures import member_of, signer_of
 from raflora.coordinator.federation.rounds import Assignment, OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore

@@ -13,9 +13,9 @@ from typing import Any, TypeAlias, cast
 import grpc
 import grpc.aio
 
-from raflora.common.certificates import Certificate
+from raflora.common.auth.certificates import Certificate
+from raflora.common.auth.identity import Role
 from raflora.common.errors import NotAuthenticated, RafloraError, TooBusy
-from raflora.common.identity import Role
 from raflora.coordinator.identity.caller import set_present_caller
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.servicers.interceptor import method_of

@@ -5,7 +5,7 @@ from typing import Any, TypeAlias
 import grpc.aio
 import structlog
 
-from raflora.common.sizes import plain
+from raflora.common.text.formatting import plain
 from raflora.coordinator.federation.requests import AbortRound, CloseRound, Evict, Pause, Request, Resume, SetRank
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
 from raflora.v1 import admin_pb2 as pb

@@ -10,13 +10,13 @@ from typing import Any, TypeAlias
 
 import grpc.aio
 
-from raflora.common.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
-from raflora.common.failpoints import reach
-from raflora.common.masking.roster import MaskedStep
-from raflora.common.side_by_side import one_ahead
-from raflora.common.sizes import plain
-from raflora.common.transfer import CHUNK_BYTES
+from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.system.failpoints import reach
+from raflora.common.text.formatting import plain
+from raflora.common.transport.prefetch import one_ahead
+from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.federation.gains import Gain

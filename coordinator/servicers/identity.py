@@ -7,9 +7,9 @@ from typing import Any, TypeAlias
 import grpc.aio
 import structlog
 
-from raflora.common.certificates import Certificate
+from raflora.common.auth.certificates import Certificate
 from raflora.common.errors import NotAuthenticated
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.identity.caller import present_caller
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.pace import Pace

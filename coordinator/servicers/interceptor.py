@@ -10,8 +10,6 @@ import grpc
 import grpc.aio
 import structlog
 
-from raflora.common.channel import COMMITTED_BYTES_KEY, REASON_KEY
-from raflora.common.durable import shortage_of
 from raflora.common.errors import (
     BadJoinToken,
     NotAllowed,
@@ -24,7 +22,9 @@ from raflora.common.errors import (
     Unavailable,
     WrongOffset,
 )
-from raflora.common.sizes import plain
+from raflora.common.system.durable import shortage_of
+from raflora.common.text.formatting import plain
+from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
 from raflora.coordinator.identity.caller import shown_subject
 from raflora.coordinator.quiet import Quiet
 

@@ -4,8 +4,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from raflora.common.measures import LOSS, SCORES
-from raflora.common.metrics import MetricsConfig, Reading, counter, exposed, gauge
+from raflora.common.telemetry.metric_names import LOSS, SCORES
+from raflora.common.telemetry.metrics import MetricsConfig, Reading, counter, exposed, gauge
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers.interceptor import refusals

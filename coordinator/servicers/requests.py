@@ -9,9 +9,9 @@ from typing import Any, TypeAlias
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from raflora.common.adapter import MAX_TENSORS
-from raflora.common.channel import MAX_MESSAGE_BYTES
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import MAX_TENSORS
+from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.identity.caller import own_client_id, own_enrol_key
 from raflora.v1 import federation_pb2 as pb
 

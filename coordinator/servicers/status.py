@@ -7,8 +7,8 @@ from typing import Any, TypeAlias
 import grpc.aio
 
 from raflora.common.errors import InvalidRequest, UnknownBlob
-from raflora.common.side_by_side import one_ahead
-from raflora.common.transfer import check_digest, chunks_of
+from raflora.common.transport.prefetch import one_ahead
+from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, rounds_of

@@ -10,11 +10,11 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from raflora.common import byte_planes
-from raflora.common.byte_planes import BadPlanes
-from raflora.common.chunk_message import Chunk, chunk_in, message_of, read_chunk
 from raflora.common.errors import InvalidRequest
-from raflora.common.transfer import CHUNK_BYTES, chunks_of, pieces_of
+from raflora.common.transport import byte_planes
+from raflora.common.transport.byte_planes import BadPlanes
+from raflora.common.transport.chunk_message import Chunk, chunk_in, message_of, read_chunk
+from raflora.common.transport.transfer import CHUNK_BYTES, chunks_of, pieces_of
 from raflora.coordinator.service import Counters
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from uuid import uuid4
 
-from raflora.common.durable import named_failures, sync, sync_folder, write_durably
 from raflora.common.errors import ConfigError, CorruptStore, TooBusy, UnknownBlob
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import named_failures, sync, sync_folder, write_durably
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.events import LeasesSkipped
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file

@@ -13,11 +13,18 @@ from io import FileIO
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
-from raflora.common.codec import digest_of
-from raflora.common.durable import begin_writing, named_failures, rename_durably, sync, sync_folder, write_durably
 from raflora.common.errors import CorruptStore, TooBusy, UnknownBlob
-from raflora.common.failpoints import reach
-from raflora.common.transfer import WRITE_BACK_BYTES, check_digest
+from raflora.common.lora.codec import digest_of
+from raflora.common.system.durable import (
+    begin_writing,
+    named_failures,
+    rename_durably,
+    sync,
+    sync_folder,
+    write_durably,
+)
+from raflora.common.system.failpoints import reach
+from raflora.common.transport.transfer import WRITE_BACK_BYTES, check_digest
 from raflora.coordinator.stores.delivery import Delivery
 
 Trace: TypeAlias = tuple[int, ...]  # see trace_of

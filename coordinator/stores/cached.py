@@ -15,8 +15,8 @@ from typing import Any
 
 import structlog
 
-from raflora.common.durable import named_failures, rename_durably, sync
 from raflora.common.errors import ConfigError, CorruptStore, TooBusy, UnknownBlob
+from raflora.common.system.durable import named_failures, rename_durably, sync
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
 from raflora.coordinator.stores.bucket import CHUNK_BYTES, Bucket, new_copy, whole_copies
 from raflora.coordinator.stores.delivery import Delivery

@@ -20,7 +20,7 @@ from sqlalchemy.pool import QueuePool
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from raflora.common.errors import ConfigError, CorruptStore, RafloraError, StorageFailed, TooBusy, Unavailable
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.entry import Entry, digest_of_text, first_link, link_of, text_of
 
 SCHEMA_VERSION = 2  # 1: a checksum covers its own entry; 2: it covers all entries before too

@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from raflora.common.durable import named_failures, sync_folder
 from raflora.common.errors import TooBusy
-from raflora.common.failpoints import reach
-from raflora.common.transfer import Expected, PartFile, RunningDigest
+from raflora.common.system.durable import named_failures, sync_folder
+from raflora.common.system.failpoints import reach
+from raflora.common.transport.transfer import Expected, PartFile, RunningDigest
 from raflora.coordinator.stores.blobs import Trace, trace_of
 from raflora.coordinator.stores.disk import Disk
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.durable import named_failures, write_durably
 from raflora.common.errors import CorruptStore
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import named_failures, write_durably
+from raflora.common.system.failpoints import reach
 
 _SLOT_BYTES = 512  # a sector: written whole or not at all
 _SLOTS = 2

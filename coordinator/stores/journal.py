@@ -18,9 +18,9 @@ from sqlalchemy.engine.interfaces import DBAPICursor
 from sqlalchemy.exc import DatabaseError, DBAPIError, IntegrityError, InternalError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from raflora.common.durable import named_failures, sync_folder
 from raflora.common.errors import ConfigError, CorruptStore, JournalConflict, NotFirst, TooBusy, Unavailable
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import named_failures, sync_folder
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.database import (
     BEGIN,
     ENTRIES,

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Self
 
 from raflora.common.errors import StateInUse
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 
 LOCK_FILE = "coordinator.lock"
 

@@ -7,9 +7,9 @@ import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from raflora.common.durable import sweep_parts, write_durably
 from raflora.common.errors import ConfigError, CorruptStore
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import sweep_parts, write_durably
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.blobs import FileBlobs
 
 OWNER_FILE = "owner.json"

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.durable import sync_folder
 from raflora.common.errors import ConfigError, StateInUse, UnknownBlob
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import sync_folder
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder

@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError, InternalError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from raflora.common.errors import NotFirst, RafloraError, Unavailable
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.database import (
     SEATS,
     SILENCE_SECONDS,

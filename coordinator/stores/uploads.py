@@ -16,7 +16,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from raflora.common.durable import sync
 from raflora.common.errors import (
     CorruptStore,
     CorruptTransfer,
@@ -25,8 +24,9 @@ from raflora.common.errors import (
     UploadTakenOver,
     WrongSize,
 )
-from raflora.common.failpoints import reach
-from raflora.common.transfer import Expected, PartFile, check_digest
+from raflora.common.system.durable import sync
+from raflora.common.system.failpoints import reach
+from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
 from raflora.coordinator.stores.desk import Desk, remove, remove_if_empty
 from raflora.coordinator.stores.disk import Disk

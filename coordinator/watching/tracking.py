@@ -5,7 +5,7 @@ Sent are the numbers of `values_of_round` and `values_of_evaluation` and nothing
 
 from collections.abc import Mapping
 
-from raflora.common.trackers import Run, Trackers, check_installed
+from raflora.common.telemetry.trackers import Run, Trackers, check_installed
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import scores_of

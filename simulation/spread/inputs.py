@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.common.durable import write_durably
+from raflora.common.system.durable import write_durably
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.text_data import DataPlace
 from raflora.worker.tables.reading import FILE_KINDS, kind_of

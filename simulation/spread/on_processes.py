@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from raflora.common.children import how_it_ended
+from raflora.common.system.processes import how_it_ended
 from raflora.simulation.crew import SILENCE_SECONDS, CrewProcess, Encoded, start_process
 from raflora.simulation.feature_files import Told
 from raflora.simulation.materials import RunPlace

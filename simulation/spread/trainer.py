@@ -13,9 +13,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from raflora.common.adapter import Adapter, AdapterSpec
 from raflora.common.errors import RafloraError
-from raflora.common.remainder import Remainder
+from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.remainder import Remainder
 from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.config import BaseModelConfig

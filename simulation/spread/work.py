@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from raflora.common.adapter import Adapter
 from raflora.common.errors import RafloraError
-from raflora.common.remainder import NO_REMAINDER, Remainder
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.simulation.local_work import (
     BaseChange,
     EvaluationSet,

@@ -23,8 +23,8 @@ from random import Random
 from coordinators import CoordinatorProcess, clients_of, config_of, observing, serving, settings_of
 
 from raflora.common.errors import ConfigError, CorruptStore, Unavailable
-from raflora.common.logs import set_up_logs
 from raflora.common.settings import FAILPOINTS_VARIABLE
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import status_pb2

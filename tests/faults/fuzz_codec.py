@@ -27,9 +27,9 @@ from faults.fuzz_mutations import MUTATIONS, Parts, parts_of
 from faults.fuzz_report import Flatness, Progress, print_outcomes, resident_bytes
 from safetensors import SafetensorError, deserialize
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import MAX_MAGNITUDE, Layout, WireDtype, check_file, encode
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, WireDtype, check_file, encode
 
 BATCH = 2_500  # mutants that a process takes at once
 NUMPY = {"F32": np.dtype("<f4"), "F16": np.dtype("<f2"), "BF16": np.dtype(ml_dtypes.bfloat16)}

@@ -31,9 +31,9 @@ from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from raflora.common.channel import REASON_KEY
-from raflora.common.codec import digest_of
 from raflora.common.errors import RafloraError, by_reason
+from raflora.common.lora.codec import digest_of
+from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.stores.database import ENTRIES
 from raflora.v1 import admin_pb2, federation_pb2, identity_pb2, status_pb2
 

@@ -10,9 +10,9 @@ from faults.lives import Life, Lives
 from faults.roles import Order
 from identities import Identities, request_of
 
-from raflora.common.certificates import check_pair, digest_of_key, new_key, private_key, read_certificate
+from raflora.common.auth.certificates import check_pair, digest_of_key, new_key, private_key, read_certificate
+from raflora.common.auth.join_token import parse_join_token
 from raflora.common.errors import BadJoinToken
-from raflora.common.join_token import parse_join_token
 from raflora.coordinator.identity.registry import Registry
 from raflora.worker.certificates import identity_in
 from raflora.worker.identity import enrol_key_of

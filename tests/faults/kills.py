@@ -24,7 +24,7 @@ from faults.oracle import FEDERATION, KEEP_ROUNDS, History, breaches_at_the_end,
 from faults.roles import Order
 from faults.schedule import COORDINATOR, Schedule
 
-from raflora.common.failpoints import parse_plan
+from raflora.common.system.failpoints import parse_plan
 
 TESTS = Path(__file__).resolve().parents[1]
 RANKS = (2, 2, 4, 4, 8, 8, 16, 16)

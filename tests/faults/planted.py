@@ -11,8 +11,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, BinaryIO
 
-import raflora.common.durable
-import raflora.common.transfer
+import raflora.common.system.durable
+import raflora.common.transport.transfer
 import raflora.coordinator.engine
 import raflora.coordinator.federation.step as steps
 import raflora.coordinator.stores.blobs
@@ -20,9 +20,9 @@ import raflora.coordinator.stores.database
 import raflora.coordinator.stores.desk
 import raflora.worker.assignment
 import raflora.worker.run
-from raflora.common.durable import sync
 from raflora.common.errors import TooBusy
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import sync
+from raflora.common.system.failpoints import reach
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.events import UpdateAccepted
 from raflora.coordinator.federation.requests import Outcome, SubmitUpdate
@@ -216,12 +216,12 @@ async def _submit_soon(engine: Engine, request: Any) -> None:
 
 
 def _does_not_sync_files() -> None:
-    for module in (raflora.common.durable, raflora.common.transfer):
+    for module in (raflora.common.system.durable, raflora.common.transport.transfer):
         _put(module, "sync", lambda *_: None)
 
 
 def _does_not_sync_folders() -> None:
-    for module in (raflora.common.durable, raflora.coordinator.stores.blobs, raflora.coordinator.stores.desk):
+    for module in (raflora.common.system.durable, raflora.coordinator.stores.blobs, raflora.coordinator.stores.desk):
         _put(module, "sync_folder", lambda _: None)
 
 

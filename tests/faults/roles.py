@@ -27,8 +27,8 @@ import raflora.cli.coordinator
 import raflora.cli.init
 import raflora.cli.site
 import raflora.cli.worker
-import raflora.common.channel
-import raflora.common.transfer
+import raflora.common.transport.channel
+import raflora.common.transport.transfer
 import raflora.coordinator.engine
 import raflora.coordinator.standby
 import raflora.coordinator.stores.database
@@ -37,12 +37,12 @@ import raflora.worker.client
 import raflora.worker.contact
 import raflora.worker.run
 from raflora.cli.main import main
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode
 from raflora.common.errors import CorruptTransfer
-from raflora.common.failpoints import arm_as_planned, reach
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.settings import FAILPOINTS_VARIABLE
+from raflora.common.system.failpoints import arm_as_planned, reach
 from raflora.coordinator.server import run_coordinator
 from raflora.worker.client import CoordinatorClient
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Polled, Task, TaskKind, Update, Welcome
@@ -138,13 +138,13 @@ ROLES: Mapping[str, Callable[[Order, Tell], None]] = MappingProxyType(
 
 def _prepare(order: Order) -> None:
     os.environ[FAILPOINTS_VARIABLE] = order.plan
-    raflora.common.transfer.CHUNK_BYTES = raflora.worker.client.CHUNK_BYTES = CHUNK_BYTES
-    raflora.common.transfer.SYNC_BYTES = SYNC_BYTES
+    raflora.common.transport.transfer.CHUNK_BYTES = raflora.worker.client.CHUNK_BYTES = CHUNK_BYTES
+    raflora.common.transport.transfer.SYNC_BYTES = SYNC_BYTES
     raflora.coordinator.engine.SNAPSHOT_EVERY = SNAPSHOT_EVERY
-    patient = raflora.common.channel.client_options
+    patient = raflora.common.transport.channel.client_options
     quick = {"grpc.initial_reconnect_backoff_ms": 20, "grpc.min_reconnect_backoff_ms": 20}
     quick["grpc.max_reconnect_backoff_ms"] = 100
-    raflora.common.channel.client_options = lambda *of: [(k, quick.get(k, v)) for k, v in patient(*of)]
+    raflora.common.transport.channel.client_options = lambda *of: [(k, quick.get(k, v)) for k, v in patient(*of)]
     if order.bug:
         planted.plant(order.bug)
 

@@ -1,4 +1,4 @@
-"""The named steps of `raflora.common.failpoints`, and what is so when a process comes to one."""
+"""The named steps of `raflora.common.system.failpoints`, and what is so when a process comes to one."""
 
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -36,7 +36,7 @@ from faults.roles import BEGINS_ANEW, Order
 from postgres import empty_database, postgres_server
 from sqlalchemy.engine import make_url
 
-from raflora.common.failpoints import parse_plan
+from raflora.common.system.failpoints import parse_plan
 from raflora.coordinator.stores.journal_copy import copy_from_server
 from raflora.coordinator.stores.seat import folder_of
 

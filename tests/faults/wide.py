@@ -9,9 +9,9 @@ from typing import Any
 
 from coordinators import BASE_MODEL, config_of
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, initial_adapter
-from raflora.common.codec import Layout, digest_of, encode
-from raflora.common.transfer import CHUNK_BYTES
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, initial_adapter
+from raflora.common.lora.codec import Layout, digest_of, encode
+from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import uploads

@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 
 from tiny_models import LLAMA_ORDER, PLAN, tiny_llama  # noqa: E402
 
-from raflora.common.adapter import initial_adapter  # noqa: E402
+from raflora.common.lora.adapter import initial_adapter  # noqa: E402
 from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
 from raflora.worker.trainer.measuring.evaluation import Pace, TestData, evaluate_by  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, write_adapter  # noqa: E402

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
-from raflora.common.codec import Layout, WireDtype, decode, encode
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.simulation.digits import BASE_FOLDER, LABELS, digits_task, sites_for, write_jsonl
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.supervisor import TrainerProcess

@@ -19,8 +19,8 @@ from tiny_models import (
     word_problems,
 )
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape
-from raflora.common.codec import Layout, decode, encode
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, decode, encode
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig
 from raflora.worker.running import TaskFailed
 from raflora.worker.supervisor import TrainerProcess

@@ -19,9 +19,9 @@ from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from identities import Identities, certificate_with, channel_as, serving
 
-from raflora.common.certificates import private_key
-from raflora.common.channel import REASON_KEY, Pem
-from raflora.common.identity import Role, Subject
+from raflora.common.auth.certificates import private_key
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.transport.channel import REASON_KEY, Pem
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.entry import Entry
 from raflora.v1 import admin_pb2, federation_pb2, identity_pb2, status_pb2

@@ -25,9 +25,6 @@ from coordinators import (
     serving,
 )
 
-from raflora.common.adapter import Adapter, initial_adapter
-from raflora.common.channel import COMMITTED_BYTES_KEY, REASON_KEY
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode
 from raflora.common.errors import (
     AdapterMismatch,
     BaseModelMismatch,
@@ -50,6 +47,9 @@ from raflora.common.errors import (
     WrongRank,
     WrongSize,
 )
+from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
+from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.messages import Outcome, Task

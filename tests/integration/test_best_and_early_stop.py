@@ -21,8 +21,8 @@ from coordinators import (
     settings_of,
 )
 
-from raflora.common.channel import REASON_KEY
-from raflora.common.codec import digest_of
+from raflora.common.lora.codec import digest_of
+from raflora.common.transport.channel import REASON_KEY
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2 as pb

@@ -11,8 +11,8 @@ from coordinators import NumpyClient as Client
 from coordinators import Observer, config_of, observing, serving
 from numpy_site import DIGEST, SPEC, NumpyWork
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.codec import Layout, decode, encode
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig

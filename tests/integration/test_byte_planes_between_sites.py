@@ -12,9 +12,9 @@ import pytest
 from coordinators import NumpyClient, clients_of, config_of, observing, serving
 from scripted_coordinator import Script, ScriptedCoordinator
 
-from raflora.common.byte_planes import decode, encode
-from raflora.common.channel import REASON_KEY
-from raflora.common.codec import digest_of
+from raflora.common.lora.codec import digest_of
+from raflora.common.transport.byte_planes import decode, encode
+from raflora.common.transport.channel import REASON_KEY
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
 from raflora.worker.client import CoordinatorClient, Credentials

@@ -10,8 +10,8 @@ import pytest
 from object_store import BUCKET, Shelf, object_store
 from obstore.store import S3Store
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import TooBusy, UnknownBlob
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores import bucket, cached, delivery
 from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.cached import CachedBlobs

@@ -9,9 +9,9 @@ from coordinators import config_of
 from cryptography import x509
 from identities import Identities, WallClock, a_house, channel_as, serving
 
-from raflora.common.certificates import new_key, private_key
-from raflora.common.identity import Role, Subject
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.auth.certificates import new_key, private_key
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 SECONDS = 30.0  # for one call; a bound, not an expectation

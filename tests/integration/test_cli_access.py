@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from raflora.cli.main import main
-from raflora.common.certificates import new_key, read_certificate
-from raflora.common.identity import Role
-from raflora.common.identity_folder import IdentityFolder
-from raflora.common.join_token import parse_join_token
+from raflora.common.auth.certificates import new_key, read_certificate
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.auth.join_token import parse_join_token
 from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.founding import check_settings

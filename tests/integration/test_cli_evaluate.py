@@ -19,7 +19,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raflora.cli.main import main
 from raflora.cli.results.origin import RECORD_FILE, write_origin
-from raflora.common.adapter import Adapter, initial_adapter
+from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.trainer.measuring.benchmarks import Benchmark, _model_of

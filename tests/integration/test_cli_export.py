@@ -12,8 +12,8 @@ from safetensors.numpy import load_file
 
 from raflora.cli.main import main
 from raflora.cli.results import download
-from raflora.common.codec import WireDtype, digest_of, encode
 from raflora.common.errors import NothingPublished, WrongRank
+from raflora.common.lora.codec import WireDtype, digest_of, encode
 from raflora.v1 import status_pb2
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 

@@ -9,9 +9,9 @@ from coordinators import settings_of
 from identities import Identities, serving
 
 from raflora.cli.main import main
-from raflora.common.channel import Pem
-from raflora.common.identity import Role
-from raflora.common.identity_folder import IdentityFolder
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.transport.channel import Pem
 from raflora.coordinator.config import CoordinatorConfig
 
 

@@ -13,8 +13,8 @@ from rich.console import Console
 from raflora.cli.main import main
 from raflora.cli.planning import tables as plan_tables
 from raflora.cli.planning.cost import PlannedSite
-from raflora.common.adapter import AdapterSpec, ModuleShape
-from raflora.common.codec import Layout, WireDtype
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, WireDtype
 
 GIB = 1 << 30
 RANKS = (8, 16, 32, 48, 64)

@@ -14,10 +14,10 @@ from coordinators import SPEC, NumpyClient, config_of, entries_of, observing, se
 from masking_sites import RANKS as RANKS_OF_SITES
 from masking_sites import at_work, masking, stored
 
-from raflora.common.adapter import CORE, Adapter, effective, initial_adapter, slice_adapter
-from raflora.common.codec import Layout, decode, encode
-from raflora.common.core import balanced, taught_spec, with_idle_cores
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, NotFinite, WrongRank, WrongSize
+from raflora.common.lora.adapter import CORE, Adapter, effective, initial_adapter, slice_adapter
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.core_matrix import balanced, taught_spec, with_idle_cores
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import federation_pb2 as pb

@@ -15,9 +15,6 @@ from coordinators import SPEC, NumpyClient, config_of, entries_of, observing, se
 from masking_sites import RANKS, at_work, masking, site_of, stored
 from worker_site import TRAINER
 
-from raflora.common.adapter import CORE, Adapter, initial_adapter
-from raflora.common.codec import Layout, decode, encode
-from raflora.common.core import core_spec, initial_cores, name_of_core
 from raflora.common.errors import (
     AdapterMismatch,
     ConfigError,
@@ -27,6 +24,9 @@ from raflora.common.errors import (
     WrongRank,
     WrongSize,
 )
+from raflora.common.lora.adapter import CORE, Adapter, initial_adapter
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.core_matrix import core_spec, initial_cores, name_of_core
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.founding import check_settings
 from raflora.coordinator.stores.blobs import FileBlobs

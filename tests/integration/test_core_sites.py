@@ -13,8 +13,8 @@ from tiny_models import SIDES, VIT_ORDER, save_vit, side_images
 from transformers import ViTForImageClassification
 
 from raflora.cli.main import main
-from raflora.common.codec import Layout, decode
-from raflora.common.core import core_spec
+from raflora.common.lora.codec import Layout, decode
+from raflora.common.lora.core_matrix import core_spec
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2
 from raflora.worker.config import (

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from coordinators import BASE_MODEL, SPEC, NumpyClient, Observer, config_of, global_adapter, observing, serving
 
-from raflora.common.adapter import Adapter, Factors, initial_adapter
-from raflora.common.codec import Layout, decode, encode
+from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
+from raflora.common.lora.codec import Layout, decode, encode
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import AdapterDiverged, check_slices
 from raflora.v1 import status_pb2

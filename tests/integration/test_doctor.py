@@ -21,9 +21,9 @@ from raflora.cli.diagnosis import network
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, ok, warning, worst
 from raflora.cli.diagnosis.network import Target, check_way, clock
 from raflora.cli.main import main
-from raflora.common.channel import Pem, Tls
-from raflora.common.identity import Role, Subject
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import Pem, Tls
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.servicers.interceptor import refusals

@@ -18,8 +18,8 @@ from raflora.cli.diagnosis.checks import Check, Verdict, warning, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.diagnosis.machine import check_data, check_device, check_disk, check_group, check_model, check_private
 from raflora.cli.diagnosis.network import check_certificate_files, check_identity, check_join_token
-from raflora.common.channel import Tls
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import Tls
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig

@@ -27,11 +27,11 @@ from identities import (
     serving,
 )
 
-from raflora.common.certificates import new_key, read_certificate
-from raflora.common.channel import Pem, rotating_server_credentials
-from raflora.common.codec import digest_of
-from raflora.common.identity import Role, Subject
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.auth.certificates import new_key, read_certificate
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.lora.codec import digest_of
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import Pem, rotating_server_credentials
 from raflora.coordinator.config import ServerConfig
 from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.servicers.access import AccessInterceptor

@@ -12,8 +12,8 @@ from pydantic import ValidationError
 from tiny_models import PLAN, VIT_ORDER, save_vit, side_images
 from worker_site import RANK, TRAINER, Site, evaluate, scripted_site, train
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, initial_adapter
-from raflora.common.codec import encode
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, initial_adapter
+from raflora.common.lora.codec import encode
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig

@@ -24,8 +24,8 @@ from tiny_models import EOS, MOODS
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from raflora.cli.main import main
-from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Adapter, Factors
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.trainer.model import merge

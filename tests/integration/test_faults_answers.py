@@ -9,8 +9,8 @@ import pytest
 from coordinators import BASE_MODEL, SPEC, NumpyClient, clients_of, config_of, entries_of, observing, serving
 from faults.answers import CallProxy
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import LeaseSuperseded, Unavailable, UnknownTask
+from raflora.common.lora.codec import digest_of
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, admin_pb2_grpc, federation_pb2, status_pb2

@@ -13,8 +13,8 @@ from coordinators import NumpyClient, clients_of, config_of, observing, serving
 from faults.flip_bytes import KINDS, RANKS, Ruin, make_ruin, trials
 from structlog.testing import capture_logs
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import CorruptStore, CorruptTransfer
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.messages import Outcome, Task
 

@@ -30,10 +30,10 @@ from coordinators import (
 from faults.small_disk import fill, small_disk
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from raflora.common import durable, failpoints
-from raflora.common.durable import is_disk_full
 from raflora.common.errors import RafloraError, StorageFailed, TooBusy, Unavailable
 from raflora.common.settings import FAILPOINTS_VARIABLE
+from raflora.common.system import durable, failpoints
+from raflora.common.system.durable import is_disk_full
 from raflora.coordinator import founding
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator

@@ -14,8 +14,8 @@ import pytest
 from coordinators import START_SECONDS, CoordinatorProcess, clients_of, entries_of, observing, serving, settings_of
 from faults.workers import mishap, tiny_federation, worker_process
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import RafloraError
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import federation_pb2
 from raflora.worker.messages import Blob, Outcome

@@ -8,8 +8,8 @@ import pytest
 from coordinators import NumpyClient, clients_of, config_of, entries_of, observing, serving
 from faults.small_disk import small_disk
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import TooBusy
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.federation.state import Rules
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.messages import Outcome, Task

@@ -17,9 +17,9 @@ from faults.wide import CHUNKS, CONTENT, WideClient, beside, content, wide_clien
 import raflora.coordinator.server
 import raflora.coordinator.servicers.federation as servicer
 import raflora.worker.client
-from raflora.common.channel import Keepalive, Pem, Tls, client_channel
-from raflora.common.codec import digest_of
-from raflora.common.transfer import CHUNK_BYTES, SYNC_BYTES
+from raflora.common.lora.codec import digest_of
+from raflora.common.transport.channel import Keepalive, Pem, Tls, client_channel
+from raflora.common.transport.transfer import CHUNK_BYTES, SYNC_BYTES
 from raflora.v1 import federation_pb2, federation_pb2_grpc
 from raflora.worker.messages import Outcome, Task
 

@@ -9,8 +9,8 @@ import pytest
 from coordinators import SEED, SPEC, NumpyClient, clients_of, config_of, global_adapter, observing, serving
 from dense_reference import Client, raflora, truncated
 
-from raflora.common.adapter import Adapter, initial_adapter, slice_adapter
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode
+from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
 from raflora.v1 import status_pb2
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}

@@ -11,8 +11,8 @@ from benchmarks.common.processes import Coordinator, settings_of
 from benchmarks.common.stand_in import Payload, StandIn, closing, first_tasks, layers_of, observing, write_zeros
 from benchmarks.common.usage import Usage, usage_of
 from benchmarks.load import uploads
-from raflora.common.codec import Layout
 from raflora.common.errors import TooBusy
+from raflora.common.lora.codec import Layout
 from raflora.worker.messages import Task
 
 pytestmark = [

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import tiny_member
 
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import LaunchConfig
 from raflora.worker.running import TaskFailed, TrainerDied
 from raflora.worker.supervisor import TrainerProcess

@@ -16,9 +16,9 @@ from scripted_coordinator import MANIFEST_DIGEST
 from structlog.testing import capture_logs
 from worker_site import RANK, SLICE, InstantClock, train
 
-from raflora.common.codec import WireDtype
 from raflora.common.errors import ConfigError
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import WorkerConfig
 from raflora.worker.contact import Clock, Contact

@@ -17,8 +17,8 @@ from hostile_coordinator import CANARY, TERMINAL, Says, WatchedSite, place, refu
 from structlog.testing import capture_logs
 from worker_site import RANK
 
-from raflora.common.codec import Layout
 from raflora.common.errors import Evicted, InvalidRequest, ProtocolTooOld
+from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import SitePolicy
 from raflora.worker.guard.policy import PolicyRefused

@@ -16,8 +16,8 @@ import tiny_trainer
 from hostile_coordinator import CANARY, TERMINAL, Says, WatchedSite, refuse, watched_site
 from worker_site import RANK, SLICE, SLICE_DIGEST, TRAINED, TRAINED_DIGEST, evaluate, train
 
-from raflora.common.codec import Layout
 from raflora.common.errors import InvalidRequest, WrongOffset
+from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import SitePolicy
 from raflora.worker.downloads import KEPT_SLICES

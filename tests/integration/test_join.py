@@ -14,8 +14,8 @@ from joining_sites import federation, token_at
 
 from raflora.cli.joining.join import RANK_WITHOUT_GPU, Joining, settings_by
 from raflora.cli.roles import settings_of
+from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
-from raflora.common.join_token import JoinToken, parse_join_token
 from raflora.worker.config import WorkerConfig
 from raflora.worker.measurement import shows_gpu
 

@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from raflora.common.channel import Keepalive, Options, client_options, server_options
+from raflora.common.transport.channel import Keepalive, Options, client_options, server_options
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 pytestmark = pytest.mark.search  # it waits for the patience of connections to end

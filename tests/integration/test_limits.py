@@ -11,10 +11,10 @@ import pytest
 from coordinators import BASE_MODEL, SPEC, NumpyClient, Observer, clients_of, config_of, entries_of, observing, serving
 from structlog.testing import capture_logs
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.channel import REASON_KEY
-from raflora.common.codec import Layout, decode, encode
 from raflora.common.errors import ConfigError, NormTooLarge, QuotaExceeded, RafloraError, TooManyExamples
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb
@@ -136,7 +136,7 @@ async def test_a_spec_that_would_fill_the_memory_founds_nothing(tmp_path: Path) 
 
 
 def _blob(content: bytes) -> Any:
-    from raflora.common.codec import digest_of  # noqa: PLC0415
+    from raflora.common.lora.codec import digest_of  # noqa: PLC0415
     from raflora.worker.messages import Blob  # noqa: PLC0415 - beside its only use
 
     return Blob(digest_of(content), len(content))

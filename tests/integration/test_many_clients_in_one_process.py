@@ -6,7 +6,7 @@ from pathlib import Path
 
 from coordinators import BASE_MODEL, SPEC, config_of, serving
 
-from raflora.common.channel import MAX_CALLS_PER_CONNECTION
+from raflora.common.transport.channel import MAX_CALLS_PER_CONNECTION
 from raflora.common.version import PROTOCOL
 from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress

@@ -16,11 +16,11 @@ from worker_site import TRAINER
 
 from raflora.cli.diagnosis.checks import warning
 from raflora.cli.diagnosis.network import Target, check_way
-from raflora.common.adapter import Adapter
-from raflora.common.channel import client_channel
-from raflora.common.codec import Layout, decode
-from raflora.common.identity import Role
-from raflora.common.masking.vectors import vector_bytes
+from raflora.common.auth.identity import Role
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import Layout, decode
+from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.transport.channel import client_channel
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.merging import train_loss_of

@@ -10,12 +10,12 @@ from coordinators import serving
 from identities import Identities
 from masking_sites import RANKS, at_work, masking, stored
 
-from raflora.common.certificates import read_certificate
+from raflora.common.auth.certificates import read_certificate
 from raflora.common.errors import InvalidRequest
-from raflora.common.masking.messages import Offer, read_offer
-from raflora.common.masking.pads import new_key, public_of
-from raflora.common.masking.roster import Attempt
-from raflora.common.masking.vouching import member_of, signer_of, vouched
+from raflora.common.secure_aggregation.crypto import new_key, public_of
+from raflora.common.secure_aggregation.messages import Offer, read_offer
+from raflora.common.secure_aggregation.roster import Attempt
+from raflora.common.secure_aggregation.signatures import member_of, signer_of, vouched
 from raflora.worker.certificates import identity_in
 from raflora.worker.config import SitePolicy
 

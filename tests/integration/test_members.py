@@ -23,11 +23,11 @@ from coordinators import (
 from identities import House, Identities, channel_as, request_of
 from structlog.testing import capture_logs
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.certificates import new_key
-from raflora.common.codec import Layout, decode, digest_of, encode
+from raflora.common.auth.certificates import new_key
+from raflora.common.auth.identity import Role
 from raflora.common.errors import InvalidRequest, QuotaExceeded, TooBusy
-from raflora.common.identity import Role
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import Layout, decode, digest_of, encode
 from raflora.coordinator import revocation
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.events import evolve

@@ -18,9 +18,9 @@ from coordinators import (
 )
 from worker_site import TRAINER
 
-from raflora.common.adapter import Adapter, initial_adapter, slice_adapter
-from raflora.common.codec import WireDtype, encode
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
+from raflora.common.lora.codec import WireDtype, encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.config import CoordinatorConfig

@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from worker_site import TRAINER, scripted_site, train
 
 from raflora.cli.main import main
-from raflora.common.metrics import MetricsConfig
+from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.worker.run import work
 
 BOARD = Path(__file__).resolve().parents[2] / "examples" / "grafana" / "board.json"

@@ -1,4 +1,4 @@
-"""Processes that a nursery forks are like those that start by themselves (common/nursery.py)."""
+"""Processes that a nursery forks are like those that start by themselves (common/system/fork_server.py)."""
 
 import os
 import signal
@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common.from_nursery import READY
-from raflora.common.nursery import through
+from raflora.common.system.fork_client import READY
+from raflora.common.system.fork_server import through
 
 SECONDS = 60
 ROOT = Path(__file__).parents[2]
 NURSERY = """
 import os, signal, socket, sys, time
-from raflora.common.nursery import born
+from raflora.common.system.fork_server import born
 from raflora.common.settings import read_at_import
 environment = read_at_import()
 LOADED = os.getpid()

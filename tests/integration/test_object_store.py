@@ -29,8 +29,8 @@ from postgres import needs_postgres
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.main import main
-from raflora.common.codec import digest_of
 from raflora.common.errors import ConfigError, StoreAway, TooBusy, Unavailable
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator import founding, server
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores import bucket

@@ -31,8 +31,8 @@ from peft import PeftModel
 import raflora
 from raflora.cli.main import main
 from raflora.common.errors import BaseModelMismatch, ConfigError, InvalidRequest, RafloraError
-from raflora.common.nursery import through
 from raflora.common.settings import trainers_nursery
+from raflora.common.system.fork_server import through
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.trainer.tasks.task import ModelError

@@ -14,8 +14,8 @@ from obstore.store import S3Store
 from structlog.testing import capture_logs
 from worker_site import SLICE, SLICE_DIGEST, TRAINER, InstantClock, scripted_site
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import UploadTakenOver
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores import bucket, cached, delivery
 from raflora.worker import signed_addresses
 from raflora.worker.client import CoordinatorClient, Credentials

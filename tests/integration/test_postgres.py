@@ -16,7 +16,7 @@ from sqlalchemy.engine import make_url
 from raflora.cli.diagnosis.checks import Check, Verdict
 from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.common.errors import ConfigError, Unavailable
-from raflora.common.failpoints import arm
+from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores import database as stores_database
 from raflora.coordinator.stores.backup import Source, back_up, restore
 from raflora.coordinator.stores.journal import SqlJournal

@@ -10,7 +10,7 @@ from faults.workers import tiny_federation
 
 from raflora.cli.diagnosis.network import Target, check_way
 from raflora.cli.main import main
-from raflora.common.channel import proxy_for
+from raflora.common.transport.channel import proxy_for
 
 VARIABLES = ("grpc_proxy", "https_proxy", "http_proxy", "no_grpc_proxy", "no_proxy")
 

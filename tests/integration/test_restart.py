@@ -22,9 +22,9 @@ from coordinators import (
     settings_of,
 )
 
-from raflora.common.adapter import initial_adapter
-from raflora.common.codec import digest_of, encode
 from raflora.common.errors import CorruptStore
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal

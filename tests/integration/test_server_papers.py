@@ -22,10 +22,10 @@ from identities import (
     serving,
 )
 
-from raflora.common.certificates import new_key, private_key, read_certificate
-from raflora.common.channel import Pem
-from raflora.common.identity import Role, Subject
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.auth.certificates import new_key, private_key, read_certificate
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import Pem
 from raflora.v1 import federation_pb2, federation_pb2_grpc
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")

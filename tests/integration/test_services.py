@@ -28,8 +28,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from structlog.testing import capture_logs
 
 from raflora.cli.watching.screens import traffic_line
-from raflora.common.codec import digest_of
 from raflora.common.errors import BaseModelMismatch, ConfigError, StateInUse
+from raflora.common.lora.codec import digest_of
 from raflora.common.version import software_version
 from raflora.coordinator.server import SERVICES, run_coordinator
 from raflora.coordinator.service import CoordinatorService

@@ -12,11 +12,11 @@ from identities import House, Identities, channel_as, serving
 from structlog.testing import capture_logs
 
 from raflora.cli.main import main
-from raflora.common.certificates import new_key
-from raflora.common.channel import Pem
+from raflora.common.auth.certificates import new_key
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
 from raflora.common.errors import Evicted, Revoked
-from raflora.common.identity import Role
-from raflora.common.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
+from raflora.common.transport.channel import Pem
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Source, back_up, restore
 from raflora.v1 import status_pb2
 from raflora.worker.client import CoordinatorClient, Credentials

@@ -36,8 +36,8 @@ from raflora.cli.errors import ExitCode
 from raflora.cli.watching.clients import list_clients
 from raflora.cli.watching.health import health
 from raflora.common.errors import DatabaseAway, NotFirst, RafloraError, TooBusy, Unavailable
-from raflora.common.failpoints import arm
 from raflora.common.settings import ANEW_VARIABLE
+from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.seat import Seat
 from raflora.v1 import status_pb2

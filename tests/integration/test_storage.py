@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from coordinators import NumpyClient, clients_of, config_of, entries_of, observing, serving
 
-from raflora.common import failpoints
-from raflora.common.codec import digest_of
 from raflora.common.errors import ConfigError, StorageFailed, Unavailable, UnknownBlob
+from raflora.common.lora.codec import digest_of
+from raflora.common.system import failpoints
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.server import run_coordinator

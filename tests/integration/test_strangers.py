@@ -15,9 +15,9 @@ from coordinators import CoordinatorProcess, clients_of, config_of, observing, s
 from identities import CALL_SECONDS, Identities, reason_of, refused, serving
 
 from benchmarks.common.usage import forget_peak, usage_of
-from raflora.common.adapter import MAX_TENSORS
-from raflora.common.channel import MAX_CALLS_PER_CONNECTION, Pem
-from raflora.common.identity import Role
+from raflora.common.auth.identity import Role
+from raflora.common.lora.adapter import MAX_TENSORS
+from raflora.common.transport.channel import MAX_CALLS_PER_CONNECTION, Pem
 from raflora.coordinator.servicers.access import MAX_CALLS
 from raflora.coordinator.servicers.requests import MAX_REQUEST_BYTES
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc

@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from raflora.common.channel import Keepalive, Tls, client_channel, rotating_server_credentials, server_options
 from raflora.common.errors import ConfigError
+from raflora.common.transport.channel import Keepalive, Tls, client_channel, rotating_server_credentials, server_options
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 CALL_SECONDS = 30.0

@@ -10,7 +10,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from worker_site import TRAINER, evaluate, scripted_site, train
 
 from raflora.common.errors import ConfigError
-from raflora.common.trackers import TrackingConfig
+from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.v1 import status_pb2
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import Evaluation, TaskKind

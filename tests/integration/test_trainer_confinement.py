@@ -19,8 +19,8 @@ from hostile_coordinator import CANARY, Says, WatchedSite, watched_site, welcome
 from tiny_models import MOODS, save_bert
 from worker_site import RANK, evaluate, train
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
-from raflora.common.codec import encode
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import encode
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.run import work
 from raflora.worker.running import TaskFailed

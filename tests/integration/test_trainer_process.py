@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from tiny_models import PLAN, VIT_ORDER, save_vit, side_images
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
-from raflora.common.codec import Layout, WireDtype, decode, encode
-from raflora.common.nursery import through
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.settings import trainers_nursery
+from raflora.common.system.fork_server import through
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.running import DEFAULT_COMMAND

@@ -11,10 +11,10 @@ import tiny_trainer
 from coordinators import SPEC, NumpyClient, clients_of, config_of, observing, serving
 from worker_site import RANK, Site, scripted_site, train
 
-from raflora.common.adapter import initial_adapter, slice_adapter
-from raflora.common.codec import encode
 from raflora.common.errors import CorruptTransfer
-from raflora.common.remainder import RemainderLayout, coarsened, decode_remainder
+from raflora.common.lora.adapter import initial_adapter, slice_adapter
+from raflora.common.lora.codec import encode
+from raflora.common.lora.remainder import RemainderLayout, coarsened, decode_remainder
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import Blob, Task

@@ -15,8 +15,8 @@ from joining_sites import DAY, Killed, SteppedClock, client_of, come_in, federat
 from structlog.testing import capture_logs
 from worker_site import TRAINER
 
-from raflora.common import failpoints
 from raflora.common.errors import BadJoinToken, ConfigError, IdentityConflict, Unavailable
+from raflora.common.system import failpoints
 from raflora.worker.certificates import identity_in
 from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress, TlsConfig

@@ -17,10 +17,10 @@ from scripted_coordinator import Script, ScriptedCoordinator
 from structlog.testing import capture_logs
 from worker_site import TRAINER
 
-from raflora.common.certificates import new_key, private_key
-from raflora.common.channel import Pem, Tls
+from raflora.common.auth.certificates import new_key, private_key
+from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import BadJoinToken, NotAuthenticated, Revoked, Unavailable
-from raflora.common.identity import Role, Subject
+from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.certificates import certificate_in, identity_in
 from raflora.worker.client import CoordinatorClient, Credentials

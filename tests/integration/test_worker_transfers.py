@@ -14,9 +14,9 @@ import pytest
 from coordinators import clients_of, config_of, serving
 from scripted_coordinator import Script, ScriptedCoordinator
 
-from raflora.common import failpoints
 from raflora.common.errors import CorruptTransfer, Unavailable, UnknownBlob
-from raflora.common.transfer import CHUNK_BYTES, PartFile
+from raflora.common.system import failpoints
+from raflora.common.transport.transfer import CHUNK_BYTES, PartFile
 from raflora.worker import client as client_module
 from raflora.worker import downloads, uploads
 from raflora.worker.client import CoordinatorClient, Credentials

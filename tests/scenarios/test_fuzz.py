@@ -12,9 +12,9 @@ from faults.fuzz_codec import NUMPY, WORDS, Check, Tally, bases, hunt, hunt_in_p
 from faults.fuzz_report import Flatness, Progress
 from faults.fuzz_requests import in_a_process, wrong_with
 
-from raflora.common.codec import Layout, check_file
 from raflora.common.errors import NotFinite, WrongSize
-from raflora.common.tensor_file import check_header
+from raflora.common.lora.codec import Layout, check_file
+from raflora.common.lora.tensor_file import check_header
 
 CODEC_MUTANTS = (5_000, pytest.param(100_000, marks=pytest.mark.search))
 REQUESTS = (300, pytest.param(2_000, marks=pytest.mark.search))

@@ -10,8 +10,8 @@ import pytest
 from coordinators import CoordinatorProcess, NumpyClient, config_of, observing, serving, settings_of
 from object_store import BUCKET, object_store
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import RafloraError
+from raflora.common.lora.codec import digest_of
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.worker.messages import Outcome

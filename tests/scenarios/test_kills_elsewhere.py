@@ -18,10 +18,10 @@ from faults.kills import Nursery, nursery
 from faults.lives import Life, Lives, living
 
 from raflora.cli.errors import ExitCode
-from raflora.common.certificates import check_pair, read_certificate
+from raflora.common.auth.certificates import check_pair, read_certificate
+from raflora.common.auth.identity_folder import IdentityFolder
+from raflora.common.auth.join_token import parse_join_token
 from raflora.common.errors import Revoked
-from raflora.common.identity_folder import IdentityFolder
-from raflora.common.join_token import parse_join_token
 from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.events import LeasesSkipped

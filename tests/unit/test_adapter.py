@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from raflora.common.adapter import (
+from raflora.common.errors import AdapterMismatch, InvalidRequest, WrongRank
+from raflora.common.lora.adapter import (
     MAX_TENSORS,
     Adapter,
     AdapterSpec,
@@ -15,7 +16,6 @@ from raflora.common.adapter import (
     shrunk_rank,
     slice_adapter,
 )
-from raflora.common.errors import AdapterMismatch, InvalidRequest, WrongRank
 
 SPEC = AdapterSpec(
     modules=(ModuleShape("value", 6, 8), ModuleShape("query", 8, 5)),

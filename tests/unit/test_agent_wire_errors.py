@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common.channel import Tls
 from raflora.common.errors import (
     ConfigError,
     IdentityConflict,
@@ -14,6 +13,7 @@ from raflora.common.errors import (
     Unavailable,
     WrongOffset,
 )
+from raflora.common.transport.channel import Tls
 from raflora.worker.address import tls_of
 from raflora.worker.config import CoordinatorAddress, TlsConfig
 from raflora.worker.wire_errors import meaning_of

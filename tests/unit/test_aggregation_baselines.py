@@ -42,8 +42,8 @@ from dense_reference import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank

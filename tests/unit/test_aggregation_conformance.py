@@ -28,8 +28,8 @@ from dense_reference import Client
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raflora.common.adapter import Factors
 from raflora.common.errors import AdapterMismatch, ConfigError, InvalidRequest, NotFinite, WrongRank
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.config import CoordinatorConfig

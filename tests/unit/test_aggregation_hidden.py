@@ -8,7 +8,7 @@ from aggregation_cases import FLEXLORA, product, single
 from aggregation_cohorts import RANK, Cohort, cohort, excess, merge
 from dense_reference import Client, flexlora
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.svd import subspace
 

@@ -14,9 +14,9 @@ from dense_reference import Client, flexlora, raflora
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raflora.common.adapter import Adapter, AdapterSpec, Array, Factors, ModuleShape, effective
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode, name_of_lora_A
 from raflora.common.errors import NotFinite
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, ModuleShape, effective
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode, name_of_lora_A
 from raflora.coordinator.aggregation import stacking
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MethodOptions

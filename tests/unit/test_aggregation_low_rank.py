@@ -21,8 +21,8 @@ from aggregation_cases import (
 from dense_reference import Client, raflora
 from hypothesis import given
 
-from raflora.common.adapter import Factors
 from raflora.common.errors import NotFinite
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 

@@ -23,8 +23,8 @@ from dense_reference import Client, average_of_changes, flexlora, raflora, trunc
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raflora.common.adapter import Factors
 from raflora.common.errors import AdapterMismatch, ConfigError, InvalidRequest, WrongRank
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.methods.flexlora import flexlora_weights

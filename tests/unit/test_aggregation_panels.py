@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from raflora.common.adapter import Array
+from raflora.common.lora.adapter import Array
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.svd.panels import Basis, combined, filled, length, orthonormal, outside, polished
 

@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from threadpoolctl import threadpool_info
 
-from raflora.common.adapter import (
+from raflora.common.errors import AdapterMismatch, ConfigError, InvalidRequest, NotFinite
+from raflora.common.lora.adapter import (
     Adapter,
     AdapterSpec,
     Factors,
@@ -23,8 +24,7 @@ from raflora.common.adapter import (
     initial_adapter,
     slice_adapter,
 )
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode
-from raflora.common.errors import AdapterMismatch, ConfigError, InvalidRequest, NotFinite
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.aggregation.round import (

@@ -15,7 +15,7 @@ import torch
 from tiny_models import BOS, EOS, FOREIGN_END, FOREIGN_TEMPLATE, LLAMA_ORDER, PLAN, tiny_llama
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raflora.common.adapter import initial_adapter
+from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.trainer.measuring.evaluation import Pace, TestData, evaluate_by

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import UnknownBlob, UploadTakenOver, WrongSize
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.uploads import UploadSpool
 

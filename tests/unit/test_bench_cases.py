@@ -9,7 +9,7 @@ from benchmarks.load.growth import cells_of, markdown_of, sweeps
 from benchmarks.load.growth_rounds import FederationSize, SizeCost
 from benchmarks.rivals.environment import PACKAGES, Rivals, requirements
 from benchmarks.rounds.cases import SIZES
-from raflora.common.codec import Layout
+from raflora.common.lora.codec import Layout
 
 
 def test_turns_alternate_and_the_first_of_each_is_not_counted() -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from lone_site import DIGEST, blobs_of, lonely, running
 
-from raflora.common import failpoints
 from raflora.common.errors import TooBusy
+from raflora.common.system import failpoints
 from raflora.coordinator.federation.requests import Outcome
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.stores.entry import Entry

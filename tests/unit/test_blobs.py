@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common import failpoints
-from raflora.common.codec import digest_of
 from raflora.common.errors import CorruptStore, InvalidRequest, UnknownBlob
+from raflora.common.lora.codec import digest_of
+from raflora.common.system import failpoints
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs, trace_of
 
 ADA = b"factors of ada"

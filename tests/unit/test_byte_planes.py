@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raflora.common.byte_planes import BadPlanes, decode, encode
-from raflora.common.transfer import CHUNK_BYTES
+from raflora.common.transport.byte_planes import BadPlanes, decode, encode
+from raflora.common.transport.transfer import CHUNK_BYTES
 
 _NUMBERS = 1 << 15
 _NOISE = np.random.default_rng(3)

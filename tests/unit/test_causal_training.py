@@ -13,8 +13,8 @@ import torch
 from tiny_models import LLAMA_ORDER, PLAN, random_adapter, same, tiny_llama, word_problems
 from trl.kernels import chunked_logprob
 
-from raflora.common.adapter import Adapter, initial_adapter
-from raflora.common.codec import encode
+from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import LocalData, load_data

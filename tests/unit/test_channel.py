@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from raflora.common.channel import READ_BYTES, Keepalive, client_options, is_loopback, server_options
+from raflora.common.transport.channel import READ_BYTES, Keepalive, client_options, is_loopback, server_options
 from raflora.v1 import federation_pb2, status_pb2
 
 

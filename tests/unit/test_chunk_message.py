@@ -9,8 +9,8 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raflora.common.chunk_message import Chunk, chunk_in, message_of, read_chunk
-from raflora.common.transfer import CHUNK_BYTES
+from raflora.common.transport.chunk_message import Chunk, chunk_in, message_of, read_chunk
+from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.coordinator.servicers.streams import Wanted, chunks_of_download, upload_chunk_of
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.wire_messages import download_chunk_of

@@ -4,7 +4,6 @@ import pytest
 
 from raflora.cli.connection import Connection
 from raflora.cli.errors import ExitCode, Failed, Refused, exit_code_of, sentence_of
-from raflora.common.channel import Tls
 from raflora.common.errors import (
     ConfigError,
     CorruptTransfer,
@@ -15,6 +14,7 @@ from raflora.common.errors import (
     Unavailable,
 )
 from raflora.common.settings import coordinator_address
+from raflora.common.transport.channel import Tls
 
 
 @pytest.mark.parametrize(

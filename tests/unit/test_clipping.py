@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raflora.common.adapter import (
+from raflora.common.lora.adapter import (
     Adapter,
     AdapterSpec,
     Array,
@@ -21,8 +21,8 @@ from raflora.common.adapter import (
     initial_adapter,
     slice_adapter,
 )
-from raflora.common.codec import Layout, WireDtype, decode, digest_of, encode
-from raflora.common.core import core_spec, initial_cores
+from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
+from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.coordinator.aggregation.clipping import ChangeRule, Clipping
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method

@@ -13,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.numpy import load, save
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import (
+from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds, WrongSize
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import (
     Layout,
     WireDtype,
     check_file,
@@ -28,8 +29,7 @@ from raflora.common.codec import (
     read_part,
     read_tensor,
 )
-from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds, WrongSize
-from raflora.common.tensor_file import check_header
+from raflora.common.lora.tensor_file import check_header
 
 SPEC = AdapterSpec(
     (ModuleShape("encoder.layer.0.query", 6, 4), ModuleShape("encoder.layer.1.query", 6, 4)),
@@ -225,7 +225,7 @@ def test_the_message_says_where_the_number_stands() -> None:
 
 
 def test_large_tensors_are_checked_to_their_last_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raflora.common.codec._CHECKED_BLOCK", 4)
+    monkeypatch.setattr("raflora.common.lora.codec._CHECKED_BLOCK", 4)
     layout = Layout(SPEC, 2)
     content = bytearray(encode(filled(SPEC, 2, WireDtype.FLOAT32)))
     struct.pack_into("<f", content, layout.offsets["encoder.layer.0.query.lora_B"] + 4 * 11, np.inf)

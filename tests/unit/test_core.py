@@ -11,10 +11,10 @@ from peft import PeftModel
 from tiny_models import SIDES, VIT_ORDER, save_vit, side_images
 from transformers import ViTForImageClassification
 
-from raflora.common.adapter import CORE, Adapter, AdapterSpec, Factors, ModuleShape, check_rank
-from raflora.common.codec import encode
-from raflora.common.core import core_spec, directions, initial_cores, name_of_core
 from raflora.common.errors import ConfigError, InvalidRequest
+from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Factors, ModuleShape, check_rank
+from raflora.common.lora.codec import encode
+from raflora.common.lora.core_matrix import core_spec, directions, initial_cores, name_of_core
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters

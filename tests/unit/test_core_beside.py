@@ -14,7 +14,8 @@ from numpy_site import CONTENTS, run_plan
 from tiny_models import SIDES, VIT_ORDER, random_adapter, remainder_above, same, save_vit, side_images
 from transformers import ViTForImageClassification
 
-from raflora.common.adapter import (
+from raflora.common.errors import AdapterMismatch, ConfigError
+from raflora.common.lora.adapter import (
     CORE,
     Adapter,
     AdapterSpec,
@@ -24,9 +25,8 @@ from raflora.common.adapter import (
     initial_adapter,
     slice_adapter,
 )
-from raflora.common.codec import Layout, WireDtype, encode
-from raflora.common.core import CORE_STEP, balanced, directions, directions_of, started_from, taught_spec
-from raflora.common.errors import AdapterMismatch, ConfigError
+from raflora.common.lora.codec import Layout, WireDtype, encode
+from raflora.common.lora.core_matrix import CORE_STEP, balanced, directions, directions_of, started_from, taught_spec
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import (

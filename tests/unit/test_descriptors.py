@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common.children import MAX_CONNECTIONS, RESERVE, most_connections
-from raflora.common.durable import named_failures, sync_folder
 from raflora.common.errors import TooBusy
+from raflora.common.system.durable import named_failures, sync_folder
+from raflora.common.system.processes import MAX_CONNECTIONS, RESERVE, most_connections
 from raflora.common.version import software_version
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import SqlJournal

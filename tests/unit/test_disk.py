@@ -6,8 +6,8 @@ from threading import Event
 
 import pytest
 
-from raflora.common.codec import digest_of
 from raflora.common.errors import CorruptTransfer, TooBusy
+from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.disk import KEPT_SECONDS, MEASURE_SECONDS, Disk, DiskLimits, Room, refusal_of
 from raflora.coordinator.stores.uploads import UploadSpool

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common import durable
-from raflora.common.durable import named_failures, sync_folder, write_durably
 from raflora.common.errors import StorageFailed, TooBusy
+from raflora.common.system import durable
+from raflora.common.system.durable import named_failures, sync_folder, write_durably
 
 
 def test_a_file_is_replaced_whole_and_leaves_nothing_beside_it(tmp_path: Path) -> None:

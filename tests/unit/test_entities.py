@@ -14,9 +14,9 @@ from structlog.testing import capture_logs
 from tiny_models import save_bert
 from transformers import BertTokenizer, EvalPrediction
 
-from raflora.common.adapter import initial_adapter
-from raflora.common.codec import encode
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.lora.codec import encode
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import BaseModelConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.tables.rows import DataError, Row

@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER, PLAN, VIT_ORDER, random_adapter, save_vit, side_images, tiny_llama, word_problems
 from torch import nn
 
-from raflora.common.adapter import Adapter
-from raflora.common.codec import encode
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.tables.rows import DataError
 from raflora.worker.trainer import process as trainer

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from raflora.common.channel import is_loopback
 from raflora.common.settings import Section, coordinator_address, load_settings
+from raflora.common.transport.channel import is_loopback
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
 from raflora.worker.group.launch import check_launch

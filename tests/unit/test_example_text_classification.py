@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from tiny_models import save_bert
 
-from raflora.common.nursery import through
 from raflora.common.settings import load_settings, trainers_nursery
+from raflora.common.system.fork_server import through
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
 from raflora.worker.running import DEFAULT_COMMAND

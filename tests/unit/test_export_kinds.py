@@ -26,8 +26,8 @@ from raflora.cli.results.vllm import (
     unknown_request,
     warnings_for,
 )
-from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import AdapterMismatch, ConfigError
+from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, lora_alpha_of, read_peft_folder, write_peft_folder
 

@@ -12,7 +12,7 @@ import pytest
 from faults.steps import STEPS
 
 from raflora.common.errors import ConfigError
-from raflora.common.failpoints import Plan, Point, arm, arm_as_planned, parse_plan, reach
+from raflora.common.system.failpoints import Plan, Point, arm, arm_as_planned, parse_plan, reach
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("common", "coordinator", "worker", "cli")
@@ -72,7 +72,7 @@ def test_steps_are_counted_together_where_none_is_named() -> None:
 
 def test_the_trace_ends_with_the_step_at_which_the_process_was_killed(tmp_path: Path) -> None:
     trace = tmp_path / "trace"
-    program = "from raflora.common.failpoints import *; arm_as_planned(sys.argv[1]); [reach(f'{s}.{s}') for s in 'abc']"
+    program = "from raflora.common.system.failpoints import *; arm_as_planned(sys.argv[1]); [reach(f'{s}.{s}') for s in 'abc']"
     plan = f"kill@b.b,trace={trace}"
     ended = subprocess.run([sys.executable, "-c", "import sys; " + program, plan], cwd=ROOT, check=False, timeout=60)
     assert ended.returncode == -signal.SIGKILL
@@ -80,7 +80,9 @@ def test_the_trace_ends_with_the_step_at_which_the_process_was_killed(tmp_path: 
 
 
 def test_a_process_says_which_planned_step_it_never_came_to() -> None:
-    program = "import sys; from raflora.common.failpoints import *; arm_as_planned(sys.argv[1]); reach('file.renamed')"
+    program = (
+        "import sys; from raflora.common.system.failpoints import *; arm_as_planned(sys.argv[1]); reach('file.renamed')"
+    )
     plan = "fail@file.renamd=EIO,fail@file.renamed:2=EIO,fail@9=EIO"
     ended = subprocess.run(
         [sys.executable, "-c", program, plan], cwd=ROOT, check=True, timeout=60, capture_output=True, text=True
@@ -105,7 +107,7 @@ def steps_in_the_source() -> set[str]:
 def _sources() -> list[str]:
     texts = [path.read_text(encoding="utf-8") for folder in PACKAGES for path in sorted((ROOT / folder).rglob("*.py"))]
     return [
-        text for text in texts if "from raflora.common.failpoints import reach" in text
+        text for text in texts if "from raflora.common.system.failpoints import reach" in text
     ]  # cli has another function "reach"
 
 

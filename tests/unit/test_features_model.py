@@ -10,8 +10,8 @@ import torch
 from split_encoders import CLASS_NAMES, LABELS, TEXTS, Split, feature_order, split, whole_embeddings, whole_logits
 from tiny_models import PLAN, random_adapter, same, save_bert
 
-from raflora.common.adapter import initial_adapter, slice_adapter
-from raflora.common.codec import encode
+from raflora.common.lora.adapter import initial_adapter, slice_adapter
+from raflora.common.lora.codec import encode
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features

@@ -14,8 +14,8 @@ from pyarrow import parquet
 from split_encoders import CLASS_NAMES, LABELS, feature_order, split
 from tiny_models import PLAN, same
 
-from raflora.common.adapter import initial_adapter
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.tables.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter

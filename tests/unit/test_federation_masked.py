@@ -26,7 +26,7 @@ from rounds import (
 )
 
 from raflora.common.errors import InvalidRequest, UnknownTask, UpdateConflict
-from raflora.common.masking.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import AdapterPublished, RoundAbandoned, RoundClosed, StepOpened
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, CloseRound, Outcome

@@ -16,8 +16,8 @@ from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER, PLAN, VIT_ORDER, random_adapter, save_bpe, save_vit, side_images
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from raflora.common import codec
-from raflora.common.adapter import Adapter
+from raflora.common.lora import codec
+from raflora.common.lora.adapter import Adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer.fitting import MicroBatch, OutOfMemory, largest_divisor, loaded
 from raflora.worker.trainer.model.adapter import load_model

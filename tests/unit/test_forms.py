@@ -6,7 +6,7 @@ from typing import get_args
 import pytest
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import BaseModelConfig, EvaluationConfig, TrainingConfig
 from raflora.worker.config import KNOWN_TASKS
 from raflora.worker.guard.forms import (

@@ -12,8 +12,8 @@ from raflora.cli.one_machine.federation import Story, gains_in
 from raflora.cli.one_machine.local import why_untold
 from raflora.cli.output import print_screen
 from raflora.cli.watching.gains import gains_table
-from raflora.common.adapter import Adapter as Adapter_
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Adapter as Adapter_
+from raflora.common.lora.adapter import Factors
 from raflora.worker.config import WorkerConfig
 from raflora.worker.home.choice import Adapter, Outcomes
 from raflora.worker.home.folder import Made, _card

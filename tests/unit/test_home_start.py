@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from raflora.common.adapter import Adapter, Factors
+from raflora.common.lora.adapter import Adapter, Factors
 from raflora.worker.home.start import from_both
 
 

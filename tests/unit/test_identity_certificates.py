@@ -1,4 +1,4 @@
-"""common/certificates.py and the authority: what stands in a certificate, and what cannot be one."""
+"""common/auth/certificates.py and the authority: what stands in a certificate, and what cannot be one."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from identities import certificate_with
 
-from raflora.common.certificates import (
+from raflora.common.auth.certificates import (
     Certificate,
     check_pair,
     digest_of_key,
@@ -17,8 +17,8 @@ from raflora.common.certificates import (
     read_certificate,
     signing_request,
 )
+from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import ConfigError, InvalidRequest, NotAuthenticated
-from raflora.common.identity import Role, Subject
 from raflora.coordinator.identity.authority import (
     AUTHORITY_SECONDS,
     BACKDATED_SECONDS,

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from identities import Identities, request_of
 
-from raflora.common.certificates import Certificate, read_certificate
+from raflora.common.auth.certificates import Certificate, read_certificate
+from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import BadJoinToken, ConfigError, CorruptStore, IdentityConflict, Revoked
-from raflora.common.failpoints import arm
-from raflora.common.identity import Role, Subject
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.system.failpoints import arm
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import MAX_CERTIFICATE_DAYS
 from raflora.coordinator.identity.registry import Person, Registry, Token, organisation_of
 

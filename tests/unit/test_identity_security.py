@@ -7,11 +7,11 @@ import pytest
 from identities import Identities, WallClock
 from structlog.testing import capture_logs
 
-from raflora.common.certificates import new_key, private_key, read_certificate
-from raflora.common.channel import Tls
+from raflora.common.auth.certificates import new_key, private_key, read_certificate
+from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import BadJoinToken, ConfigError, NotAllowed, NotAuthenticated
-from raflora.common.identity import Role, Subject
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.common.transport.channel import Tls
 from raflora.coordinator.config import ServerConfig
 from raflora.coordinator.identity.access import authorise
 from raflora.coordinator.identity.caller import Caller, own_client_id, own_enrol_key, present_caller, set_present_caller

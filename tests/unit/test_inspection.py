@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, initial_adapter
-from raflora.common.codec import Layout, WireDtype, encode
 from raflora.common.errors import AdapterMismatch, InspectionFailed, NotFinite, OutOfBounds, WrongSize
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import Layout, WireDtype, encode
 from raflora.coordinator.incoming.inspection import Inspection, inspect_file, is_plainly_right
 from raflora.coordinator.incoming.inspectors import Allowance, Inspectors
 

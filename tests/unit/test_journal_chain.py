@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from raflora.common import failpoints
 from raflora.common.errors import CorruptStore
+from raflora.common.system import failpoints
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.head import Head, HeadFile
 from raflora.coordinator.stores.journal import SqlJournal, head_file

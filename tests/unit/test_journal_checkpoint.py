@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common import failpoints
 from raflora.common.errors import CorruptStore, StorageFailed
+from raflora.common.system import failpoints
 from raflora.coordinator.stores import journal as journal_module
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import SqlJournal, head_file

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.measuring.learnt import tell_if_nothing
 
 

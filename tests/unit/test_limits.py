@@ -7,9 +7,9 @@ import pytest
 from pydantic import ValidationError
 from structlog.testing import capture_logs
 
-from raflora.common.adapter import AdapterSpec, ModuleShape
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, TooManyExamples
-from raflora.common.moments import DAY_SECONDS
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord, Update
 from raflora.coordinator.federation.state import State

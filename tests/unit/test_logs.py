@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
-from raflora.common.logs import LogFormat, set_up_logs
+from raflora.common.telemetry.logs import LogFormat, set_up_logs
 
 
 @pytest.fixture(autouse=True)

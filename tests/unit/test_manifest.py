@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from coordinators import BASE_MODEL, SPEC, config_of
 
-from raflora.common.adapter import AdapterSpec, ModuleShape
-from raflora.common.codec import Layout, WireDtype
 from raflora.common.errors import BaseModelMismatch, ConfigError, CorruptStore, SpecMismatch
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, WireDtype
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS
 from raflora.coordinator.demands import check_download

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from masked_sums import LIMIT, change_of, roster_of, sites_of, summed, trained_at
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
-from raflora.common.codec import decode, encode
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.codec import decode, encode
 from raflora.coordinator.aggregation.masked import mean_change
 from raflora.worker.masking.vector import KeptTraining
 

@@ -9,7 +9,7 @@ from coordinators import BASE_MODEL, SPEC, config_of
 from masking_sites import masking
 
 from raflora.common.errors import ConfigError
-from raflora.common.masking.roster import Attempt
+from raflora.common.secure_aggregation.roster import Attempt
 from raflora.coordinator.founding import check_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.worker.guard.policy import PolicyRefused

@@ -7,12 +7,12 @@ import pytest
 from identities import Identities
 from rounds import started
 
-from raflora.common.channel import MAX_MESSAGE_BYTES
-from raflora.common.masking.messages import Offer, Shares
-from raflora.common.masking.pads import SEAL_BYTES
-from raflora.common.masking.roster import Attempt, MaskedStep, largest_roster, room_for_keys
-from raflora.common.masking.sharing import SHARE_BYTES
-from raflora.common.masking.vouching import vouched
+from raflora.common.secure_aggregation.crypto import SEAL_BYTES
+from raflora.common.secure_aggregation.messages import Offer, Shares
+from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, largest_roster, room_for_keys
+from raflora.common.secure_aggregation.shamir import SHARE_BYTES
+from raflora.common.secure_aggregation.signatures import vouched
+from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.masking.letters import Letter, MaskedTask
 from raflora.coordinator.servicers.federation import message_of

@@ -12,15 +12,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from masked_sums import LIMIT, SCALING, Site, change_of, roster_of, sites_of, summed, trained_at, without
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape, effective
-from raflora.common.codec import decode, encode, name_of_lora_A, name_of_lora_B
 from raflora.common.errors import CorruptTransfer, InvalidRequest
-from raflora.common.masking import pads
-from raflora.common.masking.messages import Offer, Opening, Shares, read_offer, read_opening, read_shares
-from raflora.common.masking.roster import Attempt, Roster, threshold_of
-from raflora.common.masking.sharing import PRIME, divide, recover
-from raflora.common.masking.vectors import METERS, pieces_of, segment_words, vector_bytes
-from raflora.common.masking.words import from_words, limit_of, to_words
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, effective
+from raflora.common.lora.codec import decode, encode, name_of_lora_A, name_of_lora_B
+from raflora.common.secure_aggregation import crypto
+from raflora.common.secure_aggregation.messages import Offer, Opening, Shares, read_offer, read_opening, read_shares
+from raflora.common.secure_aggregation.quantization import from_words, limit_of, to_words
+from raflora.common.secure_aggregation.roster import Attempt, Roster, threshold_of
+from raflora.common.secure_aggregation.shamir import PRIME, divide, recover
+from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words, vector_bytes
 from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggregate_masked, mean_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
@@ -231,8 +231,8 @@ def parts_of(sharing: dict[str, Secrets], roster: Roster, sender: str, receiver:
     """What a member has sealed for another, as the other reads it: the mask key's share first."""
     message = read_shares(sharing[sender].shares, roster, roster.member(sender))
     purpose = b"from " + sender.encode() + b" " + roster.digest
-    key = pads.agreed(sharing[receiver].channel_key, roster.member(sender).channel_key, purpose)
-    content = pads.unseal(key, message.sealed[receiver], receiver, sender)
+    key = crypto.agreed(sharing[receiver].channel_key, roster.member(sender).channel_key, purpose)
+    content = crypto.unseal(key, message.sealed[receiver], receiver, sender)
     return [content[at : at + 33] for at in range(0, len(content), 33)]
 
 
@@ -363,7 +363,7 @@ def test_whatever_a_message_says_it_is_read_or_refused(data: st.DataObject) -> N
 
 def test_a_key_with_which_nothing_is_secret_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="none that a secret can be agreed on"):
-        pads.agreed(pads.new_key(), bytes(32), b"mask")
+        crypto.agreed(crypto.new_key(), bytes(32), b"mask")
 
 
 def test_a_vector_is_as_long_as_its_segments() -> None:

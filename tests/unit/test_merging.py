@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from coordinators import BASE_MODEL, SPEC, config_of
 
-from raflora.common.adapter import initial_adapter
-from raflora.common.codec import WireDtype, encode
 from raflora.common.errors import CorruptStore
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.lora.codec import WireDtype, encode
 from raflora.coordinator.federation.rounds import Contribution, Update
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest

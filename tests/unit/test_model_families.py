@@ -19,7 +19,7 @@ from peft import AutoPeftModel, AutoPeftModelForCausalLM, PeftModel
 from tiny_models import LLAMA_VOCABULARY, PLAN, random_adapter, remainder_above, same, save_bpe, word_problems
 from torch import nn
 
-from raflora.common.adapter import Adapter, initial_adapter, slice_adapter
+from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter

@@ -29,10 +29,10 @@ from torch import nn
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from transformers.quantizers.quantizer_bnb_4bit import Bnb4BitHfQuantizer
 
-from raflora.common.adapter import Adapter, effective, slice_adapter
-from raflora.common.core import initial_cores, name_of_core
 from raflora.common.errors import RafloraError
-from raflora.common.remainder import NO_REMAINDER
+from raflora.common.lora.adapter import Adapter, effective, slice_adapter
+from raflora.common.lora.core_matrix import initial_cores, name_of_core
+from raflora.common.lora.remainder import NO_REMAINDER
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.fitting import loaded
 from raflora.worker.trainer.model.adapter import (

@@ -9,7 +9,7 @@ from peft import LoraConfig, get_peft_model
 from tiny_models import random_adapter, remainder_above
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from raflora.common.adapter import slice_adapter
+from raflora.common.lora.adapter import slice_adapter
 from raflora.worker.trainer.model.adapter import let_learn, read_adapter, write_adapter
 from raflora.worker.trainer.own.adapting import adapt
 from raflora.worker.trainer.own.in_memory import tell_if_changed

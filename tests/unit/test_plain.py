@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raflora.common.sizes import plain
+from raflora.common.text.formatting import plain
 
 
 @pytest.mark.parametrize(

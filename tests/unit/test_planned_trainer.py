@@ -9,7 +9,7 @@ from own_trainer import Weighted, examples, model_in, trainer_of
 from tiny_models import save_bert
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.own.around import _order_from, _tell_who_chooses_examples
 from raflora.worker.trainer.own.planned import planned, set_aside
 

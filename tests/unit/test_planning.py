@@ -27,10 +27,10 @@ from raflora.cli.planning.footprint import (
     lora_numbers,
     trained_numbers,
 )
-from raflora.common.adapter import AdapterSpec, ModuleShape
-from raflora.common.codec import Layout, WireDtype
-from raflora.common.core import taught_spec
 from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.core_matrix import taught_spec
 from raflora.coordinator.aggregation.forecast import energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.federation.state import MeasuredMemory
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.guard.egress import Departure, EgressCount, SentSoFar, record
 from raflora.worker.guard.policy import PolicyRefused, check_base_model, check_budget, check_task, steps_of, stricter

@@ -201,11 +201,11 @@ def test_what_cannot_be_covered_keeps_a_worker_from_starting() -> None:
 KILLED_AT_EVERY_STEP = """
 import os, sys
 from pathlib import Path
-from raflora.common.failpoints import arm_as_planned
+from raflora.common.system.failpoints import arm_as_planned
 from raflora.worker.messages import Blob, Task, TaskKind
 from raflora.worker.privacy.ledger import spend
 from raflora.worker.config import PrivacyPolicy
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 
 folder, plan = Path(sys.argv[1]), TrainingPlan(0.01, 10, 0.0, 4, 0.0, 1.0, 0, 1)
 task = Task(TaskKind.TRAIN, 1, 1, 1, 8, 1.0, Blob("a" * 64, 100), plan, "b" * 64, num_rounds=50)

@@ -28,7 +28,7 @@ from tiny_models import (
 )
 from torch import nn
 
-from raflora.common.adapter import Adapter, slice_adapter
+from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.privacy.accounting import Steps, epsilon_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter

@@ -13,8 +13,8 @@ from lone_site import CONTENT, DIGEST, KEY, RANK, HeldJournal, blobs_of, lonely,
 
 import raflora.coordinator.incoming.intake
 import raflora.coordinator.stores.uploads
-from raflora.common.codec import digest_of, encode
 from raflora.common.errors import InvalidRequest, LeaseSuperseded, QuotaExceeded, StorageFailed, TooBusy, UnknownBlob
+from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.federation.requests import Outcome
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.incoming.intake import Intake

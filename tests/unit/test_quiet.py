@@ -21,7 +21,7 @@ import peft
 """
 _ASK_THE_HUB = """
 import logging, sys
-from raflora.common.logs import set_up_logs
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
 set_up_logs("text", "info")
 silence_libraries()

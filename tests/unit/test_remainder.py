@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tiny_models import same
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, numbers_of
-from raflora.common.codec import digest_of
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds, RafloraError, WrongSize
-from raflora.common.remainder import RemainderLayout, coarsened, decode_remainder
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, numbers_of
+from raflora.common.lora.codec import digest_of
+from raflora.common.lora.remainder import RemainderLayout, coarsened, decode_remainder
 
 SPEC = AdapterSpec((ModuleShape("q", 768, 384), ModuleShape("v", 10, 500)), (TensorShape("head", (3, 4)),))
 GLOBAL_RANK = 8

@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from raflora.common.side_by_side import OneBehind, one_ahead
+from raflora.common.transport.prefetch import OneBehind, one_ahead
 
 
 class Pieces:

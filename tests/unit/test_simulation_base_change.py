@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, Factors
 from raflora.common.errors import NotFinite
+from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.aggregation.round import EffectiveUpdate
 from raflora.simulation.base_change import accumulated, base_content, base_of, change_bytes, report_on_model
 

@@ -4,7 +4,7 @@ import pytest
 from experiments import experiment_of
 
 from raflora.common.errors import ConfigError
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import plan_by
 from raflora.simulation.experiment import PrivacySection

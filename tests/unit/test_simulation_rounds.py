@@ -11,9 +11,9 @@ import pytest
 from numpy.typing import NDArray
 from numpy_site import SPEC, NumpyWork, journal_of, material_on, run_plan
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.codec import Layout, digest_of, encode
 from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import Layout, digest_of, encode
 from raflora.coordinator.federation.events import AdapterPublished, RankSet, RoundOpened, TaskFailed, UpdateAccepted
 from raflora.simulation.federation import has_diverged
 from raflora.simulation.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate, WorkDiverged

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from tiny_models import SIDES, VIT_ORDER, random_adapter, save_vit, side_images
 
-from raflora.common.adapter import Adapter, Factors, initial_adapter, slice_adapter
-from raflora.common.codec import encode
+from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice_adapter
+from raflora.common.lora.codec import encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import plan_by

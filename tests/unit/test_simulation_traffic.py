@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from numpy_site import CLASSES, FEATURES, SPEC, NumpyWork, journal_of, material_on, run_plan
 
-from raflora.common.codec import Layout
+from raflora.common.lora.codec import Layout
 from raflora.coordinator.federation.events import AdapterPublished, RoundOpened, TaskClaimed
 from raflora.simulation.results import RoundRow, read_results
 from raflora.simulation.run import play_on

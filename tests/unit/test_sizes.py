@@ -2,7 +2,7 @@
 
 import pytest
 
-from raflora.common.sizes import human_bytes
+from raflora.common.text.formatting import human_bytes
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ import pytest
 from coordinators import BASE_MODEL, SPEC, config_of
 from structlog.testing import capture_logs
 
-from raflora.common.adapter import Adapter, Factors, initial_adapter, slice_adapter
-from raflora.common.codec import WireDtype, digest_of, encode
 from raflora.common.errors import CorruptStore, UnknownBlob, WrongRank
-from raflora.common.remainder import coarsened
+from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice_adapter
+from raflora.common.lora.codec import WireDtype, digest_of, encode
+from raflora.common.lora.remainder import coarsened
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.slices import MAX_FOREIGN, MAX_MAKING, Slices, read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs

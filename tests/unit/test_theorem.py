@@ -41,7 +41,7 @@ from benchmarks.theorem.runs import (
     sampling,
 )
 from benchmarks.theorem.tables import Findings, Table, fixed_points, mean_and_error, tables_of
-from raflora.common.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.coordinator.aggregation.forecast import forecast_collapse
 from raflora.coordinator.aggregation.method import MethodOptions
 

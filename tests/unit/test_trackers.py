@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from raflora.common.errors import ConfigError
-from raflora.common.trackers import (
+from raflora.common.telemetry.trackers import (
     MAX_NAMES,
     MAX_WAITING,
     Run,
@@ -179,8 +179,8 @@ def getaddrinfo(host, *rest, **more):
         raise OSError("no network")
     return real(host, *rest, **more)
 socket.getaddrinfo = getaddrinfo
-from raflora.common.trackers import TrackingConfig
-from raflora.common.trackers import Run, Trackers
+from raflora.common.telemetry.trackers import TrackingConfig
+from raflora.common.telemetry.trackers import Run, Trackers
 folder = Path(sys.argv[1])
 trackers = Trackers.of(TrackingConfig(mlflow=sys.argv[2]), Run("clinics", "one", folder))
 trackers.note(1, {"ranks/rho": 0.5})

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from structlog.testing import capture_logs
 
-from raflora.common.trackers import Trackers
+from raflora.common.telemetry.trackers import Trackers
 
 
 class _Noting:

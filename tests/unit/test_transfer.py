@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raflora.common import durable, failpoints, transfer
-from raflora.common.codec import digest_of
-from raflora.common.durable import begin_writing
 from raflora.common.errors import CorruptTransfer, InvalidRequest, StorageFailed, TooBusy, WrongOffset, WrongSize
-from raflora.common.transfer import Expected, PartFile, check_digest, chunks_of
+from raflora.common.lora.codec import digest_of
+from raflora.common.system import durable, failpoints
+from raflora.common.system.durable import begin_writing
+from raflora.common.transport import transfer
+from raflora.common.transport.transfer import Expected, PartFile, check_digest, chunks_of
 
 CONTENT = bytes(range(250)) * 4
 

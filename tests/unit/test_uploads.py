@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raflora.common import failpoints
-from raflora.common.codec import digest_of
 from raflora.common.errors import (
     CorruptTransfer,
     InvalidRequest,
@@ -18,6 +16,8 @@ from raflora.common.errors import (
     WrongOffset,
     WrongSize,
 )
+from raflora.common.lora.codec import digest_of
+from raflora.common.system import failpoints
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.uploads import UploadSpool
 

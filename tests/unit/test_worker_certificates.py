@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from identities import Identities, request_of
 
-from raflora.common.certificates import describe, new_key, read_certificate
-from raflora.common.channel import Tls
+from raflora.common.auth.certificates import describe, new_key, read_certificate
+from raflora.common.auth.identity import Role, Subject
+from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
-from raflora.common.identity import Role, Subject
-from raflora.common.identity_folder import IdentityFolder
-from raflora.common.moments import moment
+from raflora.common.text.timestamps import moment
+from raflora.common.transport.channel import Tls
 from raflora.worker.certificates import (
     Issued,
     certificate_in,

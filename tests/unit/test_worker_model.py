@@ -19,8 +19,8 @@ from transformers import (
     RobertaForMaskedLM,
 )
 
-from raflora.common.adapter import Adapter, Factors, initial_adapter, slice_adapter
 from raflora.common.errors import AdapterMismatch, InvalidRequest
+from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE, write_peft_folder
 from raflora.worker.trainer.model.adapter import AdaptedModel, describe_model, load_model, read_adapter, write_adapter

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from raflora.common.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.worker.peft_format import (
     CONFIG_FILE,
     WEIGHTS_FILE,

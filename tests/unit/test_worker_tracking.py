@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from raflora.common.trackers import TrackingConfig
+from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.tracking import shown_beside, trackers_of
 

@@ -10,8 +10,8 @@ import pytest
 import torch
 from tiny_models import PLAN, VIT_ORDER, save_vit, side_images
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
-from raflora.common.codec import WireDtype, encode
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import WireDtype, encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer import process as trainer
 from raflora.worker.trainer.fitting import is_out_of_memory

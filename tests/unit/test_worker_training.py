@@ -22,9 +22,9 @@ from tiny_models import (
     side_images,
 )
 
-from raflora.common.adapter import Adapter, initial_adapter, slice_adapter
-from raflora.common.codec import encode
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
+from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import LocalData, load_data

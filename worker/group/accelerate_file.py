@@ -14,8 +14,8 @@ from typing import Annotated, Any, Literal, NoReturn, Self, get_args
 from pydantic import BeforeValidator, ConfigDict, Field, model_validator
 
 from raflora.common.errors import ConfigError
-from raflora.common.text_files import read_text
-from raflora.common.understanding import understood
+from raflora.common.text.text_files import read_text
+from raflora.common.validation import understood
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.group.deepspeed_file import asked_of_deepspeed, sections_of
 from raflora.worker.group.sharing import Asked, FullyShard, Said, Wrap

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NoReturn, Self
 
 from pydantic import AliasChoices, BeforeValidator, Field, ValidationError, model_validator
 
-from raflora.common.understanding import explained
+from raflora.common.validation import explained
 from raflora.worker.group.sharing import Asked, Said, Zero3
 
 BLOCK = "deepspeed_config"

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 
 REPORT = "egress.jsonl"
 REFUSALS = "refusals.jsonl"

@@ -7,10 +7,10 @@ import math
 import re
 from collections.abc import Sequence
 
-from raflora.common.codec import WireDtype
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
-from raflora.common.training_plan import TrainingPlan
-from raflora.common.transfer import check_digest
+from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.config import KNOWN_TASKS, LAYER_NAME, LAYER_PATTERN
 from raflora.worker.messages import ModelRequest, Place, Result, Task, TaskKind, Welcome, printable

@@ -8,11 +8,11 @@ import math
 from collections.abc import Iterable
 from typing import TypeVar
 
-from raflora.common.adapter import AdapterSpec
-from raflora.common.core import lora_rank_like
 from raflora.common.errors import RafloraError
-from raflora.common.masking.roster import MIN_BATCHES
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.core_matrix import lora_rank_like
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.guard.egress import SentSoFar
 from raflora.worker.messages import Task, TaskKind, Welcome

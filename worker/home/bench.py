@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
-from raflora.common.codec import Layout, WireDtype, decode, encode
-from raflora.common.core import core_spec, initial_cores
 from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.worker.config import WorkerConfig
 from raflora.worker.downloads import REMAINDERS, SLICES, file_of
 from raflora.worker.guard.policy import steps_of

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, Factors
-from raflora.common.durable import write_durably
-from raflora.common.remainder import Remainder
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.remainder import Remainder
+from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.worker.home.choice import Adapter as Kept
 from raflora.worker.home.past import Past

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raflora.common.adapter import Adapter
-from raflora.common.codec import encode
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import encode
 from raflora.worker.home.bench import Bench
 from raflora.worker.home.choice import Adapter as Kept
 from raflora.worker.home.folder import HOME

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.adapter import Adapter
-from raflora.common.codec import Layout, WireDtype, decode, encode
-from raflora.common.core import as_lora, core_spec, from_lora
-from raflora.common.durable import write_durably
-from raflora.common.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
+from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
 from raflora.worker.home.bench import Bench
 from raflora.worker.home.choice import Adapter as Kept

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from raflora.common.durable import write_durably
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.system.durable import write_durably
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.messages import Blob, Result, Task
 from raflora.worker.trainer_protocol import Load

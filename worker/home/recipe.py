@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 
 ROUNDS_AT_HOME = 2  # the steps at home are as many as the last so many rounds had
 WARM_UP = 0.1  # of the steps at home

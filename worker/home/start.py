@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, Factors
+from raflora.common.lora.adapter import Adapter, Factors
 
 # Of each of the two: added whole they overshoot, for both have learnt the same things.
 _SHARE = 0.7

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.common.durable import rename_durably, write_durably
+from raflora.common.system.durable import rename_durably, write_durably
 from raflora.worker.home.recipe import Leg, rest_of
 from raflora.worker.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import RemainderFile, Train

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.channel import Pem
 from raflora.common.errors import InvalidRequest
-from raflora.common.masking.messages import Offer, read_offer
-from raflora.common.masking.pads import public_of
-from raflora.common.masking.roster import Attempt, Roster
-from raflora.common.masking.vouching import member_of, signer_of, vouched
-from raflora.common.masking.words import MAX_MEMBERS, limit_of, steps_of, usual_change
+from raflora.common.secure_aggregation.crypto import public_of
+from raflora.common.secure_aggregation.messages import Offer, read_offer
+from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, limit_of, steps_of, usual_change
+from raflora.common.secure_aggregation.roster import Attempt, Roster
+from raflora.common.secure_aggregation.signatures import member_of, signer_of, vouched
+from raflora.common.transport.channel import Pem
 from raflora.worker.config import SitePolicy
 from raflora.worker.guard import policy
 from raflora.worker.guard.policy import PolicyRefused

@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import RafloraError
-from raflora.common.masking.roster import Attempt
+from raflora.common.secure_aggregation.roster import Attempt
+from raflora.common.system.durable import write_durably
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.masking.secrets import Secrets
 

@@ -9,10 +9,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
-from raflora.common.masking import pads
-from raflora.common.masking.messages import Opening, Shares, open_segments
-from raflora.common.masking.roster import Attempt, Member, Roster
-from raflora.common.masking.sharing import SECRET_BYTES, SHARE_BYTES, divide
+from raflora.common.secure_aggregation import crypto
+from raflora.common.secure_aggregation.messages import Opening, Shares, open_segments
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+from raflora.common.secure_aggregation.shamir import SECRET_BYTES, SHARE_BYTES, divide
 from raflora.worker.guard.policy import PolicyRefused
 
 
@@ -35,7 +35,7 @@ class Secrets:
     @classmethod
     def new(cls, attempt: Attempt, client_id: str, update: str) -> "Secrets":
         """With keys of its own."""
-        return cls(attempt, client_id, update, pads.new_key(), pads.new_key())
+        return cls(attempt, client_id, update, crypto.new_key(), crypto.new_key())
 
 
 def share(kept: Secrets, roster: Roster) -> Secrets:
@@ -49,7 +49,7 @@ def share(kept: Secrets, roster: Roster) -> Secrets:
     seeds = tuple(secrets.token_bytes(SECRET_BYTES) for _ in range(roster.segments_of(member)))
     divided = [divide(secret, roster.threshold, len(roster.members)) for secret in (kept.mask_key, *seeds)]
     sealed = {
-        peer.client_id: pads.seal(_channel(kept, peer, roster), b"".join(parts), peer.client_id)
+        peer.client_id: crypto.seal(_channel(kept, peer, roster), b"".join(parts), peer.client_id)
         for peer, *parts in zip(roster.members, *divided, strict=True)
     }
     message = Shares(sealed, tuple(sha256(seed).digest() for seed in seeds)).to_bytes()
@@ -68,13 +68,13 @@ def agree_on_sharers(kept: Secrets, roster: Roster, sharers: Collection[str]) ->
 
 def pads_of(
     kept: Secrets, roster: Roster, sharers: Collection[str], segment: int
-) -> tuple[list[pads.Pad], list[pads.Pad]]:
+) -> tuple[list[crypto.Pad], list[crypto.Pad]]:
     """The pads that are added to a segment, and those that are subtracted from it."""
-    added = [pads.Pad(kept.seeds[segment], segment)]
-    subtracted: list[pads.Pad] = []
+    added = [crypto.Pad(kept.seeds[segment], segment)]
+    subtracted: list[crypto.Pad] = []
     for peer in roster.owners(segment):
         if peer.client_id != kept.client_id and peer.client_id in sharers:
-            pad = pads.Pad(pads.agreed(kept.mask_key, peer.mask_key, b"mask" + roster.digest), segment)
+            pad = crypto.Pad(crypto.agreed(kept.mask_key, peer.mask_key, b"mask" + roster.digest), segment)
             (added if kept.client_id < peer.client_id else subtracted).append(pad)
     return added, subtracted
 
@@ -102,8 +102,8 @@ def open_sum(
     shares = {}
     for client_id, content in sealed.items():
         peer = roster.member(client_id)
-        key = pads.agreed(kept.channel_key, peer.channel_key, _purpose(client_id, roster))
-        opened = pads.unseal(key, content, kept.client_id, client_id)
+        key = crypto.agreed(kept.channel_key, peer.channel_key, _purpose(client_id, roster))
+        opened = crypto.unseal(key, content, kept.client_id, client_id)
         parts = [opened[at : at + SHARE_BYTES] for at in range(0, len(opened), SHARE_BYTES)]
         if client_id in arrived:
             shares[client_id] = tuple(parts[1 + segment] for segment in open_segments(roster, client_id, arrived))
@@ -113,7 +113,7 @@ def open_sum(
 
 
 def _channel(kept: Secrets, peer: Member, roster: Roster) -> bytes:
-    return pads.agreed(kept.channel_key, peer.channel_key, _purpose(kept.client_id, roster))
+    return crypto.agreed(kept.channel_key, peer.channel_key, _purpose(kept.client_id, roster))
 
 
 def _purpose(sender: str, roster: Roster) -> bytes:
@@ -128,7 +128,7 @@ def _check_keys(kept: Secrets, roster: Roster) -> None:
     """Whether a roster is of this attempt and has this member with the keys that it offered."""
     known = roster.places.get(kept.client_id)
     mine = roster.members[known - 1] if known else None
-    keys = pads.public_of(kept.channel_key), pads.public_of(kept.mask_key)
+    keys = crypto.public_of(kept.channel_key), crypto.public_of(kept.mask_key)
     if roster.attempt != kept.attempt or mine is None or (mine.channel_key, mine.mask_key) != keys:
         raise _refusal(kept.attempt, "a roster in which this site is not as it offered itself")
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import numpy as np
 
-from raflora.common.codec import Layout, read_module, read_tensor
-from raflora.common.masking.roster import Roster
-from raflora.common.masking.vectors import METERS, segment_words
-from raflora.common.masking.words import WORD_BYTES, Numbers, to_words
+from raflora.common.lora.codec import Layout, read_module, read_tensor
+from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, to_words
+from raflora.common.secure_aggregation.roster import Roster
+from raflora.common.secure_aggregation.vectors import METERS, segment_words
 from raflora.worker.masking.secrets import Secrets, pads_of
 
 

@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.system.durable import write_durably
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard import egress
 from raflora.worker.messages import Task

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.common.text_files import open_text
+from raflora.common.text.text_files import open_text
 from raflora.worker.tables.names import Columns
 from raflora.worker.tables.rows import DataError, Row
 
@@ -62,7 +62,7 @@ class _Layout:
 
 
 def conll_rows(path: Path, _: Columns) -> Iterator[Row]:
-    """One a sentence. Raises DataError; and what raflora.common.text_files raises."""
+    """One a sentence. Raises DataError; and what raflora.common.text.text_files raises."""
     sentences = [sentence for sentence in _sentences(path) if sentence]
     if not sentences:
         return

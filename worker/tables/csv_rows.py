@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TextIO
 
-from raflora.common.text_files import NoText, open_text
+from raflora.common.text.text_files import NoText, open_text
 from raflora.worker.tables.names import Columns, as_read
 from raflora.worker.tables.rows import DataError, Row
 
@@ -34,7 +34,7 @@ class _Form:
 
 
 def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
-    """Raises DataError; and what raflora.common.text_files raises."""
+    """Raises DataError; and what raflora.common.text.text_files raises."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     with open_text(path, newline="") as file:
         form = _form_of(file, columns, "\t" if ".tsv" in path.name.lower() else "")

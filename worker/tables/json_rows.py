@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
-from raflora.common.text_files import open_text
+from raflora.common.text.text_files import open_text
 from raflora.worker.tables.names import Columns
 from raflora.worker.tables.rows import DataError, Row
 
@@ -27,7 +27,7 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_object)
 
 
 def json_rows(path: Path, columns: Columns) -> Iterator[Row]:
-    """Raises DataError; and what raflora.common.text_files raises."""
+    """Raises DataError; and what raflora.common.text.text_files raises."""
     folder = path.parent
     with open_text(path) as file:
         for where, record in _found(path, file, columns):

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from raflora.common.text_files import what_begins
+from raflora.common.text.text_files import what_begins
 from raflora.worker.tables.names import Columns
 from raflora.worker.tables.rows import ClassName, DataError, Row
 

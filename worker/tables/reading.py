@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from raflora.common.text_files import NoText, undecodable
+from raflora.common.text.text_files import NoText, undecodable
 from raflora.worker.tables.conll_rows import conll_rows
 from raflora.worker.tables.csv_rows import csv_rows
 from raflora.worker.tables.json_rows import json_rows

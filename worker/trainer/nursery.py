@@ -2,7 +2,7 @@
 
 Whatever else of ours needs them can be forked here, too.
 
-    python -P -m raflora.worker.trainer.nursery FD TASK...     # a listening socket; see common/nursery.py
+    python -P -m raflora.worker.trainer.nursery FD TASK...     # a listening socket; see common/system/fork_server.py
 
 Nothing is computed before the fork: neither torch's threads nor a GPU's driver survive one.
 """
@@ -11,8 +11,8 @@ import runpy
 import socket
 import sys
 
-from raflora.common.nursery import born
 from raflora.common.settings import read_at_import, share_cores
+from raflora.common.system.fork_server import born
 from raflora.worker.config import CUSTOM
 from raflora.worker.trainer.hub_code import refuse_hub_code
 

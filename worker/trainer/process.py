@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, BinaryIO, NoReturn, TypeVar
 
 from pydantic import ValidationError
 
-from raflora.common import codec
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
-from raflora.common.failpoints import reach
-from raflora.common.logs import set_up_logs
+from raflora.common.lora import codec
 from raflora.common.settings import share_cores
+from raflora.common.system.durable import write_durably
+from raflora.common.system.failpoints import reach
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.identity import client_id_of
 from raflora.worker.trainer.fitting import MicroBatch, free_memory, is_out_of_memory, loaded

@@ -22,9 +22,9 @@ from transformers import (
     TrainingArguments,
 )
 
-from raflora.common.adapter import shrunk_rank
 from raflora.common.errors import InvalidRequest, RafloraError
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import shrunk_rank
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
 from raflora.worker.trainer.several.group import ALONE, Group

@@ -9,8 +9,8 @@ from time import monotonic
 
 import structlog
 
-from raflora.common.metrics import Reading, gauge
-from raflora.common.sizes import plain
+from raflora.common.telemetry.metrics import Reading, gauge
+from raflora.common.text.formatting import plain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.turns.devices import Device, devices_of
 from raflora.worker.turns.queue import Claim, Ticket

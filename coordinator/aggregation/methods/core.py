@@ -1,6 +1,6 @@
 """A core for every site: one small matrix a layer between fixed directions is trained by all, and averaged.
 
-W = W0 + U K V with K = sum_k n_k / N K_k; raflora.common.core has U and V. What is sent are tensors, whose mean every
+W = W0 + U K V with K = sum_k n_k / N K_k; raflora.common.lora.core_matrix has U and V. What is sent are tensors, whose mean every
 method takes, so nothing is left to merge here: a core is linear, its mean is exact, and no rank index has few owners.
 
 - Down and up, per client and layer: rank^2, the same for every client. Server: O(K rank^2).
@@ -10,8 +10,8 @@ method takes, so nothing is left to merge here: a core is linear, its mean is ex
 
 from collections.abc import Sequence
 
-from raflora.common.adapter import Factors
 from raflora.common.errors import AdapterMismatch
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 
 

@@ -11,7 +11,7 @@ B = sum_k n_k / N s_k B_k and A = sum_k n_k / N A_k, zero-padded to the global r
 
 from collections.abc import Sequence
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs, to_single
 from raflora.coordinator.aggregation.factor_means import as_they_are
 from raflora.coordinator.aggregation.low_rank import Matrix

@@ -17,7 +17,7 @@ from functools import partial
 
 import numpy as np
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.low_rank import LowRank
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.methods.flexlora import flexlora_weights

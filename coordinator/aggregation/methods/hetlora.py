@@ -17,8 +17,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raflora.common.adapter import Adapter, Factors, shrunk_rank
 from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter, Factors, shrunk_rank
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
 from raflora.coordinator.aggregation.low_rank import product_singular_values

@@ -6,7 +6,7 @@ over the clients of rank > i; then the truncated SVD of (U + F)(V + G), with U V
 that nobody of the round owns keeps its direction. lam is raflora's shrinkage.
 
 - A round is two sums of the size of the updates, and nothing else of any client is needed: that is what can be masked
-  (raflora.common.masking). Down and up: (m + n) r_k. Server: O(K (m + n) r), QR and one small SVD.
+  (raflora.common.secure_aggregation). Down and up: (m + n) r_k. Server: O(K (m + n) r), QR and one small SVD.
 - Known failure: the cross terms of all means of factors. They are of second order in a round's changes, because all
   clients start from slices of one adapter, and the next rounds correct them; a single long round shows them.
 - Our own: `rb-lora` with raflora's carry and shrinkage. With equal ranks and lora_A frozen it is `ffa-lora`.
@@ -17,7 +17,7 @@ from functools import partial
 
 import numpy as np
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import moved
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions

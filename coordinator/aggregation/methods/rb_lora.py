@@ -14,7 +14,7 @@ same way.
 
 from collections.abc import Sequence
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import mean_factors
 from raflora.coordinator.aggregation.low_rank import truncate_product

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raflora.common.adapter import Factors
+from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
 from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
 from raflora.coordinator.aggregation.low_rank import Matrix

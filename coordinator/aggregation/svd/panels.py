@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from raflora.common.adapter import Array
+from raflora.common.lora.adapter import Array
 from raflora.coordinator.aggregation.low_rank import Matrix
 
 _GRADED = 1e3  # of the condition: beyond it a panel is orthonormalised twice

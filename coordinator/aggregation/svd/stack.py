@@ -12,7 +12,7 @@ from itertools import accumulate
 
 import numpy as np
 
-from raflora.common.adapter import Array
+from raflora.common.lora.adapter import Array
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
@@ -136,7 +136,9 @@ class Stack:
 
 
 _BYTES = 4  # of a number
-_PIECE = 16 << 20  # bytes; below what the allocator keeps for the next module (common/memory.py), above a large page
+_PIECE = (
+    16 << 20
+)  # bytes; below what the allocator keeps for the next module (common/system/memory.py), above a large page
 _NOISE = 4.0  # updates that cancel leave less than this many roundings (tests/unit/test_aggregation_iterated.py)
 
 

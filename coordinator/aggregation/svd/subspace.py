@@ -14,7 +14,7 @@ from typing import Protocol
 
 import numpy as np
 
-from raflora.common.adapter import Array
+from raflora.common.lora.adapter import Array
 from raflora.coordinator.aggregation.low_rank import SQUARED, Matrix, small_svd
 from raflora.coordinator.aggregation.svd.panels import (
     Basis,

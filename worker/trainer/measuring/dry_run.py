@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from raflora.common.adapter import Factors, initial_adapter, slice_adapter
-from raflora.common.core import initial_cores
 from raflora.common.errors import InvalidRequest
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
+from raflora.common.lora.core_matrix import initial_cores
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.fitting import free_memory
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter

@@ -4,8 +4,8 @@ import logging
 
 import numpy as np
 
-from raflora.common.adapter import Adapter
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.peft_format import to_state
 
 log = logging.getLogger(__name__)  # standard: it reaches a script that has set up nothing, too

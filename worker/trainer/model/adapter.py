@@ -14,10 +14,10 @@ import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from torch import nn
 
-from raflora.common.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
-from raflora.common.core import core_spec, with_idle_cores
 from raflora.common.errors import AdapterMismatch
-from raflora.common.remainder import NO_REMAINDER, Remainder
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.core_matrix import core_spec, with_idle_cores
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.base_model import (

@@ -13,9 +13,9 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
 
-from raflora.common.adapter import Array, Factors
-from raflora.common.core import CORE_STEP, directions_of, name_of_core, strengths_of
-from raflora.common.remainder import Remainder
+from raflora.common.lora.adapter import Array, Factors
+from raflora.common.lora.core_matrix import CORE_STEP, directions_of, name_of_core, strengths_of
+from raflora.common.lora.remainder import Remainder
 
 _PLACE = "beside"  # on PEFT's layer
 

@@ -1,4 +1,4 @@
-"""Cores on the live model: PEFT's layers compute U K V x, and K alone is trained (raflora.common.core)."""
+"""Cores on the live model: PEFT's layers compute U K V x, and K alone is trained (raflora.common.lora.core_matrix)."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from raflora.common.adapter import Array, ModuleShape
-from raflora.common.core import directions, name_of_core
+from raflora.common.lora.adapter import Array, ModuleShape
+from raflora.common.lora.core_matrix import directions, name_of_core
 
 
 class Fixed(nn.Module):

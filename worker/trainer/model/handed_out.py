@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from raflora.common.adapter import Adapter, AdapterSpec
-from raflora.common.codec import Layout, WireDtype, decode
-from raflora.common.core import core_spec
 from raflora.common.errors import InvalidRequest
-from raflora.common.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
+from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.codec import Layout, WireDtype, decode
+from raflora.common.lora.core_matrix import core_spec
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
 from raflora.worker.trainer_protocol import Evaluate, Train
 
 

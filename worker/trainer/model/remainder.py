@@ -13,8 +13,8 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
 
-from raflora.common.adapter import Array
-from raflora.common.remainder import Remainder
+from raflora.common.lora.adapter import Array
+from raflora.common.lora.remainder import Remainder
 
 
 def add_remainder(

@@ -14,7 +14,7 @@ from huggingface_hub.errors import HFValidationError
 from torch import nn
 from transformers import AutoConfig
 
-from raflora.common.adapter import AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.worker.config import ModelConfig, nothing_at
 from raflora.worker.trainer.model.targets import is_transposed, layers_of_the_base, resolve_heads, resolve_targets
 from raflora.worker.trainer.tasks.kinds import task_named

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset, Subset
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.fitting import MicroBatch
 from raflora.worker.trainer.own.by_record import by_record
 from raflora.worker.trainer.own.measured import OUTCOMES, Measured, Metrics

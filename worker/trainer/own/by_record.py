@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from math import fsum, isclose
 from typing import Any
 
-from raflora.common.measures import SHARES
+from raflora.common.telemetry.metric_names import SHARES
 from raflora.worker.trainer.own.measured import Metrics
 from raflora.worker.trainer.own.planned import changed
 

@@ -6,7 +6,7 @@ from math import isfinite
 from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest, NotFinite
-from raflora.common.measures import SHARES
+from raflora.common.telemetry.metric_names import SHARES
 
 Metrics = Mapping[str, float]
 Outcomes: TypeAlias = Sequence[float]

@@ -13,7 +13,7 @@ import torch
 from transformers import EarlyStoppingCallback, set_seed
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 

@@ -12,10 +12,10 @@ from typing import Any, Self
 
 import torch
 
-from raflora.common import codec
-from raflora.common.adapter import Adapter
 from raflora.common.errors import InvalidRequest, NotFinite, RafloraError
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora import codec
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.hub_code import leave_hub_kernels
 from raflora.worker.trainer.measuring.learnt import tell_if_nothing

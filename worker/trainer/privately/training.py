@@ -17,7 +17,7 @@ import torch
 from transformers import get_constant_schedule_with_warmup
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.training_plan import TrainingPlan
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
 from raflora.worker.trainer.privately.dp_sgd import Mechanism, RandomBytes, check_model, shares_of
 from raflora.worker.trainer.privately.example_gradients import (

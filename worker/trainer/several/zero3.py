@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from torch import nn
 
 from raflora.common.settings import telling_deepspeed
-from raflora.common.understanding import explained
+from raflora.common.validation import explained
 from raflora.worker.group.sharing import Zero3
 from raflora.worker.trainer.several.group import Group
 from raflora.worker.trainer.several.shard_units import parameters_of_head

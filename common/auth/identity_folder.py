@@ -11,9 +11,9 @@ Nothing here does cryptography or opens a connection.
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.common.channel import Tls
-from raflora.common.durable import sweep_parts, write_durably
 from raflora.common.errors import ConfigError
+from raflora.common.system.durable import sweep_parts, write_durably
+from raflora.common.transport.channel import Tls
 
 AUTHORITY_FILE = "ca.pem"
 CERTIFICATE_FILE = "certificate.pem"

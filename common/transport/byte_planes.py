@@ -16,7 +16,7 @@ import zlib
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.transfer import CHUNK_BYTES
+from raflora.common.transport.transfer import CHUNK_BYTES
 
 NUMBER_BYTES = (2, 4)
 _HEAD = struct.Struct("<BI")

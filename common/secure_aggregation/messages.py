@@ -12,9 +12,9 @@ from math import inf
 from typing import Any
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.masking.pads import KEY_BYTES, SEAL_BYTES
-from raflora.common.masking.roster import Member, Roster
-from raflora.common.masking.sharing import SHARE_BYTES
+from raflora.common.secure_aggregation.crypto import KEY_BYTES, SEAL_BYTES
+from raflora.common.secure_aggregation.roster import Member, Roster
+from raflora.common.secure_aggregation.shamir import SHARE_BYTES
 
 _MAX_OFFER_BYTES = 16 << 10  # two keys, a signature and a certificate
 _DIGEST_BYTES = 32

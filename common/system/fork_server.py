@@ -1,7 +1,7 @@
 """A nursery: a loaded process that forks others, so that what takes seconds to import is imported once for all of them.
 
 `born` is called when everything is imported. It serves for ever, and returns in every child. Whoever wants a child runs
-common/from_nursery.py, whose arguments, pipes, folder and environment the child has; where no nursery answers, that
+common/system/fork_client.py, whose arguments, pipes, folder and environment the child has; where no nursery answers, that
 starts the process as usual. For one user on one machine: the socket lies in a folder that nobody else can enter.
 """
 
@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raflora.common import from_nursery
-from raflora.common.children import signal_all
-from raflora.common.from_nursery import BORN, LENGTH_BYTES, READY, STATUS_BYTES
-from raflora.common.memory import leave_imports_alone
 from raflora.common.settings import read_at_import, replace_environment
+from raflora.common.system import fork_client
+from raflora.common.system.fork_client import BORN, LENGTH_BYTES, READY, STATUS_BYTES
+from raflora.common.system.memory import leave_imports_alone
+from raflora.common.system.processes import signal_all
 
 ORDER_SECONDS = 60.0  # for somebody who was told to speak; only a stopped process needs long
 _PR_SET_PDEATHSIG = 1
@@ -36,7 +36,7 @@ def through(nursery: Path | None, command: Sequence[str]) -> tuple[str, ...]:
     if nursery is None:
         return tuple(command)
     # Without site-packages the interpreter is there in a hundredth of a second.
-    return (sys.executable, "-I", "-S", from_nursery.__file__, str(nursery), *command)
+    return (sys.executable, "-I", "-S", fork_client.__file__, str(nursery), *command)
 
 
 def born(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
@@ -165,7 +165,7 @@ class _Nursery:
 
 
 def _begin(order: dict[str, Any], pipes: Sequence[int], parent: int) -> None:
-    """Makes the child what the order says. The order comes from common/from_nursery.py."""
+    """Makes the child what the order says. The order comes from common/system/fork_client.py."""
     os.setsid()
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:

@@ -24,9 +24,9 @@ from urllib.parse import urlsplit
 import structlog
 from pydantic import Field
 
-from raflora.common.durable import write_durably
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import Section, quiet_trackers
+from raflora.common.system.durable import write_durably
 
 MAX_WAITING = 10_000  # notes, of a few numbers each
 MAX_NAMES = 1000  # of curves in all: who names metrics may not make ever new ones

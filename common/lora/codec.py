@@ -19,9 +19,9 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, AdapterSpec, Array, Factors
 from raflora.common.errors import NotFinite, OutOfBounds, WrongSize
-from raflora.common.tensor_file import TensorFile, check_header, start_bytes
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 
 MAX_MAGNITUDE = 1e4  # far above any trained factor; products of such factors stay finite in float32
 _LARGEST = float(np.finfo(np.float32).max)

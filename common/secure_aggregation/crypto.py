@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.masking.words import WORD_BYTES, Words
+from raflora.common.secure_aggregation.quantization import WORD_BYTES, Words
 
 KEY_BYTES = 32
 SEAL_BYTES = 16  # that a sealed message is longer

@@ -14,7 +14,6 @@ from io import FileIO
 from pathlib import Path
 from typing import TypeVar
 
-from raflora.common.durable import DIGEST, begin_sync, named_failures, rename_durably, sync
 from raflora.common.errors import (
     CorruptTransfer,
     InvalidRequest,
@@ -23,7 +22,8 @@ from raflora.common.errors import (
     WrongOffset,
     WrongSize,
 )
-from raflora.common.failpoints import reach
+from raflora.common.system.durable import DIGEST, begin_sync, named_failures, rename_durably, sync
+from raflora.common.system.failpoints import reach
 
 CHUNK_BYTES = 1 << 20  # well under gRPC's 4 MiB default, so no side must raise it
 SYNC_BYTES = 16 << 20  # at most this much is sent again after a crash

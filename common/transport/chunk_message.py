@@ -8,7 +8,7 @@ not look like that (unknown fields, several fields, lengths written in another w
 from dataclasses import dataclass, field
 from io import BufferedIOBase, BytesIO, RawIOBase
 
-from raflora.common import byte_planes
+from raflora.common.transport import byte_planes
 
 _TAG_PLAIN, _TAG_PLANES = 0x0A, 0x12  # fields 1 and 2, length-delimited
 _LONGEST_LENGTH = 4  # bytes of a length: messages are below 256 MiB by far

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import prod
 
-from raflora.common.adapter import AdapterSpec, numbers_of
-from raflora.common.codec import name_of_lora_A, name_of_lora_B
-from raflora.common.masking.words import WORD_BYTES
+from raflora.common.lora.adapter import AdapterSpec, numbers_of
+from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
+from raflora.common.secure_aggregation.quantization import WORD_BYTES
 
 # Numbers that everybody sends besides, with the largest that each can be: the share of changes that were cut to the
 # limit (1 from who clipped its update), the training loss, and 1 from who tells it.

@@ -17,7 +17,7 @@ from glob import escape
 from pathlib import Path
 
 from raflora.common.errors import StorageFailed, TooBusy
-from raflora.common.failpoints import reach
+from raflora.common.system.failpoints import reach
 
 DIGEST = re.compile(r"[0-9a-f]{64}")  # SHA-256; what is stored by content has it for a name
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})

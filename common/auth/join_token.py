@@ -10,8 +10,8 @@ import json
 import zlib
 from dataclasses import asdict, dataclass
 
+from raflora.common.auth.identity import is_name
 from raflora.common.errors import BadJoinToken
-from raflora.common.identity import is_name
 
 _PREFIX = "raflora-join-1."
 _MAX_CHARACTERS = 16_384

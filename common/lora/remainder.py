@@ -15,10 +15,10 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.common.adapter import Adapter, AdapterSpec, Array, Factors
-from raflora.common.codec import MAX_MAGNITUDE, name_of_lora_A, name_of_lora_B
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds
-from raflora.common.tensor_file import TensorFile, check_header, start_bytes
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.lora.codec import MAX_MAGNITUDE, name_of_lora_A, name_of_lora_B
+from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 
 Codes: TypeAlias = NDArray[np.uint8]
 Remainder: TypeAlias = Mapping[str, Factors]  # by module: effective, of the directions above a rank

@@ -14,10 +14,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import NameOID
 
+from raflora.common.auth.identity import Subject, subject_of
 from raflora.common.errors import ConfigError, InvalidRequest, NotAuthenticated
-from raflora.common.identity import Subject, subject_of
-from raflora.common.moments import moment
-from raflora.common.sizes import plain
+from raflora.common.text.formatting import plain
+from raflora.common.text.timestamps import moment
 
 MAX_REQUEST_BYTES = 8_192
 _MAX_COMMON_NAME = 64  # X.520's limit; the URI has the whole name

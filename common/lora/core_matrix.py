@@ -13,7 +13,7 @@ from math import ceil
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from raflora.common.adapter import (
+from raflora.common.lora.adapter import (
     CORE,
     Adapter,
     AdapterSpec,

@@ -5,10 +5,10 @@ Without certificates there is nothing to sign with, and a client is its own orga
 
 from dataclasses import replace
 
-from raflora.common.certificates import Certificate, check_issued, check_signed, signed
+from raflora.common.auth.certificates import Certificate, check_issued, check_signed, signed
 from raflora.common.errors import InvalidRequest, NotAuthenticated
-from raflora.common.masking.messages import Offer
-from raflora.common.masking.roster import Attempt, Member
+from raflora.common.secure_aggregation.messages import Offer
+from raflora.common.secure_aggregation.roster import Attempt, Member
 
 
 def vouched(offer: Offer, attempt: Attempt, client_id: str, certificate: bytes, key: bytes) -> Offer:

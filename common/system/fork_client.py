@@ -1,6 +1,6 @@
 """Stands for a process that a nursery forks: has its parent, number and pipes, and lives exactly as long.
 
-    python -I -S common/from_nursery.py SOCKET COMMAND...
+    python -I -S common/system/fork_client.py SOCKET COMMAND...
 
 Signals go on to the child, its exit status comes back, and the death of either is the death of the other. Where no
 nursery at SOCKET takes the order, this process becomes COMMAND. It is here in a few hundredths of a second, for it

@@ -22,7 +22,7 @@ MAX_NUMBERS = 1 << 30  # of one adapter; bounds what a peer's spec can make us a
 MAX_DIMENSION = 1 << 24
 MAX_AXES = 8
 MAX_NAME_CHARS = 512
-CORE = ".core"  # how the name of a tensor ends that stands for a module's factors (raflora.common.core)
+CORE = ".core"  # how the name of a tensor ends that stands for a module's factors (raflora.common.lora.core_matrix)
 _SEEDED_TENSOR_STD = 0.02  # transformers' initializer_range of every classification head
 
 

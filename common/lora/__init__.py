@@ -1,0 +1,1 @@
+"""LoRA adapters: their tensors, file encoding and training plan."""

@@ -1,0 +1,1 @@
+"""Operating system services: durable files, processes and memory."""

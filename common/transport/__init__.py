@@ -1,0 +1,1 @@
+"""gRPC channels, resumable transfers and connection errors."""
