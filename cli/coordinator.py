@@ -22,7 +22,7 @@ from raflora.common.system.processes import raise_limit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
-from raflora.coordinator.stores.seat import wait_for_server
+from raflora.coordinator.stores.leader_lock import wait_for_server
 from raflora.worker.peft_format import write_peft_folder
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.masking.merging import merge_masked
+from raflora.coordinator.secure_aggregation.merging import merge_masked
 from raflora.coordinator.stores.blobs import FileBlobs
 
 MAX_THREADS = 4  # each holds a module's factors; more cores are worth processes

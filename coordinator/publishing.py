@@ -15,7 +15,7 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.federation.step import Aggregate, pending
-from raflora.coordinator.founding import Foundation
+from raflora.coordinator.initialization import Foundation
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.slices import published_form, read_global_adapter

@@ -20,13 +20,14 @@ from raflora.common.errors import ConfigError, NotFirst, TooBusy, Unavailable
 from raflora.common.system.processes import most_connections
 from raflora.common.transport.channel import Keepalive, rotating_server_credentials, server_options
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.failover.server_standby import Quarters, Waiting, unless
+from raflora.coordinator.failover.standby import Place
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.founding import check_settings
 from raflora.coordinator.identity.security import Security, security_of
+from raflora.coordinator.initialization import check_settings
+from raflora.coordinator.log_throttle import Quiet
 from raflora.coordinator.manifest import Manifest, as_founded
 from raflora.coordinator.publishing import PublishedAdapter
-from raflora.coordinator.quiet import Quiet
-from raflora.coordinator.server_standby import Quarters, Waiting, unless
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers import streams
 from raflora.coordinator.servicers.access import AccessInterceptor
@@ -36,7 +37,6 @@ from raflora.coordinator.servicers.identity import IdentityServicer
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.coordinator.servicers.metrics import Meter, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
-from raflora.coordinator.standby import Place
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.bucket import REST_SECONDS, Bucket
 from raflora.coordinator.stores.cached import CachedBlobs

@@ -24,6 +24,7 @@ from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
+from raflora.coordinator.failover.standby import Place
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.members import enrolled, member
 from raflora.coordinator.federation.requests import (
@@ -40,21 +41,20 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, part_of
 from raflora.coordinator.federation.step import Command, Transition
-from raflora.coordinator.founding import Foundation, check_base_model, check_spec
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_founding_size
-from raflora.coordinator.loading import Loading
+from raflora.coordinator.initialization import Foundation, check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.masking.letters import MaskedRounds, MaskedTask
-from raflora.coordinator.pace import Pace
+from raflora.coordinator.membership.loading import Loading
+from raflora.coordinator.membership.preprocessing_check import Readings
+from raflora.coordinator.membership.rate_limit import Pace
+from raflora.coordinator.membership.removal import Removal
+from raflora.coordinator.membership.revocation import Revocation
+from raflora.coordinator.membership.sessions import Sessions, conflict_of
 from raflora.coordinator.publishing import PublishedAdapter, Publisher
-from raflora.coordinator.readings import Readings
-from raflora.coordinator.removal import Removal
-from raflora.coordinator.revocation import Revocation
-from raflora.coordinator.sessions import Sessions, conflict_of
+from raflora.coordinator.secure_aggregation.relay import MaskedRounds, MaskedTask
 from raflora.coordinator.slices import BlobReference
-from raflora.coordinator.standby import Place
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import Journal
 from raflora.coordinator.stores.replay import Replayed

@@ -18,14 +18,14 @@ from raflora.common.errors import ConfigError, RafloraError, Unavailable
 from raflora.common.text.timestamps import moment
 from raflora.common.transport.channel import Tls, is_loopback
 from raflora.coordinator.config import CoordinatorConfig, ServerConfig
-from raflora.coordinator.founding import read_spec
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
+from raflora.coordinator.initialization import read_spec
 from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.database import SCHEMA_VERSION, public_name, sqlite_file
+from raflora.coordinator.stores.leader_lock import Seat
 from raflora.coordinator.stores.lock import LOCK_FILE
 from raflora.coordinator.stores.owner import OWNER_FILE
-from raflora.coordinator.stores.seat import Seat
 from raflora.worker.reachability import host_and_port
 
 _CONNECT_SECONDS = 3.0

@@ -26,7 +26,7 @@ from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
 from raflora.coordinator.manifest import remainder_bytes
-from raflora.coordinator.masking.letters import never_opened
+from raflora.coordinator.secure_aggregation.relay import never_opened
 
 # Of one core in float64 with one BLAS thread: 9 to 44 measured on 2 cores with AVX2, small stacks slowest.
 AGGREGATION_FLOPS = 10e9

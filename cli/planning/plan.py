@@ -28,7 +28,7 @@ from raflora.common.text.text_files import read_text
 from raflora.common.validation import understood
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.founding import read_spec
+from raflora.coordinator.initialization import read_spec
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 

@@ -7,7 +7,7 @@ from raflora.cli.roles import settings_of
 from raflora.common.errors import Unavailable
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.servicers.greeting import greeting
+from raflora.coordinator.servicers.handshake import greeting
 from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import WorkerConfig
 from raflora.worker.contact import Clock, Contact

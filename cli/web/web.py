@@ -116,7 +116,7 @@ def _text(path: Path | None) -> str | None:
 def _issued_by(folder: Path, host: str) -> str:
     """A certificate with its key in a file without a name, which the process inherits: the key is on no disk."""
     from raflora.cli.authority import open_desk  # noqa: PLC0415 - cryptography and SQL, which most pages do without
-    from raflora.coordinator.identity.papers import IssuedPapers  # noqa: PLC0415
+    from raflora.coordinator.identity.server_certificates import IssuedPapers  # noqa: PLC0415
 
     names = dict.fromkeys((host, socket.gethostname(), "localhost", "127.0.0.1"))
     pem = IssuedPapers(open_desk(folder).issuer.authority, [n for n in names if n], CERTIFICATE_DAYS * DAY_SECONDS)()

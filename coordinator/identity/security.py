@@ -11,8 +11,8 @@ from raflora.coordinator.config import IdentityConfig, ServerConfig, TlsConfig
 from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.identity.issuer import Issuer
-from raflora.coordinator.identity.papers import IssuedPapers, Papers, WatchedPapers
 from raflora.coordinator.identity.registry import Registry
+from raflora.coordinator.identity.server_certificates import IssuedPapers, Papers, WatchedPapers
 
 _PRIVATE_FOLDER = 0o077  # rights that nobody but the owner may have
 

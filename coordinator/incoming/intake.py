@@ -31,10 +31,10 @@ from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.federation.requests import MAX_EXAMPLES, Outcome, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, Kind
 from raflora.coordinator.federation.state import Client, check_lease_holds
-from raflora.coordinator.founding import Foundation
 from raflora.coordinator.incoming.inspectors import Allowance, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
 from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, OpenUpdates
+from raflora.coordinator.initialization import Foundation
 from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.delivery import Delivery
 from raflora.coordinator.stores.uploads import Arrival, Upload

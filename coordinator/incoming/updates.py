@@ -6,10 +6,10 @@ from typing import Protocol
 from raflora.common.errors import WrongRank, WrongSize
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
-from raflora.coordinator.founding import Foundation
 from raflora.coordinator.incoming.inspection import Inspection
 from raflora.coordinator.incoming.inspectors import Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger, partition_bounds
+from raflora.coordinator.initialization import Foundation
 
 
 class ExpectedUpdates(Protocol):

@@ -25,10 +25,10 @@ from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
 from raflora.coordinator.identity.caller import own_client_id, own_enrol_key, present_caller
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.masking.letters import MaskedTask
+from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
 from raflora.coordinator.servicers import federation
-from raflora.coordinator.servicers.greeting import greeting
+from raflora.coordinator.servicers.handshake import greeting
 from raflora.coordinator.servicers.streams import Wanted, chunks_of_download, data_of
 from raflora.coordinator.slices import BlobReference
 from raflora.v1 import federation_pb2 as pb

@@ -12,8 +12,8 @@ from raflora.common.errors import NotAuthenticated
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.identity.caller import present_caller
 from raflora.coordinator.identity.issuer import Issuer
-from raflora.coordinator.pace import Pace
-from raflora.coordinator.quiet import Quiet
+from raflora.coordinator.log_throttle import Quiet
+from raflora.coordinator.membership.rate_limit import Pace
 from raflora.v1 import identity_pb2 as pb
 from raflora.v1 import identity_pb2_grpc
 

@@ -26,7 +26,7 @@ from raflora.common.system.durable import shortage_of
 from raflora.common.text.formatting import plain
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
 from raflora.coordinator.identity.caller import shown_subject
-from raflora.coordinator.quiet import Quiet
+from raflora.coordinator.log_throttle import Quiet
 
 log = structlog.get_logger()
 MAX_MESSAGE_CHARS = 600  # at most 12 bytes each as gRPC escapes them: under its 8 KiB of trailers

@@ -30,9 +30,9 @@ from raflora.coordinator.stores.database import public_name
 from raflora.coordinator.stores.event_codec import entry_of
 from raflora.coordinator.stores.journal import SqlJournal, head_file
 from raflora.coordinator.stores.journal_copy import copy_file, copy_from_server, copy_to_server
+from raflora.coordinator.stores.leader_lock import folder_of
 from raflora.coordinator.stores.owner import Owner, claim_state_folder
 from raflora.coordinator.stores.replay import replay
-from raflora.coordinator.stores.seat import folder_of
 
 MANIFEST_FILE = "backup.json"
 JOURNAL_FILE = "journal.sqlite"

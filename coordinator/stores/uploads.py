@@ -28,8 +28,8 @@ from raflora.common.system.durable import sync
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
-from raflora.coordinator.stores.desk import Desk, remove, remove_if_empty
 from raflora.coordinator.stores.disk import Disk
+from raflora.coordinator.stores.upload_slot import Desk, remove, remove_if_empty
 
 _FILE_NAME = re.compile(r"(?P<digest>[0-9a-f]{64})(\.(?P<size_bytes>[0-9]{1,18})\.part)?")
 

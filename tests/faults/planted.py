@@ -17,7 +17,7 @@ import raflora.coordinator.engine
 import raflora.coordinator.federation.step as steps
 import raflora.coordinator.stores.blobs
 import raflora.coordinator.stores.database
-import raflora.coordinator.stores.desk
+import raflora.coordinator.stores.upload_slot
 import raflora.worker.assignment
 import raflora.worker.run
 from raflora.common.errors import TooBusy
@@ -28,8 +28,8 @@ from raflora.coordinator.federation.events import UpdateAccepted
 from raflora.coordinator.federation.requests import Outcome, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, OpenRound
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.founding import Foundation
 from raflora.coordinator.incoming.intake import Intake
+from raflora.coordinator.initialization import Foundation
 from raflora.coordinator.publishing import Publisher
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
@@ -221,7 +221,11 @@ def _does_not_sync_files() -> None:
 
 
 def _does_not_sync_folders() -> None:
-    for module in (raflora.common.system.durable, raflora.coordinator.stores.blobs, raflora.coordinator.stores.desk):
+    for module in (
+        raflora.common.system.durable,
+        raflora.coordinator.stores.blobs,
+        raflora.coordinator.stores.upload_slot,
+    ):
         _put(module, "sync_folder", lambda _: None)
 
 

@@ -30,9 +30,9 @@ import raflora.cli.worker
 import raflora.common.transport.channel
 import raflora.common.transport.transfer
 import raflora.coordinator.engine
-import raflora.coordinator.standby
+import raflora.coordinator.failover.standby
 import raflora.coordinator.stores.database
-import raflora.coordinator.stores.seat
+import raflora.coordinator.stores.leader_lock
 import raflora.worker.client
 import raflora.worker.contact
 import raflora.worker.run
@@ -96,10 +96,14 @@ def be_coordinator(order: Order, tell: Tell) -> None:
 
 def be_one_of_two(order: Order, tell: Tell) -> None:
     """The same with a journal in PostgreSQL, which waits for a second only; one that has to begin anew ends."""
-    for module in (raflora.coordinator.stores.database, raflora.coordinator.stores.seat, raflora.coordinator.standby):
+    for module in (
+        raflora.coordinator.stores.database,
+        raflora.coordinator.stores.leader_lock,
+        raflora.coordinator.failover.standby,
+    ):
         patched: Any = module
         patched.SILENCE_SECONDS = SILENCE_SECONDS
-    raflora.coordinator.standby.RENEW_SECONDS = SILENCE_SECONDS / 5
+    raflora.coordinator.failover.standby.RENEW_SECONDS = SILENCE_SECONDS / 5
     command: Any = raflora.cli.coordinator
     command.begin_anew = lambda: os._exit(BEGINS_ANEW)
     be_coordinator(order, tell)

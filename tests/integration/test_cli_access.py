@@ -15,9 +15,9 @@ from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.auth.join_token import parse_join_token
 from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.founding import check_settings
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
+from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.owner import Owner, claim_state_folder
 

@@ -34,7 +34,7 @@ from raflora.common.errors import RafloraError, StorageFailed, TooBusy, Unavaila
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system import durable, failpoints
 from raflora.common.system.durable import is_disk_full
-from raflora.coordinator import founding
+from raflora.coordinator import initialization
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores import journal as journal_module
@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 @pytest.fixture(autouse=True)
 def unarmed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(founding, "ROOM_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(initialization, "ROOM_PAUSE_SECONDS", 0.05)
     monkeypatch.setattr("raflora.coordinator.engine._FULL_DISK_PAUSE_SECONDS", 0.01)
     yield
     failpoints.arm(None)

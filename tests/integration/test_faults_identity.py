@@ -10,7 +10,7 @@ from faults.workers import mishap, tiny_federation, working
 from structlog.testing import capture_logs
 
 from raflora.common.errors import IdentityConflict
-from raflora.coordinator.sessions import ALARM_SECONDS, REMEMBERED_SESSIONS, Sessions
+from raflora.coordinator.membership.sessions import ALARM_SECONDS, REMEMBERED_SESSIONS, Sessions
 from raflora.worker.messages import Outcome, Progress
 
 RANKS = {"ada": 2, "bob": 4}

@@ -28,11 +28,11 @@ from raflora.common.auth.identity import Role
 from raflora.common.errors import InvalidRequest, QuotaExceeded, TooBusy
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.codec import Layout, decode, digest_of, encode
-from raflora.coordinator import revocation
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import REVOKED, State
-from raflora.coordinator.pace import BURST
+from raflora.coordinator.membership import revocation
+from raflora.coordinator.membership.rate_limit import BURST
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.v1 import status_pb2
 from raflora.worker.client import CoordinatorClient, Credentials

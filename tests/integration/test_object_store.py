@@ -31,7 +31,7 @@ from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.main import main
 from raflora.common.errors import ConfigError, StoreAway, TooBusy, Unavailable
 from raflora.common.lora.codec import digest_of
-from raflora.coordinator import founding, server
+from raflora.coordinator import initialization, server
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores import bucket
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Source, back_up, restore
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 @pytest.fixture
 def shelf(monkeypatch: pytest.MonkeyPatch) -> Iterator[Shelf]:
-    monkeypatch.setattr(founding, "ROOM_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(initialization, "ROOM_PAUSE_SECONDS", 0.05)
     monkeypatch.setattr(bucket, "REST_SECONDS", 0.01)
     monkeypatch.setattr(bucket, "_RETRIES", 0)  # obstore's own, which pause
     monkeypatch.setattr(server, "REST_SECONDS", 0.01)

@@ -39,7 +39,7 @@ from raflora.common.errors import DatabaseAway, NotFirst, RafloraError, TooBusy,
 from raflora.common.settings import ANEW_VARIABLE
 from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.seat import Seat
+from raflora.coordinator.stores.leader_lock import Seat
 from raflora.v1 import status_pb2
 from raflora.worker.contact import Clock, Contact
 from raflora.worker.messages import Outcome

@@ -13,7 +13,7 @@ from postgres import needs_postgres
 from raflora.common.errors import NotFirst
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores.bucket import Bucket, new_copy
-from raflora.coordinator.stores.seat import Seat
+from raflora.coordinator.stores.leader_lock import Seat
 
 URL = f"s3://{BUCKET}/digits"
 END_FIRST_PLACE = (

@@ -33,7 +33,7 @@ from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.founding import check_settings
+from raflora.coordinator.initialization import check_settings
 
 few = settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 every_method = pytest.mark.parametrize("options", EVERY_METHOD, ids=label)

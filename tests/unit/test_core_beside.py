@@ -37,7 +37,7 @@ from raflora.coordinator.aggregation.round import (
     aggregate_adapters,
 )
 from raflora.coordinator.config import BaseModelConfig
-from raflora.coordinator.demands import check_core
+from raflora.coordinator.worker_requirements import check_core
 from raflora.simulation.local_work import LocalTask, LocalUpdate
 from raflora.simulation.results import read_results
 from raflora.simulation.run import Material, play_on

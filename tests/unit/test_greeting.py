@@ -8,7 +8,7 @@ from coordinators import config_of
 from pydantic import ValidationError
 
 from raflora.coordinator.config import MAX_RANK_LEVELS, RanksConfig
-from raflora.coordinator.servicers.greeting import greeting
+from raflora.coordinator.servicers.handshake import greeting
 from raflora.worker.guard import forms
 from raflora.worker.messages import Welcome
 from raflora.worker.wire_messages import welcome_of

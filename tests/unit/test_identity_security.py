@@ -16,9 +16,9 @@ from raflora.coordinator.config import ServerConfig
 from raflora.coordinator.identity.access import authorise
 from raflora.coordinator.identity.caller import Caller, own_client_id, own_enrol_key, present_caller, set_present_caller
 from raflora.coordinator.identity.gate import Gate
-from raflora.coordinator.identity.papers import IssuedPapers, WatchedPapers
 from raflora.coordinator.identity.security import security_of
-from raflora.coordinator.quiet import Quiet
+from raflora.coordinator.identity.server_certificates import IssuedPapers, WatchedPapers
+from raflora.coordinator.log_throttle import Quiet
 
 STATUS = "/raflora.v1.StatusService/GetStatus"
 ADA = Subject(Role.WORKER, "clinic-a.gpu1", "clinic-a")

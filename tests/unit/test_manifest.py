@@ -12,10 +12,10 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS
-from raflora.coordinator.demands import check_download
 from raflora.coordinator.federation.state import RankPolicy
-from raflora.coordinator.founding import check_base_model, check_spec
+from raflora.coordinator.initialization import check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file, rules_of
+from raflora.coordinator.worker_requirements import check_download
 
 
 def manifest_of(folder: Path, **changes: Any) -> Manifest:

@@ -10,7 +10,7 @@ from masking_sites import masking
 
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import Attempt
-from raflora.coordinator.founding import check_settings
+from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.masking import record

@@ -14,7 +14,7 @@ from raflora.common.secure_aggregation.shamir import SHARE_BYTES
 from raflora.common.secure_aggregation.signatures import vouched
 from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.federation.ranks import select_cohort
-from raflora.coordinator.masking.letters import Letter, MaskedTask
+from raflora.coordinator.secure_aggregation.relay import Letter, MaskedTask
 from raflora.coordinator.servicers.federation import message_of
 from raflora.v1 import federation_pb2 as pb
 

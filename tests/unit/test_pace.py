@@ -4,9 +4,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from raflora.common.errors import IdentityConflict, QuotaExceeded
-from raflora.coordinator import pace as module
-from raflora.coordinator.pace import BURST, SECONDS_PER_RECORD, Pace
-from raflora.coordinator.sessions import Sessions
+from raflora.coordinator.membership import rate_limit as module
+from raflora.coordinator.membership.rate_limit import BURST, SECONDS_PER_RECORD, Pace
+from raflora.coordinator.membership.sessions import Sessions
 
 
 def spend(pace: Pace, count: int, now: float = 0.0, round: int = 0) -> None:

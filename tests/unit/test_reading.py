@@ -18,7 +18,7 @@ from tiny_models import (
     tiny_llama,
 )
 
-from raflora.coordinator.readings import Readings
+from raflora.coordinator.membership.preprocessing_check import Readings
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.reading import reading_of

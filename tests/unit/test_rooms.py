@@ -10,7 +10,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.lock import lock_state_folder
-from raflora.coordinator.stores.rooms import clear_left, enter
+from raflora.coordinator.stores.term_folders import clear_left, enter
 
 
 @pytest.fixture

@@ -26,7 +26,6 @@ from raflora.common.lora.codec import encode
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.demands import check_core, check_download, check_masked, check_ranks
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Found
 from raflora.coordinator.federation.rounds import Kind
@@ -36,6 +35,7 @@ from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.delivery import Deliveries
 from raflora.coordinator.stores.disk import Disk, DiskLimits
 from raflora.coordinator.stores.uploads import UploadSpool
+from raflora.coordinator.worker_requirements import check_core, check_download, check_masked, check_ranks
 
 _SPEC_KEY = "adapter.spec"
 ROOM_PAUSE_SECONDS = 1.0  # after the first try on a full disk or into a locked journal, then ever longer

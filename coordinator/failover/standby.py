@@ -14,7 +14,7 @@ import structlog
 from raflora.common.errors import NotFirst, OnStandby, TooBusy, Unavailable
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.seat import Seat, Term
+from raflora.coordinator.stores.leader_lock import Seat, Term
 
 RENEW_SECONDS = 2.0
 _LOOK_SECONDS = 0.5

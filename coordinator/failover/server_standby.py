@@ -20,14 +20,14 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from raflora.common.errors import DatabaseAway, NotFirst, OnStandby, TooBusy, Unavailable
 from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.quiet import Quiet
-from raflora.coordinator.standby import Place
+from raflora.coordinator.failover.standby import Place
+from raflora.coordinator.log_throttle import Quiet
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
+from raflora.coordinator.stores.leader_lock import Seat, Term
 from raflora.coordinator.stores.lock import StateLock
 from raflora.coordinator.stores.replay import Replayed, replay
-from raflora.coordinator.stores.rooms import check_shared, clear_left, enter
-from raflora.coordinator.stores.seat import Seat, Term
+from raflora.coordinator.stores.term_folders import check_shared, clear_left, enter
 
 _PATIENCE_SECONDS = 1.0  # for a place that is just being left: nobody need hear of it
 _TAKE_SECONDS = 5.0  # of one attempt; the server wakes us as soon as the place is free

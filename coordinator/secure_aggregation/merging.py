@@ -8,7 +8,7 @@ from raflora.coordinator.aggregation.round import Aggregated
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.masking.roster import arrived_of, roster_of, sharers_of, shares_of
+from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 
 _MUCH_CUT = 1e-3  # of a round's changes: more is no rare step of an optimizer

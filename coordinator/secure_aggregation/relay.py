@@ -21,9 +21,9 @@ from raflora.coordinator.federation.masked_rounds import is_masked
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.state import Client
-from raflora.coordinator.founding import Foundation
 from raflora.coordinator.identity.caller import present_caller
-from raflora.coordinator.masking.roster import arrived_of, attempt_of, roster_of, sharers_of, shares_of
+from raflora.coordinator.initialization import Foundation
+from raflora.coordinator.secure_aggregation.roster import arrived_of, attempt_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore
 
 

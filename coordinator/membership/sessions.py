@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from raflora.common.errors import IdentityConflict
-from raflora.coordinator.quiet import Quiet
+from raflora.coordinator.log_throttle import Quiet
 
 REMEMBERED_SESSIONS = 8  # of one client that have ended; an even older one would count as new
 ALARM_SECONDS = 3600.0  # of the federation's clock: so long the status tells of the last conflict

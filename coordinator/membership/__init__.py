@@ -1,0 +1,1 @@
+"""Client sessions, rate limits, revocation and removal."""
