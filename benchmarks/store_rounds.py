@@ -26,12 +26,12 @@ from benchmarks.common.stand_in import AT_ONCE, Payload, StandIn, closing, first
 from benchmarks.common.usage import MIB, observed
 from raflora.common.errors import RafloraError
 from raflora.common.lora.codec import Layout, encode
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.downloads import Slices
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Outcome, Task
-from raflora.worker.past_coordinator import Transfers
-from raflora.worker.uploads import Upload, send
+from raflora.worker.transport.downloads import Slices
+from raflora.worker.transport.object_store import Transfers
+from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.uploads import Upload, send
 
 RANK, SIDE = 16, 768
 ENDPOINT = "AWS_ENDPOINT_URL"

@@ -21,7 +21,7 @@ from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.errors import ConfigError, NotAllowed, RafloraError, Unavailable
 from raflora.common.settings import coordinator_address, identity_folder
 from raflora.common.transport.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback, proxy_for
-from raflora.worker.wire_errors import meaning_of
+from raflora.common.transport.wire_errors import meaning_of
 
 # What a server says that does not offer the service, or not to us; no reason of ours stands beside it.
 _REFUSALS = frozenset(
@@ -110,7 +110,7 @@ async def _explained(error: grpc.aio.AioRpcError, connection: Connection) -> Raf
     is_open = error.code() is grpc.StatusCode.UNAVAILABLE and isinstance(meant, Unavailable)
     if not is_open or proxy_for(connection.address):
         return meant
-    from raflora.worker.reachability import ContactStep, probe  # noqa: PLC0415 - cryptography is slow to load, and this seldom needed
+    from raflora.common.transport.reachability import ContactStep, probe  # noqa: PLC0415 - cryptography is slow to load, and this seldom needed
 
     found = await asyncio.to_thread(probe, connection.address, connection.tls, min(3.0, connection.timeout_seconds))
     if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:

@@ -16,10 +16,10 @@ from raflora.cli.words import human_seconds, plain
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
-from raflora.worker.home.asking import ask_for_own
-from raflora.worker.home.folder import HOME
-from raflora.worker.home.standing import Standing
-from raflora.worker.running import TaskFailed, TrainerDied
+from raflora.worker.personalization.export import HOME
+from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.progress import Standing
+from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
 _WAITS = "the worker that runs here makes it whenever its rounds leave it time, else when the federation is over"
 _BAR_WIDTH = 24

@@ -13,8 +13,8 @@ from raflora.cli.errors import ExitCode, exit_code_of, sentence_of
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.processes import ended_by_sigterm
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.identity import holding
 from raflora.worker.run import work
 
 FIRST_PAUSE_SECONDS = 30.0  # before a worker that failed is started again; twice as long after each failure

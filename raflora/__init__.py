@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from raflora.merged import MergedAdapter, MergeReport
     from raflora.merging import AdapterState, merge
     from raflora.watching import Status, status
-    from raflora.worker.trainer.own.around import federate
-    from raflora.worker.trainer.own.site import Round, Site, join
+    from raflora.worker.trainer.custom.federate import federate
+    from raflora.worker.trainer.custom.join import Round, Site, join
 
     __version__: str
 
@@ -36,10 +36,10 @@ _HOMES = {
     "merge": "raflora.merging",
     "Status": "raflora.watching",
     "status": "raflora.watching",
-    "federate": "raflora.worker.trainer.own.around",
-    "join": "raflora.worker.trainer.own.site",
-    "Round": "raflora.worker.trainer.own.site",
-    "Site": "raflora.worker.trainer.own.site",
+    "federate": "raflora.worker.trainer.custom.federate",
+    "join": "raflora.worker.trainer.custom.join",
+    "Round": "raflora.worker.trainer.custom.join",
+    "Site": "raflora.worker.trainer.custom.join",
 }
 
 

@@ -17,12 +17,12 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import failpoints_plan, load_settings, quiet_grpc_core
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import keep_memory_flat
+from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.identity import holding
-from raflora.worker.own_code import JoinedScript
 from raflora.worker.run import set_up_logs_of, work
-from raflora.worker.running import Running
-from raflora.worker.supervisor import tell
+from raflora.worker.supervision.custom_script import JoinedScript
+from raflora.worker.supervision.process import Running
+from raflora.worker.supervision.supervisor import tell
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, End
 
 GIVE_BACK_SECONDS = 10.0  # in which a task is given back when the script is gone

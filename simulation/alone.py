@@ -17,7 +17,7 @@ from raflora.simulation.population import SimulatedClient
 from raflora.simulation.results import ALONE, AccuracyRow, Results, RunRow
 from raflora.simulation.rows import DIVERGED
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
-from raflora.worker.home.recipe import WARM_UP
+from raflora.worker.personalization.recipe import WARM_UP
 
 AT_ONCE = 64  # clients whose adapters may wait in memory for their evaluation
 

@@ -17,7 +17,7 @@ import torch
 import raflora.simulation.preload  # noqa: F401 - before those that bring transformers and PEFT
 from raflora.simulation.digits import BASE_FOLDER
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.reading import read_rows
+from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.kinds import ImageClassification
 

@@ -29,7 +29,7 @@ from raflora.simulation.materials import Materials, RunPlace, sentence_of
 from raflora.simulation.results import RunRow
 from raflora.simulation.run import RunProgress
 from raflora.simulation.schedule import RunPlan
-from raflora.worker.measurement import shows_gpu
+from raflora.worker.profiling.measurement import shows_gpu
 
 LISTEN_SECONDS = 0.5  # between two looks at whether anybody has spoken
 LOAD_SECONDS = 180.0  # that torch gets to be loaded on a busy machine

@@ -17,9 +17,9 @@ from raflora.simulation.handout import Handout, Received
 from raflora.simulation.local_work import Judged, LocalTask, WorkDiverged
 from raflora.simulation.population import SimulatedClient
 from raflora.simulation.results import GainRow, RunKey
-from raflora.worker.home.choice import Outcomes, choose, difference, share
-from raflora.worker.home.recipe import Leg, leg_at_home
-from raflora.worker.home.start import from_both
+from raflora.worker.personalization.initialization import from_both
+from raflora.worker.personalization.recipe import Leg, leg_at_home
+from raflora.worker.personalization.selection import Outcomes, choose, difference, share
 
 
 @dataclass(frozen=True)

@@ -28,8 +28,8 @@ from raflora.simulation.local_work import (
     WorkDiverged,
 )
 from raflora.worker.config import ScriptConfig, WorkerConfig
-from raflora.worker.running import TaskFailed
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.supervision.process import TaskFailed
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import End, Evaluate, Load, ModelOrder, RemainderFile, Train
 
 _DTYPE = WireDtype.FLOAT32  # numbers go to the script and back as they are

@@ -19,9 +19,9 @@ from raflora.common.settings import DATA_VARIABLE, data_folder
 from raflora.common.text.text_files import read_text
 from raflora.simulation import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
-from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.tables.rows import ClassName, Row
-from raflora.worker.tables.verdicts import standing
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import ClassName, Row
+from raflora.worker.readers.verdicts import standing
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.entities.spans import spans_in
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels

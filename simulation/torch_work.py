@@ -28,8 +28,8 @@ from raflora.simulation.local_work import (
 )
 from raflora.simulation.partition import Indices
 from raflora.simulation.prepare import PreparedExperiment
+from raflora.worker.trainer.dp.training import train_privately
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
-from raflora.worker.trainer.privately.training import train_privately
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Diverged, LastTrainer, Pruning, WorkOutcome, evaluate, train

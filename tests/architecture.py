@@ -46,7 +46,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
         "coordinator/servicers/*",
         "coordinator/server*.py",
         "worker/client*.py",
-        "worker/wire_messages.py",
+        "worker/transport/wire_messages.py",
         "cli/*",
     ),
     TRACKING: ("common/telemetry/trackers.py",),
@@ -56,7 +56,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
         "common/auth/certificates.py",
         "common/secure_aggregation/crypto.py",
         "coordinator/identity/*",
-        "worker/certificates.py",
+        "worker/auth/certificates.py",
         "cli/*",
     ),
 }

@@ -24,8 +24,8 @@ from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.remainder import Remainder, RemainderLayout, coarsened, decode_remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.running import TaskFailed
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.supervision.process import TaskFailed
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.measuring.evaluation import Pace, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import load_data

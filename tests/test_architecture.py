@@ -117,9 +117,9 @@ def test_no_file_names_a_path_of_the_machine_it_was_written_on() -> None:
 
 
 def test_the_table_catches_a_coordinator_that_imports_a_worker() -> None:
-    planted = parse("coordinator/engine.py", "import json\nfrom raflora.worker.client import Client\n")
+    planted = parse("coordinator/engine.py", "import json\nfrom raflora.worker.transport.client import Client\n")
     assert _sentences(rules.table_breaches([planted])) == [
-        "coordinator/engine.py:2: coordinator must not import worker (raflora.worker.client.Client)"
+        "coordinator/engine.py:2: coordinator must not import worker (raflora.worker.transport.client.Client)"
     ]
 
 

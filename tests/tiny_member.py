@@ -14,8 +14,8 @@ import numpy as np
 import torch
 
 from raflora.common.errors import RafloraError
-from raflora.worker.trainer.several.group import Group
-from raflora.worker.trainer.several.member import Say, Work, serve
+from raflora.worker.trainer.distributed.group import Group
+from raflora.worker.trainer.distributed.member import Say, Work, serve
 from raflora.worker.trainer_protocol import (
     Answer,
     Evaluate,

@@ -18,7 +18,7 @@ from pathlib import Path
 from raflora.common.settings import TRAINERS_VARIABLE, environment_alone, trainers_nursery
 from raflora.common.system.fork_server import through
 
-COMMAND = (sys.executable, "-P", "-m", "raflora.worker.trainer.nursery")
+COMMAND = (sys.executable, "-P", "-m", "raflora.worker.trainer.fork_server")
 
 
 def with_torch(module: str, *arguments: object) -> tuple[str, ...]:

@@ -44,16 +44,16 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
-from raflora.worker.finished import stamp_of
+from raflora.worker.context import Means, Terms, record_departure, record_refusal
 from raflora.worker.guard import egress, forms, policy
-from raflora.worker.home.at_home import AtHome
 from raflora.worker.lease import LeaseLost
-from raflora.worker.measurement import Settled, settle
 from raflora.worker.messages import Enrolment, RankProfile, Task, Welcome, printable
-from raflora.worker.own_code import ScriptLeft, check_code, hand_over
-from raflora.worker.privacy.telling import claim_of, told_examples, told_speed
-from raflora.worker.running import TaskFailed, UploadTimedOut
-from raflora.worker.terms import Means, Terms, record_departure, record_refusal
+from raflora.worker.personalization.scheduler import AtHome
+from raflora.worker.privacy.disclosure import claim_of, told_examples, told_speed
+from raflora.worker.profiling.measurement import Settled, settle
+from raflora.worker.result_cache import stamp_of
+from raflora.worker.supervision.custom_script import ScriptLeft, check_code, hand_over
+from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Load, Loaded
 
 LEAVE_SECONDS = 5.0

@@ -15,22 +15,22 @@ from raflora.common.lora.codec import check_file, digest_of
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
-from raflora.worker import uploads
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.finished import Finished, blob_of, keep, recall, work_of
+from raflora.worker.context import Means, Terms, record_departure
 from raflora.worker.guard import egress, forms
 from raflora.worker.guard.policy import check_masks, check_size, check_task, steps_of
-from raflora.worker.home import past
 from raflora.worker.lease import Lease
-from raflora.worker.masking.part import Part
-from raflora.worker.masking.vector import KeptTraining
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
+from raflora.worker.personalization import history
+from raflora.worker.privacy.disclosure import told_examples, told_metrics, told_progress, told_speed
 from raflora.worker.privacy.ledger import FILE as LEDGER
 from raflora.worker.privacy.ledger import spend
-from raflora.worker.privacy.telling import told_examples, told_metrics, told_progress, told_speed
-from raflora.worker.running import TaskFailed, UploadTimedOut
-from raflora.worker.terms import Means, Terms, record_departure
+from raflora.worker.result_cache import Finished, blob_of, keep, recall, work_of
+from raflora.worker.secure_aggregation.part import Part
+from raflora.worker.secure_aggregation.vector import KeptTraining
+from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Evaluate, ProgressMade, RemainderFile, Train
+from raflora.worker.transport import uploads
 
 NOTHING_TO_EVALUATE = "no_test_data"  # the word of a site that evaluates nothing: asking again would not change it
 
@@ -200,7 +200,7 @@ class Assignment:
             reach("task.training")
             trained = await self._means.trainer.train(order, self._note)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
-            await asyncio.to_thread(past.note, state_dir, task, steps, trained.seconds)
+            await asyncio.to_thread(history.note, state_dir, task, steps, trained.seconds)
             reach("task.trained")
         if privacy is not None and not trained.is_private:
             raise TaskFailed("not_private", "this site's trainer does not train under differential privacy")
@@ -247,7 +247,7 @@ class Assignment:
         async with self._means.trainer.turn("evaluate", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("evaluating"))
             evaluated = await self._means.trainer.evaluate(order, self._note)
-        await asyncio.to_thread(past.note, self._means.config.state_dir, task)
+        await asyncio.to_thread(history.note, self._means.config.state_dir, task)
         metrics = _finite(evaluated.metrics)
         self._means.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
         self._means.meter.done(task)

@@ -5,9 +5,9 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from raflora.common.errors import RafloraError, UnknownTask
-from raflora.worker.client import CoordinatorClient
-from raflora.worker.contact import Clock, Contact, may_pass
 from raflora.worker.messages import Progress, Task
+from raflora.worker.transport.client import CoordinatorClient
+from raflora.worker.transport.retry import Clock, Contact, may_pass
 
 HEARTBEAT_JITTER = 0.2
 _SHORTEST_HEARTBEAT_SECONDS = 0.1

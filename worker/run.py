@@ -13,21 +13,21 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.telemetry.metrics import exposed
 from raflora.common.version import software_version
 from raflora.worker.agent import Agent
-from raflora.worker.certificates import identity_in
-from raflora.worker.client import CoordinatorClient, Credentials
+from raflora.worker.auth.certificates import identity_in
+from raflora.worker.auth.enrollment import Admission, Keeper, admit, keeper_of
+from raflora.worker.auth.identity import client_id_of, enrol_key_of, holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.enrolment import Admission, Keeper, admit, keeper_of
-from raflora.worker.group.accelerate_file import settled
+from raflora.worker.context import Means
+from raflora.worker.distributed.accelerate_file import settled
+from raflora.worker.gpu_sharing.turn import Turns
 from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.identity import client_id_of, enrol_key_of, holding
-from raflora.worker.measurement import check_fit
-from raflora.worker.metrics import Meter
-from raflora.worker.running import DEFAULT_COMMAND
-from raflora.worker.supervisor import TrainerProcess
-from raflora.worker.terms import Means
-from raflora.worker.tracking import Course, trackers_of
-from raflora.worker.turns.turn import Turns
+from raflora.worker.profiling.measurement import check_fit
+from raflora.worker.supervision.process import DEFAULT_COMMAND
+from raflora.worker.supervision.supervisor import TrainerProcess
+from raflora.worker.telemetry.metrics import Meter
+from raflora.worker.telemetry.tracking import Course, trackers_of
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.retry import Clock, Contact
 
 TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # once the policy that holds is known
 

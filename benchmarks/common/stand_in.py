@@ -25,12 +25,12 @@ from raflora.common.transport.chunk_message import Chunk
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
-from raflora.worker import uploads
-from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.downloads import Slices
 from raflora.worker.messages import Blob, Enrolment, Evaluation, Outcome, RankProfile, Task, Update
+from raflora.worker.transport import uploads
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.downloads import Slices
+from raflora.worker.transport.retry import Clock, Contact
 
 BASE_MODEL = hashlib.sha256(b"no base model").hexdigest()
 NUM_EXAMPLES = 100

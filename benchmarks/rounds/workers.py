@@ -23,9 +23,9 @@ from raflora.common.lora.codec import Layout
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.config import SitePolicy
-from raflora.worker.masking.part import Part
-from raflora.worker.masking.vector import KeptTraining
 from raflora.worker.messages import MaskedTask, Outcome, Task, TaskKind
+from raflora.worker.secure_aggregation.part import Part
+from raflora.worker.secure_aggregation.vector import KeptTraining
 
 
 @dataclass

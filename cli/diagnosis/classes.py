@@ -7,9 +7,9 @@ from pathlib import Path
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.words import plain
 from raflora.worker.config import WorkerConfig
-from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.tables.rows import DataError
-from raflora.worker.tables.verdicts import is_rejected
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.verdicts import is_rejected
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.earlier_labels import read_as_before
 from raflora.worker.trainer.tasks.labels import LabelColumn

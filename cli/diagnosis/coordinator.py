@@ -17,6 +17,7 @@ from raflora.common.auth.certificates import describe
 from raflora.common.errors import ConfigError, RafloraError, Unavailable
 from raflora.common.text.timestamps import moment
 from raflora.common.transport.channel import Tls, is_loopback
+from raflora.common.transport.reachability import host_and_port
 from raflora.coordinator.config import CoordinatorConfig, ServerConfig
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
@@ -26,7 +27,6 @@ from raflora.coordinator.stores.database import SCHEMA_VERSION, public_name, sql
 from raflora.coordinator.stores.leader_lock import Seat
 from raflora.coordinator.stores.lock import LOCK_FILE
 from raflora.coordinator.stores.owner import OWNER_FILE
-from raflora.worker.reachability import host_and_port
 
 _CONNECT_SECONDS = 3.0
 _START_DATABASE = "start it, or correct store.journal"

@@ -21,12 +21,12 @@ from raflora.common.system.durable import is_disk_full
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, nothing_at
-from raflora.worker.group.accelerate_file import settled
-from raflora.worker.group.launch import check_launch
-from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.tables.rows import DataError
+from raflora.worker.distributed.accelerate_file import settled
+from raflora.worker.distributed.launch import check_launch
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.pictures.class_folders import holds_classes
+from raflora.worker.trainer.tasks.images.class_folders import holds_classes
 
 WORKER_PACKAGES = ("torch", "transformers", "peft")
 LITTLE_BYTES = 1 << 30

@@ -30,16 +30,16 @@ from raflora.common.errors import (
 )
 from raflora.common.text.timestamps import DAY_SECONDS, moment
 from raflora.common.transport.channel import REASON_KEY, Pem, Tls, addresses_of, client_channel, host_of, proxy_for
+from raflora.common.transport.reachability import THEY_SPEAK_TLS, ContactStep, Probed, probe
+from raflora.common.transport.wire_errors import meaning_of
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.v1 import federation_pb2, federation_pb2_grpc, status_pb2, status_pb2_grpc
-from raflora.worker.certificates import authority_of, certificate_in, check_files, pem_of
+from raflora.worker.auth.certificates import authority_of, certificate_in, check_files, pem_of
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard.policy import PolicyRefused, check_sums, check_welcome
 from raflora.worker.messages import Welcome
-from raflora.worker.reachability import THEY_SPEAK_TLS, ContactStep, Probed, probe
-from raflora.worker.signed_addresses import StoreFailed, knock
-from raflora.worker.wire_errors import meaning_of
-from raflora.worker.wire_messages import welcome_of
+from raflora.worker.transport.presigned_urls import StoreFailed, knock
+from raflora.worker.transport.wire_messages import welcome_of
 
 MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS

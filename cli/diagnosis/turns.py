@@ -6,8 +6,8 @@ from time import monotonic
 from raflora.cli.diagnosis.checks import Check, ok, warning
 from raflora.cli.words import counted, human_seconds, plain
 from raflora.worker.config import WorkerConfig
-from raflora.worker.turns.devices import Device, devices_of
-from raflora.worker.turns.queue import Claim
+from raflora.worker.gpu_sharing.devices import Device, devices_of
+from raflora.worker.gpu_sharing.queue import Claim
 
 
 async def check_turns(config: WorkerConfig) -> list[Check]:

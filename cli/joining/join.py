@@ -23,16 +23,16 @@ from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
+from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import forms, policy
 from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.identity import holding
-from raflora.worker.measurement import shows_gpu
 from raflora.worker.messages import Welcome
-from raflora.worker.own_code import check_code
-from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.tables.rows import DataError, Row
-from raflora.worker.tables.verdicts import is_rejected
+from raflora.worker.profiling.measurement import shows_gpu
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.verdicts import is_rejected
+from raflora.worker.supervision.custom_script import check_code
 
 RANK_WITHOUT_GPU = 8  # measuring takes minutes on a CPU, and memory is seldom short there
 _LOOKED_AT = 1000  # records, to tell the columns

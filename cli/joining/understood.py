@@ -9,8 +9,8 @@ from types import MappingProxyType
 from typing import Any
 
 from raflora.common.errors import ConfigError
-from raflora.worker.tables.names import as_read, numbered
-from raflora.worker.tables.rows import DataError, Row, is_nothing
+from raflora.worker.readers.names import as_read, numbered
+from raflora.worker.readers.rows import DataError, Row, is_nothing
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 
 TEXTS, PICTURES, ANSWERS = "sequence-classification", "image-classification", "causal-lm"

@@ -21,9 +21,9 @@ from raflora.cli.results.origin import RECORD_FILE
 from raflora.common.errors import Unavailable
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import CUSTOM
-from raflora.worker.home.own import Gain, last_gain
-from raflora.worker.home.past import recall
-from raflora.worker.supervisor import SCRIPT_ENDS_SECONDS
+from raflora.worker.personalization.history import recall
+from raflora.worker.personalization.pipeline import Gain, last_gain
+from raflora.worker.supervision.supervisor import SCRIPT_ENDS_SECONDS
 
 LISTEN_SECONDS = 60.0  # for the coordinator to take calls
 JOIN_SECONDS = 300.0  # from one worker that joins to the next: torch and the model, on a machine that is slow and busy

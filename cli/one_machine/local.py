@@ -25,7 +25,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.config import WorkerConfig
-from raflora.worker.home.telling import reason_in
+from raflora.worker.personalization.messages import reason_in
 
 _SHOWN_METRICS = 4  # columns that fit beside site and rank
 

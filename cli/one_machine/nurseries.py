@@ -28,7 +28,7 @@ async def nurseries(logs: Path, *tasks: str) -> AsyncIterator[Nurseries]:
             )
             trainers = trainers_nursery() or await _begun(  # of whoever started us
                 children,
-                "raflora.worker.trainer.nursery",
+                "raflora.worker.trainer.fork_server",
                 Path(folder, "trainers"),
                 logs / "trainer-nursery.log",
                 *tasks,

@@ -17,19 +17,19 @@ from raflora.cli.planning.probe_screen import ProbeReport, ProbeScreen, as_json,
 from raflora.cli.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.group.accelerate_file import settled
-from raflora.worker.group.sharing import Asked
+from raflora.worker.distributed.accelerate_file import settled
+from raflora.worker.distributed.sharing import Asked
+from raflora.worker.gpu_sharing.turn import Turns
 from raflora.worker.guard import forms, policy
 from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.identity import holding
-from raflora.worker.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
 from raflora.worker.messages import Welcome
-from raflora.worker.proposal import MAX_LEVELS, Answer, CannotMeasure, Question, default_levels, propose
-from raflora.worker.running import TaskFailed, TrainerDied
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
+from raflora.worker.profiling.proposal import MAX_LEVELS, Answer, CannotMeasure, Question, default_levels, propose
+from raflora.worker.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
-from raflora.worker.turns.turn import Turns
 
 MIN_STEPS = 3  # two of them are warm-up
 DEFAULT_MEMORY_SHARE = 0.9  # if a coordinator does not tell its own

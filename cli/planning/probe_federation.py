@@ -8,13 +8,13 @@ from raflora.common.errors import Unavailable
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.servicers.handshake import greeting
-from raflora.worker.client import CoordinatorClient, Credentials
+from raflora.worker.auth.enrollment import admit
+from raflora.worker.auth.identity import enrol_key_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.enrolment import admit
-from raflora.worker.identity import enrol_key_of
 from raflora.worker.messages import Welcome
-from raflora.worker.wire_messages import welcome_of
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.wire_messages import welcome_of
 
 
 def asked_in(path: Path) -> Welcome:

@@ -15,8 +15,8 @@ from raflora.cli.output import LiveScreen, open_table, stderr_console
 from raflora.cli.words import NOTHING, counted, percent, plain
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
-from raflora.worker.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
-from raflora.worker.proposal import Answer, Question
+from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
+from raflora.worker.profiling.proposal import Answer, Question
 from raflora.worker.trainer_protocol import DryRunDone, ProgressMade
 
 

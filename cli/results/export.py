@@ -49,7 +49,7 @@ from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_first
 from raflora.worker.trainer.tasks.language.conversations import format_of, is_chat
 

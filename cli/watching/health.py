@@ -11,7 +11,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from raflora.cli.connection import Connection, reach
 from raflora.cli.errors import Failed, sentence_of
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.worker.identity import is_alive
+from raflora.worker.auth.identity import is_alive
 
 
 async def health(

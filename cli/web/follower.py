@@ -18,9 +18,9 @@ from raflora.cli.web.board import Board
 from raflora.cli.words import counted
 from raflora.common.errors import RafloraError, Unavailable
 from raflora.common.transport.channel import Tls, client_channel
+from raflora.common.transport.wire_errors import meaning_of
 from raflora.v1 import status_pb2 as pb
 from raflora.v1.status_pb2_grpc import StatusServiceStub
-from raflora.worker.wire_errors import meaning_of
 
 if TYPE_CHECKING:
     from raflora.v1.status_pb2_grpc import StatusServiceAsyncStub

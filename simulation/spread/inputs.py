@@ -12,7 +12,7 @@ from pathlib import Path
 from raflora.common.system.durable import write_durably
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.text_data import DataPlace
-from raflora.worker.tables.reading import FILE_KINDS, kind_of
+from raflora.worker.readers.reading import FILE_KINDS, kind_of
 
 _PACKAGED = ("minilm", "digits")  # models that are installed with a package
 

@@ -14,8 +14,8 @@ from raflora.common.auth.certificates import check_pair, digest_of_key, new_key,
 from raflora.common.auth.join_token import parse_join_token
 from raflora.common.errors import BadJoinToken
 from raflora.coordinator.identity.registry import Registry
-from raflora.worker.certificates import identity_in
-from raflora.worker.identity import enrol_key_of
+from raflora.worker.auth.certificates import identity_in
+from raflora.worker.auth.identity import enrol_key_of
 
 IDENTITY_FILES = ["address", "ca.pem", "certificate.pem", "key.pem"]
 

@@ -34,8 +34,8 @@ from raflora.coordinator.publishing import Publisher
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.uploads import UploadSpool
-from raflora.worker.client import CoordinatorClient
 from raflora.worker.messages import Blob
+from raflora.worker.transport.client import CoordinatorClient
 
 
 def plant(name: str) -> None:

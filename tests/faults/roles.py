@@ -33,9 +33,9 @@ import raflora.coordinator.engine
 import raflora.coordinator.failover.standby
 import raflora.coordinator.stores.database
 import raflora.coordinator.stores.leader_lock
-import raflora.worker.client
-import raflora.worker.contact
 import raflora.worker.run
+import raflora.worker.transport.client
+import raflora.worker.transport.retry
 from raflora.cli.main import main
 from raflora.common.errors import CorruptTransfer
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
@@ -44,11 +44,11 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system.failpoints import arm_as_planned, reach
 from raflora.coordinator.server import run_coordinator
-from raflora.worker.client import CoordinatorClient
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Polled, Task, TaskKind, Update, Welcome
-from raflora.worker.supervisor import OnProgress, TrainerProcess
+from raflora.worker.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.trainer.model.handed_out import read_remainder
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Loaded, Train, Trained
+from raflora.worker.transport.client import CoordinatorClient
 
 SPEC = AdapterSpec(
     (ModuleShape("encoder.0.query", 24, 16), ModuleShape("encoder.1.dense", 16, 20)),
@@ -116,7 +116,7 @@ def be_worker(order: Order, tell: Tell) -> None:
     module: Any = raflora.worker.run  # other names than the product's are put into it
     module.CoordinatorClient = partial(Witness, notebook=notebook, tell=tell, client_id=order.key)
     module.TrainerProcess = SeededTrainer
-    clock = raflora.worker.contact.Clock()
+    clock = raflora.worker.transport.retry.Clock()
     tempo = replace(
         clock,
         sleep=lambda seconds: clock.sleep(seconds / TIMES_FASTER),
@@ -142,7 +142,7 @@ ROLES: Mapping[str, Callable[[Order, Tell], None]] = MappingProxyType(
 
 def _prepare(order: Order) -> None:
     os.environ[FAILPOINTS_VARIABLE] = order.plan
-    raflora.common.transport.transfer.CHUNK_BYTES = raflora.worker.client.CHUNK_BYTES = CHUNK_BYTES
+    raflora.common.transport.transfer.CHUNK_BYTES = raflora.worker.transport.client.CHUNK_BYTES = CHUNK_BYTES
     raflora.common.transport.transfer.SYNC_BYTES = SYNC_BYTES
     raflora.coordinator.engine.SNAPSHOT_EVERY = SNAPSHOT_EVERY
     patient = raflora.common.transport.channel.client_options

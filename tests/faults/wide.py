@@ -14,12 +14,12 @@ from raflora.common.lora.codec import Layout, digest_of, encode
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker import uploads
-from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.downloads import Slices
 from raflora.worker.messages import Blob, Enrolment, Outcome, RankProfile, Task, Update
+from raflora.worker.transport import uploads
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.downloads import Slices
+from raflora.worker.transport.retry import Clock, Contact
 
 RANK = 8
 WIDE = AdapterSpec((ModuleShape("wide", 64_000, 48_000),))

@@ -10,9 +10,9 @@ from tiny_models import MOODS
 
 from raflora.cli.main import main
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.measurement import Measurement, line_through, read_probe
-from raflora.worker.running import TaskFailed
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.profiling.measurement import Measurement, line_through, read_probe
+from raflora.worker.supervision.process import TaskFailed
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -6,10 +6,10 @@ import pytest
 
 from raflora.simulation.digits import BASE_FOLDER, LABELS, sites_for, write_jsonl
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.gpu_sharing.devices import devices_of
+from raflora.worker.gpu_sharing.turn import Turns
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Load, ModelOrder
-from raflora.worker.turns.devices import devices_of
-from raflora.worker.turns.turn import Turns
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.slow]
 torch = pytest.importorskip("torch")

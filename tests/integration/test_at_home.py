@@ -17,8 +17,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.guard.egress import departures_in
-from raflora.worker.home import past
-from raflora.worker.home.asking import ask_for_own
+from raflora.worker.personalization import history
+from raflora.worker.personalization.on_demand import ask_for_own
 from raflora.worker.run import work
 
 
@@ -105,7 +105,7 @@ async def test_a_site_ends_with_a_stock_peft_folder_and_a_sentence_that_is_true_
     assert right_share(model, side_images(30, 1)) == gain["home"] > 0.8
 
     (home / "gain.json").unlink()
-    shutil.rmtree(next((config.state_dir / past.WORK).glob("*/home")).parent)
+    shutil.rmtree(next((config.state_dir / history.WORK).glob("*/home")).parent)
     by_itself = await ask_for_own(config.state_dir)  # as `raflora home` does, and without a coordinator
     assert (by_itself.alone, by_itself.home) == (gain["alone"], gain["home"])
 
@@ -116,7 +116,7 @@ async def is_answered_anew(config: WorkerConfig, model: PeftModel, capsys: pytes
     """Who names other held-out records has an answer of those, of the same adapters."""
     site = Path(config.model.path)
     (site / "more.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(60, 2)))
-    made = times_in(config.state_dir / past.WORK)
+    made = times_in(config.state_dir / history.WORK)
     settings = site / "worker.toml"
     settings.write_text(
         f'state_dir = "{config.state_dir}"\n[coordinator]\naddress = "{config.coordinator.address}"\n'
@@ -129,7 +129,7 @@ async def is_answered_anew(config: WorkerConfig, model: PeftModel, capsys: pytes
         told = json.loads(capsys.readouterr().out)
         assert told["sentence"].startswith(f"On your {'30' if records == 'test' else '60'} held-out records: alone ")
     assert told["home"] == right_share(model, side_images(60, 2))
-    assert times_in(config.state_dir / past.WORK) == made
+    assert times_in(config.state_dir / history.WORK) == made
     # A part of what was trained on is no test: the old answer, and what it is of.
     held_out = await ask_for_own(config.state_dir, data=config.data.model_copy(update={"test": None}))
     assert held_out.sentence.startswith(f"{told['sentence']} These are not the records that your settings hold out now")

@@ -16,7 +16,7 @@ from raflora.coordinator.stores import bucket, cached, delivery
 from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.cached import CachedBlobs
 from raflora.coordinator.stores.owner import Owner
-from raflora.worker.signed_addresses import Piece, put_piece
+from raflora.worker.transport.presigned_urls import Piece, put_piece
 
 URL = f"s3://{BUCKET}/digits"
 

@@ -37,8 +37,8 @@ from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.servicers.access import AccessInterceptor
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.v1 import federation_pb2, federation_pb2_grpc, identity_pb2, identity_pb2_grpc, status_pb2, status_pb2_grpc
-from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
+from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 # ---------------------------------------------------------------- join tokens
 

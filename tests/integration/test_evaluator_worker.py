@@ -19,8 +19,8 @@ from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.run import work
-from raflora.worker.running import TaskFailed
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.supervision.process import TaskFailed
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, EvaluationPlan, Load, Loaded, Train
 
 

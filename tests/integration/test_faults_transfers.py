@@ -16,7 +16,7 @@ from faults.wide import CHUNKS, CONTENT, WideClient, beside, content, wide_clien
 
 import raflora.coordinator.server
 import raflora.coordinator.servicers.federation as servicer
-import raflora.worker.client
+import raflora.worker.transport.client
 from raflora.common.lora.codec import digest_of
 from raflora.common.transport.channel import Keepalive, Pem, Tls, client_channel
 from raflora.common.transport.transfer import CHUNK_BYTES, SYNC_BYTES
@@ -253,7 +253,7 @@ async def test_answers_that_never_come_are_a_lost_coordinator_and_not_an_endless
     def quick(address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> grpc.aio.Channel:
         return client_channel(address, tls, keepalive.scaled(1 / 30))
 
-    monkeypatch.setattr(raflora.worker.client, "client_channel", quick)
+    monkeypatch.setattr(raflora.worker.transport.client, "client_channel", quick)
     async with (
         serving(wide_config(tmp_path)) as address,
         beside(address, tmp_path),

@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 import raflora
 from raflora.common.errors import InvalidRequest
 from raflora.v1 import status_pb2
-from raflora.worker.trainer.own.around import metric_name
+from raflora.worker.trainer.custom.federate import metric_name
 
 pytestmark = pytest.mark.torch
 

@@ -14,7 +14,7 @@ from raflora.v1 import federation_pb2_grpc, status_pb2
 from raflora.worker.config import CoordinatorAddress, SitePolicy
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.run import work
-from raflora.worker.running import TaskFailed
+from raflora.worker.supervision.process import TaskFailed
 
 LOG = "the worker's log says more"
 

@@ -14,8 +14,8 @@ from group_bench import OTHER_RANK, PLANS, RANK, Alone, Bench, bench_of, site
 from tiny_models import LLAMA_ORDER
 
 from raflora.worker.config import LaunchConfig, WorkerConfig
-from raflora.worker.group.accelerate_file import settled
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.distributed.accelerate_file import settled
+from raflora.worker.supervision.supervisor import TrainerProcess
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 

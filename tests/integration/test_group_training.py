@@ -13,7 +13,7 @@ from tiny_models import LLAMA_ORDER, SIDES, VIT_ORDER
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, LaunchConfig
 from raflora.worker.run import work
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.supervision.supervisor import TrainerProcess
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -19,23 +19,23 @@ from worker_site import RANK, SLICE, InstantClock, train
 from raflora.common.errors import ConfigError
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.client import CoordinatorClient, Credentials
+from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.home import past
-from raflora.worker.home.asking import ask_for_own
-from raflora.worker.home.at_home import AtHome
-from raflora.worker.home.bench import Bench
-from raflora.worker.home.recipe import Leg, leg_at_home, rest_of
-from raflora.worker.home.standing import Course, Standing
-from raflora.worker.home.walk import Form, Walk
-from raflora.worker.identity import holding
+from raflora.worker.context import Means, Terms
 from raflora.worker.messages import Polled
+from raflora.worker.personalization import history
+from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.progress import Course, Standing
+from raflora.worker.personalization.recipe import Leg, leg_at_home, rest_of
+from raflora.worker.personalization.resumable_run import Form, Walk
+from raflora.worker.personalization.scheduler import AtHome
 from raflora.worker.run import work
-from raflora.worker.supervisor import TrainerProcess
-from raflora.worker.terms import Means, Terms
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Load, ModelOrder
-from raflora.worker.wire_messages import task_of
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.wire_messages import task_of
 
 PLAN = TrainingPlan(
     learning_rate=0.1,
@@ -65,7 +65,7 @@ async def test_one_setting_turns_it_off_until_somebody_asks(tmp_path: Path) -> N
     async with serving(tiny_federation(tmp_path / "c")) as address:
         await worked(worker_config(address, tmp_path / "ada", "ada").model_copy(update={"home": "off"}))
     assert not (state / "home").exists()
-    assert [path.name for path in (state / past.WORK).iterdir()] == ["past.json"]
+    assert [path.name for path in (state / history.WORK).iterdir()] == ["past.json"]
     with holding(state), pytest.raises(ConfigError, match='at work with home = "off"; ask again when it has ended'):
         await ask_for_own(state)
 
@@ -104,7 +104,7 @@ async def test_answers_come_on_the_way_and_who_looks_sees_how_far_it_is(tmp_path
         asking = asyncio.create_task(ask_for_own(config.state_dir, on_standing=seen.append))
         while not seen and not asking.done():
             await asyncio.wait({asking}, timeout=0.05)
-        past.answer(config.state_dir)
+        history.answer(config.state_dir)
         with pytest.raises(ConfigError, match="as its log says"):
             await asking
     assert seen[0] == Standing("training alone", 0, 10, seconds_left=10.0)
@@ -123,7 +123,7 @@ async def bench(folder: Path, *mishaps: str) -> AsyncIterator[Bench]:
         load = Load(config.model_dump_json(), order, "tiny")
         loaded = await trainer.load(load)
         (folder / "mishaps").write_text("".join(f"{one}\n" for one in mishaps))
-        known = past.Past(past.Federation(load, "f" * 64, "float32", RANK), {1: PLAN, 2: PLAN})
+        known = history.Past(history.Federation(load, "f" * 64, "float32", RANK), {1: PLAN, 2: PLAN})
         yield Bench(config, trainer, loaded, known)
     finally:
         await trainer.stop()
@@ -143,7 +143,7 @@ async def trained_two_rounds(site: Bench, config: WorkerConfig) -> AtHome:
     terms = Terms(tiny_trainer.SPEC, MANIFEST_DIGEST, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK)
     await at_home.joined(terms, site.loaded)
     for number in (1, 2):
-        past.note(config.state_dir, replace(task_of(train()), round=number), steps=2)
+        history.note(config.state_dir, replace(task_of(train()), round=number), steps=2)
     return at_home
 
 

@@ -14,7 +14,7 @@ from transformers.utils.import_utils import KERNELS_MIN_VERSION
 
 from raflora.simulation import crew
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.running import DEFAULT_COMMAND
+from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer.hub_code import leave_hub_kernels
 from raflora.worker.trainer_protocol import Load, Loaded, answer_from_line, to_line
 

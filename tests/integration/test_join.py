@@ -17,7 +17,7 @@ from raflora.cli.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.worker.config import WorkerConfig
-from raflora.worker.measurement import shows_gpu
+from raflora.worker.profiling.measurement import shows_gpu
 
 pytestmark = pytest.mark.skipif(shows_gpu(), reason="here the rank would be measured, which takes a GPU's time")
 NOTES = "id;note;urgent\n1;Chest pain since noon;yes\n2;Asks for a copy of a letter;No\n"

@@ -16,7 +16,7 @@ from raflora.common.secure_aggregation.crypto import new_key, public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.signatures import member_of, signer_of, vouched
-from raflora.worker.certificates import identity_in
+from raflora.worker.auth.certificates import identity_in
 from raflora.worker.config import SitePolicy
 
 ATTEMPT = Attempt("m", 1, 1)

@@ -18,9 +18,9 @@ import raflora
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.worker.config import WorkerConfig
-from raflora.worker.home.asking import ask_for_own
-from raflora.worker.home.choice import Adapter
-from raflora.worker.home.judging import by_own_measure
+from raflora.worker.personalization.evaluation import by_own_measure
+from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.selection import Adapter
 from raflora.worker.run import work
 from raflora.worker.trainer_protocol import Evaluated
 

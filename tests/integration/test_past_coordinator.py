@@ -17,16 +17,16 @@ from worker_site import SLICE, SLICE_DIGEST, TRAINER, InstantClock, scripted_sit
 from raflora.common.errors import UploadTakenOver
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores import bucket, cached, delivery
-from raflora.worker import signed_addresses
-from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.contact import Contact
-from raflora.worker.downloads import Slices
 from raflora.worker.messages import Blob, Outcome, Task
-from raflora.worker.past_coordinator import Transfers
 from raflora.worker.run import work
-from raflora.worker.signed_addresses import Piece, put_piece
-from raflora.worker.uploads import Upload, send
+from raflora.worker.transport import presigned_urls
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.downloads import Slices
+from raflora.worker.transport.object_store import Transfers
+from raflora.worker.transport.presigned_urls import Piece, put_piece
+from raflora.worker.transport.retry import Contact
+from raflora.worker.transport.uploads import Upload, send
 
 FELL_BACK = "adapters and updates go through the coordinator, not through its object store"
 PAST = "adapters and updates go through the object store"
@@ -105,8 +105,8 @@ async def test_the_rest_of_a_slice_comes_through_the_coordinator_if_the_store_fa
 async def test_bytes_that_are_damaged_in_the_store_are_had_from_the_coordinator(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = signed_addresses._bytes_of
-    monkeypatch.setattr(signed_addresses, "_bytes_of", lambda answer, left: (b"?" * len(c) for c in real(answer, left)))
+    real = presigned_urls._bytes_of
+    monkeypatch.setattr(presigned_urls, "_bytes_of", lambda answer, left: (b"?" * len(c) for c in real(answer, left)))
     task = await fetched(ada, tmp_path, Transfers(ada.rpc, shelf.endpoint))
     assert reads_of(shelf, task.adapter.digest)
 
@@ -199,9 +199,9 @@ async def test_the_rest_of_an_update_goes_through_the_coordinator_if_the_store_f
 async def test_an_update_that_arrived_damaged_in_the_store_is_put_there_anew(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, damaged = signed_addresses._chunks_of, iter([True])
+    real, damaged = presigned_urls._chunks_of, iter([True])
     monkeypatch.setattr(
-        signed_addresses,
+        presigned_urls,
         "_chunks_of",
         lambda piece: [b"?" * piece.size_bytes] if next(damaged, False) else real(piece),
     )

@@ -17,7 +17,7 @@ import raflora
 from raflora.common.errors import Evicted
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.privacy.ledger import trainings_in
-from raflora.worker.trainer.privately.example_gradients import NotPrivate
+from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 
 pytestmark = pytest.mark.torch
 

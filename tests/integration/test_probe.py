@@ -21,8 +21,8 @@ from raflora.common.settings import load_settings
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.contact import Clock
-from raflora.worker.measurement import (
+from raflora.worker.messages import ModelRequest, Welcome
+from raflora.worker.profiling.measurement import (
     FILE_NAME,
     Measurement,
     Probe,
@@ -31,11 +31,11 @@ from raflora.worker.measurement import (
     read_probe,
     write_probe,
 )
-from raflora.worker.messages import ModelRequest, Welcome
-from raflora.worker.proposal import Question
+from raflora.worker.profiling.proposal import Question
 from raflora.worker.run import work
-from raflora.worker.supervisor import TrainerProcess
+from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.model.base_model import digest_of_weights
+from raflora.worker.transport.retry import Clock
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 

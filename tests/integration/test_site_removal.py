@@ -19,9 +19,9 @@ from raflora.common.errors import Evicted, Revoked
 from raflora.common.transport.channel import Pem
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Source, back_up, restore
 from raflora.v1 import status_pb2
-from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import Outcome
+from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 
 def flags_of(folder: Path, pem: Pem) -> list[str]:

@@ -41,8 +41,8 @@ from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import Seat
 from raflora.v1 import status_pb2
-from raflora.worker.contact import Clock, Contact
 from raflora.worker.messages import Outcome
+from raflora.worker.transport.retry import Clock, Contact
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 Start = Callable[..., CoordinatorProcess]

@@ -23,7 +23,7 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, i
 from raflora.common.lora.codec import encode
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.run import work
-from raflora.worker.running import TaskFailed
+from raflora.worker.supervision.process import TaskFailed
 
 pytestmark = [
     pytest.mark.torch,

@@ -19,7 +19,7 @@ from raflora.common.settings import trainers_nursery
 from raflora.common.system.fork_server import through
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.guard import egress
-from raflora.worker.running import DEFAULT_COMMAND
+from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer_protocol import (
     Answer,
     Evaluate,

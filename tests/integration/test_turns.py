@@ -15,10 +15,10 @@ from worker_site import Site, evaluate, scripted_site, train
 from raflora.cli.diagnosis.turns import check_turns
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import TurnsConfig, WorkerConfig
+from raflora.worker.gpu_sharing.devices import devices_of
+from raflora.worker.gpu_sharing.queue import Claim, Ticket
+from raflora.worker.gpu_sharing.turn import readings_of
 from raflora.worker.run import work
-from raflora.worker.turns.devices import devices_of
-from raflora.worker.turns.queue import Claim, Ticket
-from raflora.worker.turns.turn import readings_of
 
 FEDERATIONS = ("lungs", "eyes", "skin")
 WAITING = "waiting for the CPU"

@@ -16,10 +16,10 @@ from worker_site import RANK, SLICE, SLICE_DIGEST, TRAINED, TRAINED_DIGEST, Site
 
 from raflora.common.errors import Evicted, IdentityConflict, LeaseSuperseded, ProtocolTooOld, Unavailable, UnknownClient
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker.client import CoordinatorClient, Credentials
+from raflora.worker.auth.identity import is_alive
 from raflora.worker.config import CoordinatorAddress, SitePolicy, TlsConfig
 from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.identity import is_alive
+from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ import pytest
 from worker_site import Site, scripted_site, train
 
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker import supervisor
 from raflora.worker.config import SitePolicy
-from raflora.worker.running import TaskFailed
+from raflora.worker.supervision import supervisor
+from raflora.worker.supervision.process import TaskFailed
 
 
 @pytest.fixture

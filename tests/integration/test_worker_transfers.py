@@ -17,13 +17,13 @@ from scripted_coordinator import Script, ScriptedCoordinator
 from raflora.common.errors import CorruptTransfer, Unavailable, UnknownBlob
 from raflora.common.system import failpoints
 from raflora.common.transport.transfer import CHUNK_BYTES, PartFile
-from raflora.worker import client as client_module
-from raflora.worker import downloads, uploads
-from raflora.worker.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.contact import Clock, Contact
-from raflora.worker.downloads import KEPT_SLICES, Slices
 from raflora.worker.messages import Blob
+from raflora.worker.transport import client as client_module
+from raflora.worker.transport import downloads, uploads
+from raflora.worker.transport.client import CoordinatorClient, Credentials
+from raflora.worker.transport.downloads import KEPT_SLICES, Slices
+from raflora.worker.transport.retry import Clock, Contact
 
 CONTENT = hashlib.shake_256(b"update").digest(3 * CHUNK_BYTES + CHUNK_BYTES // 2)
 BLOB = Blob(hashlib.sha256(CONTENT).hexdigest(), len(CONTENT))

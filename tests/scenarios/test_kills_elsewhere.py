@@ -32,7 +32,7 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
-from raflora.worker.certificates import identity_in
+from raflora.worker.auth.certificates import identity_in
 
 pytestmark = [pytest.mark.search, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 AT_ONCE = 4  # scenes that are played beside each other

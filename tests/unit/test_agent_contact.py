@@ -9,11 +9,11 @@ import pytest
 import structlog
 from structlog.testing import capture_logs
 
-import raflora.worker.contact
+import raflora.worker.transport.retry
 from raflora.common.errors import InvalidRequest, RafloraError, TooBusy, Unavailable
-from raflora.worker.contact import REMIND_SECONDS, Clock, Contact, pause_seconds
-from raflora.worker.identity import is_alive
+from raflora.worker.auth.identity import is_alive
 from raflora.worker.lease import heartbeat_pause_seconds
+from raflora.worker.transport.retry import REMIND_SECONDS, Clock, Contact, pause_seconds
 
 DOWN = Unavailable("coordinator 10.0.0.5:7070 cannot be reached: connection refused")
 
@@ -91,7 +91,7 @@ async def test_the_log_is_never_silent_for_longer_than_that_also_within_a_pause(
 async def test_an_attempt_that_nobody_answers_is_no_reason_to_be_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raflora.worker.contact, "REMIND_SECONDS", 0.01)
+    monkeypatch.setattr(raflora.worker.transport.retry, "REMIND_SECONDS", 0.01)
     reminders = 0
 
     def count(_logger: object, _method: str, line: MutableMapping[str, object]) -> MutableMapping[str, object]:

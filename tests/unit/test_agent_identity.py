@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.worker.identity import client_id_of, enrol_key_of, holding
+from raflora.worker.auth.identity import client_id_of, enrol_key_of, holding
 
 
 def test_a_worker_without_a_name_goes_by_its_host() -> None:

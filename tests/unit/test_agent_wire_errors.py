@@ -14,9 +14,9 @@ from raflora.common.errors import (
     WrongOffset,
 )
 from raflora.common.transport.channel import Tls
-from raflora.worker.address import tls_of
+from raflora.common.transport.wire_errors import meaning_of
 from raflora.worker.config import CoordinatorAddress, TlsConfig
-from raflora.worker.wire_errors import meaning_of
+from raflora.worker.transport.address import tls_of
 
 ADDRESS = "10.0.0.5:7070"
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.language.answers import Choices, answered_number, choices_of, substance
 from raflora.worker.trainer_protocol import EXACT, LAST_NUMBER
 

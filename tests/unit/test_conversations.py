@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.language.conversations import (
     Conversation,
     Indistinct,

@@ -23,7 +23,7 @@ from raflora.simulation.results import read_results
 from raflora.simulation.run import Material, play_on
 from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 
 pytestmark = pytest.mark.torch

@@ -43,9 +43,9 @@ from raflora.simulation.results import read_results
 from raflora.simulation.run import Material, play_on
 from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.custom.adapting import adapt
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, lora_layers, read_adapter, write_adapter
-from raflora.worker.trainer.own.adapting import adapt
 
 pytestmark = pytest.mark.torch
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.reading import read_rows
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.data import Prepared, load_data, read_source
 
 

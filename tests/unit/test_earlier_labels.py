@@ -10,7 +10,7 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.classes import check_classes
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.guard.egress import REPORT, Departure, record
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.earlier_labels import read_as_before
 from raflora.worker.trainer.tasks.labels import LabelColumn
 

@@ -19,7 +19,7 @@ from raflora.common.lora.codec import encode
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import BaseModelConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer import process
 from raflora.worker.trainer.measuring.dry_run import load_bench, measure
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model

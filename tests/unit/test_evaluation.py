@@ -17,7 +17,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer import process as trainer
 from raflora.worker.trainer.measuring.evaluation import Pace, TestData, WrongMethod, evaluate_by
 from raflora.worker.trainer.measuring.generation import Prompted, Writer, generate, log_likelihoods

@@ -17,7 +17,7 @@ from raflora.common.settings import Section, coordinator_address, load_settings
 from raflora.common.transport.channel import is_loopback
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
-from raflora.worker.group.launch import check_launch
+from raflora.worker.distributed.launch import check_launch
 
 yaml = pytest.importorskip("yaml")
 

@@ -12,7 +12,7 @@ from raflora.common.settings import load_settings, trainers_nursery
 from raflora.common.system.fork_server import through
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
-from raflora.worker.running import DEFAULT_COMMAND
+from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer_protocol import Load, Loaded, ModelOrder, answer_from_line, to_line
 
 pytestmark = pytest.mark.torch

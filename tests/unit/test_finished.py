@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.finished import stamp_of
+from raflora.worker.result_cache import stamp_of
 
 AS_BEFORE = "26ecfabbaccbc9ceecc247c714d54b331a195e41faffc96a2439b3fd77d564db"  # by an earlier release
 

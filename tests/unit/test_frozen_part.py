@@ -28,7 +28,8 @@ from tiny_models import (
 from transformers import Dinov2ForImageClassification, ViTForImageClassification, ViTImageProcessorPil
 
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.dp.training import train_privately
 from raflora.worker.trainer.keeping import keep_frozen
 from raflora.worker.trainer.measuring.generation import Writer, generate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model
@@ -41,10 +42,9 @@ from raflora.worker.trainer.model.frozen_part import (
     run_frozen,
     top_layers,
 )
-from raflora.worker.trainer.privately.training import train_privately
 from raflora.worker.trainer.tasks.data import Example, LocalData
+from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.kinds import image_processor_in
-from raflora.worker.trainer.tasks.pictures.scaling import scale_to
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 from raflora.worker.trainer.training import evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy

@@ -11,7 +11,7 @@ from raflora.coordinator.config import MAX_RANK_LEVELS, RanksConfig
 from raflora.coordinator.servicers.handshake import greeting
 from raflora.worker.guard import forms
 from raflora.worker.messages import Welcome
-from raflora.worker.wire_messages import welcome_of
+from raflora.worker.transport.wire_messages import welcome_of
 
 
 def welcomed(folder: Path, **changes: Any) -> Welcome:

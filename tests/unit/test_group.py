@@ -8,7 +8,7 @@ from pydantic import ValidationError
 from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_alone, take_launch
 from raflora.worker.config import LaunchConfig, WorkerConfig
-from raflora.worker.group.launch import check_launch, group_command, group_environment
+from raflora.worker.distributed.launch import check_launch, group_command, group_environment
 
 
 def test_a_process_alone_has_nobody_to_share_the_base_with() -> None:

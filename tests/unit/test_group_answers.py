@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from torch import distributed
 
-from raflora.worker.trainer.several.group import Group
+from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer_protocol import Answer, Failed, Loaded
 
 pytestmark = pytest.mark.torch

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import torch
 
-from raflora.worker.trainer.several.group import Group
-from raflora.worker.trainer.several.group_training import UnevenBatch, for_group, own_batch
+from raflora.worker.trainer.distributed.group import Group
+from raflora.worker.trainer.distributed.group_training import UnevenBatch, for_group, own_batch
 
 pytestmark = pytest.mark.torch
 

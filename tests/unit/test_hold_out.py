@@ -12,7 +12,7 @@ from tiny_models import MOODS, SIDES, save_bert, save_vit, tiny_llama
 from transformers import AutoModelForCausalLM, AutoModelForImageClassification, AutoModelForSequenceClassification
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.kinds import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raflora.worker.home.choice import FEW_RECORDS, Adapter, Outcomes, choose, difference
-from raflora.worker.home.telling import gain_sentence
+from raflora.worker.personalization.messages import gain_sentence
+from raflora.worker.personalization.selection import FEW_RECORDS, Adapter, Outcomes, choose, difference
 
 
 def right(count: int, of: int = 100) -> tuple[float, ...]:

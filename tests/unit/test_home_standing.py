@@ -15,13 +15,13 @@ from raflora.cli.watching.gains import gains_table
 from raflora.common.lora.adapter import Adapter as Adapter_
 from raflora.common.lora.adapter import Factors
 from raflora.worker.config import WorkerConfig
-from raflora.worker.home.choice import Adapter, Outcomes
-from raflora.worker.home.folder import Made, _card
-from raflora.worker.home.own import Gain
-from raflora.worker.home.past import WORK, Federation, Past, begin, hand
-from raflora.worker.home.standing import Course, Standing, standing_in
-from raflora.worker.home.telling import gain_sentence
 from raflora.worker.messages import Blob, Result
+from raflora.worker.personalization.export import Made, _card
+from raflora.worker.personalization.history import WORK, Federation, Past, begin, hand
+from raflora.worker.personalization.messages import gain_sentence
+from raflora.worker.personalization.pipeline import Gain
+from raflora.worker.personalization.progress import Course, Standing, standing_in
+from raflora.worker.personalization.selection import Adapter, Outcomes
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 

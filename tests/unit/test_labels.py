@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raflora.worker.tables.rows import ClassName, DataError, Row
+from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.trainer.tasks.labels import LabelColumn
 
 STARS = ("1", "2", "3", "4", "5")

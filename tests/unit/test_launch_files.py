@@ -10,9 +10,9 @@ import yaml
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import LaunchConfig, WorkerConfig
-from raflora.worker.group.accelerate_file import asked_of, settled
-from raflora.worker.group.launch import check_launch, group_command
-from raflora.worker.group.sharing import Asked, FullyShard, Wrap, Zero3
+from raflora.worker.distributed.accelerate_file import asked_of, settled
+from raflora.worker.distributed.launch import check_launch, group_command
+from raflora.worker.distributed.sharing import Asked, FullyShard, Wrap, Zero3
 from raflora.worker.run import work
 
 SHARDED = {"distributed_type": "FSDP"}

@@ -12,7 +12,7 @@ from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, save_bert, tiny_llama
 
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder

@@ -18,11 +18,11 @@ from tiny_models import SIDES, save_vit
 from transformers import AutoModelForImageClassification
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import load_data
+from raflora.worker.trainer.tasks.images.levels import Range, range_of
+from raflora.worker.trainer.tasks.images.reading import levels_in, read_picture
 from raflora.worker.trainer.tasks.kinds import ImageClassification
-from raflora.worker.trainer.tasks.pictures.levels import Range, range_of
-from raflora.worker.trainer.tasks.pictures.reading import levels_in, read_picture
 
 Levels = NDArray[Any]
 SCAN = np.arange(64).reshape(8, 8)  # times something: its greys

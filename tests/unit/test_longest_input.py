@@ -11,7 +11,7 @@ from torch import nn
 from transformers import AutoTokenizer, RobertaConfig, RobertaForSequenceClassification
 
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.measuring.dry_run import longest_example
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.task import longest_input

@@ -13,9 +13,9 @@ from raflora.common.secure_aggregation.roster import Attempt
 from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.masking import record
-from raflora.worker.masking.record import RecordDamaged
-from raflora.worker.masking.secrets import Secrets, fix_vector
+from raflora.worker.secure_aggregation import record
+from raflora.worker.secure_aggregation.record import RecordDamaged
+from raflora.worker.secure_aggregation.secrets import Secrets, fix_vector
 
 
 @pytest.mark.parametrize(

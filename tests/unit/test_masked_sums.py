@@ -25,8 +25,8 @@ from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggr
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.masking.secrets import Secrets, agree_on_sharers, open_sum, share
-from raflora.worker.masking.vector import KeptTraining
+from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, open_sum, share
+from raflora.worker.secure_aggregation.vector import KeptTraining
 
 SPEC = AdapterSpec((ModuleShape("a", 12, 9), ModuleShape("b", 10, 14)), (TensorShape("head", (3, 5)),))
 GLOBAL_RANK = 8

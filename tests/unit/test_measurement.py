@@ -10,7 +10,8 @@ from structlog.testing import capture_logs
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.measurement import (
+from raflora.worker.messages import MemoryMeasurement, ModelRequest, Welcome
+from raflora.worker.profiling.measurement import (
     FILE_NAME,
     Line,
     Measurement,
@@ -23,7 +24,6 @@ from raflora.worker.measurement import (
     settle,
     write_probe,
 )
-from raflora.worker.messages import MemoryMeasurement, ModelRequest, Welcome
 from raflora.worker.trainer_protocol import Loaded
 
 MIB = 1 << 20

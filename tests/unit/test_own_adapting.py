@@ -10,9 +10,9 @@ from tiny_models import random_adapter, remainder_above
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from raflora.common.lora.adapter import slice_adapter
+from raflora.worker.trainer.custom.adapting import adapt
+from raflora.worker.trainer.custom.in_memory import tell_if_changed
 from raflora.worker.trainer.model.adapter import let_learn, read_adapter, write_adapter
-from raflora.worker.trainer.own.adapting import adapt
-from raflora.worker.trainer.own.in_memory import tell_if_changed
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 

@@ -13,9 +13,9 @@ from PIL import Image
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_source
-from raflora.worker.trainer.tasks.pictures.reading import check_picture, read_picture
+from raflora.worker.trainer.tasks.images.reading import check_picture, read_picture
 
 RED, WHITE = (255, 0, 0), (255, 255, 255)
 ORIENTATION, RESOLUTION_UNIT, MAKER = 0x0112, 0x0128, 0x927C

@@ -10,8 +10,8 @@ from tiny_models import save_bert
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.own.around import _order_from, _tell_who_chooses_examples
-from raflora.worker.trainer.own.planned import planned, set_aside
+from raflora.worker.trainer.custom.federate import _order_from, _tell_who_chooses_examples
+from raflora.worker.trainer.custom.planned import planned, set_aside
 
 pytestmark = pytest.mark.torch
 

@@ -16,9 +16,9 @@ from raflora.worker.guard.policy import PolicyRefused, stricter
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import Blob, Progress, Task, TaskKind
 from raflora.worker.privacy.accounting import epsilon_of
+from raflora.worker.privacy.disclosure import claim_of, told_examples, told_metrics, told_progress, told_speed
 from raflora.worker.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
 from raflora.worker.privacy.report import report_on
-from raflora.worker.privacy.telling import claim_of, told_examples, told_metrics, told_progress, told_speed
 
 POLICY = PrivacyPolicy(epsilon=8.0, delta=1e-4)
 FIRST = Task(

@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
-from raflora.worker.trainer.own.private import check_trainer, privately
-from raflora.worker.trainer.privately.example_gradients import NotPrivate
+from raflora.worker.trainer.custom.private import check_trainer, privately
+from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch

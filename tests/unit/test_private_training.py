@@ -31,10 +31,10 @@ from torch import nn
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.privacy.accounting import Steps, epsilon_of
+from raflora.worker.trainer.dp.dp_sgd import normal
+from raflora.worker.trainer.dp.per_sample_gradients import ExampleGradient, NotPrivate, example_gradients
+from raflora.worker.trainer.dp.training import Work, train_privately, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.privately.dp_sgd import normal
-from raflora.worker.trainer.privately.example_gradients import ExampleGradient, NotPrivate, example_gradients
-from raflora.worker.trainer.privately.training import Work, train_privately, training_for
 from raflora.worker.trainer.tasks.data import Example, LocalData, load_data
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import train

@@ -6,8 +6,8 @@ import pytest
 
 from raflora.cli.planning.probe_screen import ProbeReport, as_json
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.measurement import Measurement, Probe, Proposal, line_through
-from raflora.worker.proposal import Answer, Question
+from raflora.worker.profiling.measurement import Measurement, Probe, Proposal, line_through
+from raflora.worker.profiling.proposal import Answer, Question
 
 MIB = 1 << 20
 

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.worker.measurement import Attempt, Line
-from raflora.worker.proposal import CannotMeasure, Question, default_levels, micro_batches, propose
+from raflora.worker.profiling.measurement import Attempt, Line
+from raflora.worker.profiling.proposal import CannotMeasure, Question, default_levels, micro_batches, propose
 from raflora.worker.trainer_protocol import DryRunDone
 
 WEIGHTS = {"none": 1000, "8bit": 500, "4bit": 250}

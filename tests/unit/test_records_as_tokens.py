@@ -10,7 +10,7 @@ from transformers import AutoTokenizer
 from trl.chat_template_utils import qwen3_chat_template
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.language.conversations import format_of, read_record
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 

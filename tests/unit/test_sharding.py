@@ -13,13 +13,13 @@ from torch.distributed.tensor import DTensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.group.sharing import Asked, FullyShard, Wrap
+from raflora.worker.distributed.sharing import Asked, FullyShard, Wrap
+from raflora.worker.trainer.distributed.fsdp import Division
+from raflora.worker.trainer.distributed.group import Group
+from raflora.worker.trainer.distributed.launched import saved_bytes
+from raflora.worker.trainer.distributed.shard_units import shared_parameters, units_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, write_adapter
 from raflora.worker.trainer.model.base_model import load_base
-from raflora.worker.trainer.several.group import Group
-from raflora.worker.trainer.several.launched import saved_bytes
-from raflora.worker.trainer.several.shard_units import shared_parameters, units_of
-from raflora.worker.trainer.several.sharding import Division
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import evaluate, train
 

@@ -16,7 +16,7 @@ from raflora.simulation.digits import BASE_FOLDER, LABELS, digits_task, sample_f
 from raflora.simulation.pretrain_digits import accuracy, as_pixels
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
-from raflora.worker.tables.reading import read_rows
+from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.kinds import ImageClassification
 from raflora.worker.trainer_protocol import ModelOrder

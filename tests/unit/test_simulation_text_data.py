@@ -13,7 +13,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import DATA_VARIABLE
 from raflora.simulation.digits import digits_task
 from raflora.simulation.text_data import Corpus, DataPlace, read_test, read_train
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 
 pytestmark = pytest.mark.torch
 

@@ -21,7 +21,7 @@ from raflora.simulation.spread.on_processes import LocalFleet
 from raflora.simulation.spread.trainer import Load
 from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import load_model
 
 pytestmark = pytest.mark.torch

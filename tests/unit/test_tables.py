@@ -9,10 +9,10 @@ import pytest
 from pyarrow import parquet
 from structlog.testing import capture_logs
 
-from raflora.worker.tables.csv_rows import csv_form
-from raflora.worker.tables.reading import read_rows
-from raflora.worker.tables.rows import DataError, Row
-from raflora.worker.tables.verdicts import standing
+from raflora.worker.readers.csv_rows import csv_form
+from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.verdicts import standing
 
 ASKED = ("text", "label")
 BOTH = [("hi", "card"), ("ho", "rate")]

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.turns.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, first_of
-from raflora.worker.turns.turn import Turns, Wish
+from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, first_of
+from raflora.worker.gpu_sharing.turn import Turns, Wish
 
 
 def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: float = 10.0) -> Claim:

@@ -7,7 +7,7 @@ import pytest
 
 from raflora.cli.joining.understood import Understood, understood
 from raflora.common.errors import ConfigError
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 
 URGENT = ("no", "yes")
 

@@ -14,7 +14,8 @@ from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
 from raflora.common.text.timestamps import moment
 from raflora.common.transport.channel import Tls
-from raflora.worker.certificates import (
+from raflora.common.transport.reachability import host_and_port
+from raflora.worker.auth.certificates import (
     Issued,
     certificate_in,
     check_files,
@@ -25,7 +26,6 @@ from raflora.worker.certificates import (
     key_in,
 )
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.reachability import host_and_port
 
 
 @pytest.fixture

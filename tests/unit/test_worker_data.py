@@ -17,8 +17,8 @@ from tiny_models import MOODS, SIDES, save_bert, save_vit, side_images
 from transformers import AutoModelForImageClassification, AutoModelForSequenceClassification
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.reading import read_rows
-from raflora.worker.tables.rows import ClassName, DataError, Row
+from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.trainer.tasks.data import Example, LocalData, Prepared, load_data, read_first
 from raflora.worker.trainer.tasks.kinds import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.labels import LabelColumn

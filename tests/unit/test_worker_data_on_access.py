@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.data import Example, ExamplesOnAccess
 
 

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.tracking import shown_beside, trackers_of
+from raflora.worker.telemetry.tracking import shown_beside, trackers_of
 
 
 def config_of(path: str, state_dir: Path = Path("state"), **tracking: object) -> WorkerConfig:

@@ -11,10 +11,10 @@ from tiny_models import BERT_ORDER, LLAMA_ORDER, random_adapter, save_bert, tiny
 from torch import distributed, nn
 
 from raflora.worker.config import ModelConfig
-from raflora.worker.group.sharing import Zero3
+from raflora.worker.distributed.sharing import Zero3
+from raflora.worker.trainer.distributed.fsdp import Division
+from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
-from raflora.worker.trainer.several.group import Group
-from raflora.worker.trainer.several.sharding import Division
 from raflora.worker.trainer.tasks.language.language_trainer import fused_head
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder

@@ -28,8 +28,8 @@ from raflora.common.settings import share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.identity import client_id_of
 from raflora.worker.trainer.fitting import MicroBatch, free_memory, is_out_of_memory, loaded
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.learnt import tell_if_nothing
@@ -58,9 +58,9 @@ from raflora.worker.trainer_protocol import (
 )
 
 if TYPE_CHECKING:
+    from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.measuring.dry_run import Bench
     from raflora.worker.trainer.model.adapter import AdaptedModel
-    from raflora.worker.trainer.several.group import Group
     from raflora.worker.trainer.tasks.data import LocalData
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
@@ -100,7 +100,7 @@ def main() -> int:
     share_cores()
     refuse_hub_code()
     if SOCKET_OPTION in sys.argv[:-1]:
-        from raflora.worker.trainer.several.member import serve  # noqa: PLC0415 # only a group needs torch to speak
+        from raflora.worker.trainer.distributed.member import serve  # noqa: PLC0415 # only a group needs torch to speak
 
         return serve(sys.argv[-1], lambda say, stopping, group: _Trainer(say, stopping, group).answer)
     answers = _keep_stdout_for_answers()
@@ -176,8 +176,8 @@ class _Trainer:
 
     def _load(self, request: Load) -> Loaded:
         config = self._begin_anew(request.config_json, request.federation)
+        from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # seconds of imports, after the protocol is up
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
-        from raflora.worker.trainer.several import launched  # noqa: PLC0415 # seconds of imports, after the protocol is up
         from raflora.worker.trainer.tasks.earlier_labels import prepare_data  # noqa: PLC0415
         from raflora.worker.trainer.tasks.reading import reading_of  # noqa: PLC0415
 
@@ -239,9 +239,9 @@ class _Trainer:
         )
 
     def _train(self, request: Train) -> Trained:
+        from raflora.worker.trainer.distributed.group import ALONE  # noqa: PLC0415
+        from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter, read_update  # noqa: PLC0415
-        from raflora.worker.trainer.privately.training import training_for  # noqa: PLC0415
-        from raflora.worker.trainer.several.group import ALONE  # noqa: PLC0415
 
         session = self._session_for(request)
         if session.config.evaluator:
@@ -288,13 +288,13 @@ class _Trainer:
         return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, progress.total_steps)
 
     def _evaluate(self, request: Evaluate) -> Evaluated:
+        from raflora.worker.trainer.distributed.group import ALONE  # noqa: PLC0415
         from raflora.worker.trainer.measuring.evaluation import (  # noqa: PLC0415
             Pace,
             TestData,
             evaluate_by,
             outcomes_by,
         )
-        from raflora.worker.trainer.several.group import ALONE  # noqa: PLC0415
 
         session = self._put_slice(request)
         tests = TestData(session.data, session.preparation, session.config.data, session.seed)

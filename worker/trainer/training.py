@@ -25,10 +25,10 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.trainer.distributed.group import ALONE, Group
+from raflora.worker.trainer.distributed.group_training import for_group, own_batch, share_of
 from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
-from raflora.worker.trainer.several.group import ALONE, Group
-from raflora.worker.trainer.several.group_training import for_group, own_batch, share_of
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer

@@ -16,11 +16,11 @@ from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.distributed.group import ALONE, Group
+from raflora.worker.trainer.distributed.group_training import share_of
 from raflora.worker.trainer.measuring.generation import Prompted, Writer, generate, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.several.group import ALONE, Group
-from raflora.worker.trainer.several.group_training import share_of
 from raflora.worker.trainer.tasks.data import LocalData
 from raflora.worker.trainer.tasks.language.answers import choices_of, substance
 from raflora.worker.trainer.tasks.task import Preparation, longest_input

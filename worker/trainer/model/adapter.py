@@ -20,6 +20,7 @@ from raflora.common.lora.core_matrix import core_spec, with_idle_cores
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.distributed.fsdp import Division, check_shardable, shard_base
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
@@ -33,7 +34,6 @@ from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
 from raflora.worker.trainer.modes import computing_dtype
-from raflora.worker.trainer.several.sharding import Division, check_shardable, shard_base
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.task import ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder

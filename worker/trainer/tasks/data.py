@@ -11,13 +11,13 @@ from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 import numpy as np
 
 from raflora.worker.config import DataConfig, nothing_at
-from raflora.worker.tables.names import Columns
-from raflora.worker.tables.parquet_rows import class_named
-from raflora.worker.tables.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.tables.rows import ClassName, DataError, Row
-from raflora.worker.tables.verdicts import standing
+from raflora.worker.readers.names import Columns
+from raflora.worker.readers.parquet_rows import class_named
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import ClassName, DataError, Row
+from raflora.worker.readers.verdicts import standing
 from raflora.worker.trainer.tasks.hold_out import Given, Mark, divide, tell_shared
-from raflora.worker.trainer.tasks.pictures.class_folders import holds_classes, passed_over, pictures_of
+from raflora.worker.trainer.tasks.images.class_folders import holds_classes, passed_over, pictures_of
 from raflora.worker.trainer.tasks.remarks import tell_passed_over
 
 Example: TypeAlias = Mapping[str, Any]  # what the task's collator takes

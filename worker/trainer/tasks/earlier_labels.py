@@ -11,7 +11,7 @@ import structlog
 
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.labels import Labels
 

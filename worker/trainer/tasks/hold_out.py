@@ -16,8 +16,8 @@ import structlog
 from numpy.typing import NDArray
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.names import as_read
-from raflora.worker.tables.rows import DataError, Row, is_nothing
+from raflora.worker.readers.names import as_read
+from raflora.worker.readers.rows import DataError, Row, is_nothing
 
 # What two records have in common if the one tells about the other; None: it cannot be told.
 Mark: TypeAlias = Hashable | None

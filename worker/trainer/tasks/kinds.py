@@ -25,14 +25,14 @@ from transformers import (
 
 from raflora.common.errors import InvalidRequest
 from raflora.worker.config import CUSTOM, DataConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.data import Example, ExamplesOnAccess, Prepared
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.hold_out import Mark, mark_of, marks
+from raflora.worker.trainer.tasks.images.reading import check_picture, picture_mark, picture_size, read_picture
+from raflora.worker.trainer.tasks.images.scaling import scale_to
+from raflora.worker.trainer.tasks.images.sets import Found, Scans, tell_dark
 from raflora.worker.trainer.tasks.labels import LabelColumn
-from raflora.worker.trainer.tasks.pictures.reading import check_picture, picture_mark, picture_size, read_picture
-from raflora.worker.trainer.tasks.pictures.scaling import scale_to
-from raflora.worker.trainer.tasks.pictures.sets import Found, Scans, tell_dark
 from raflora.worker.trainer.tasks.remarks import tell_cut, tell_missing, tell_unknown
 from raflora.worker.trainer.tasks.task import (
     Collator,

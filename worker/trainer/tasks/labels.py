@@ -12,8 +12,8 @@ from functools import lru_cache
 from math import inf
 from typing import Any, TypeVar
 
-from raflora.worker.tables.names import as_read
-from raflora.worker.tables.rows import ClassName, DataError, Row, is_nothing, listed, unwrapped
+from raflora.worker.readers.names import as_read
+from raflora.worker.readers.rows import ClassName, DataError, Row, is_nothing, listed, unwrapped
 
 Value = TypeVar("Value", bound=Hashable)
 # 1, 01, 1.0, 1e2 and 1,5; not 1,000, which is a thousand to some and one to others.

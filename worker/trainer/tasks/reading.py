@@ -14,9 +14,9 @@ import numpy as np
 from PIL import Image
 
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.kinds import image_processor_in
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, on_that_day
-from raflora.worker.trainer.tasks.pictures.scaling import scale_to
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
 # Article 1 of the Universal Declaration of Human Rights, or its beginning, and what else tells tokenizers apart.

@@ -13,7 +13,7 @@ from transformers import AutoTokenizer, EvalPrediction
 
 from raflora.common.errors import RafloraError
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import Row
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.data import Example, Prepared
 
 _UNBOUNDED = 1 << 30

@@ -20,7 +20,7 @@ from torch.nn import functional
 from transformers import AutoModelForTokenClassification, DataCollatorForTokenClassification, EvalPrediction
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row, listed
+from raflora.worker.readers.rows import DataError, Row, listed
 from raflora.worker.trainer.tasks.data import Example, Prepared
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
 from raflora.worker.trainer.tasks.entities.spans import Span, is_cut_out, spans_in

@@ -9,8 +9,8 @@ from itertools import accumulate, pairwise
 from typing import Any
 from unicodedata import combining, normalize
 
-from raflora.worker.tables.names import as_read
-from raflora.worker.tables.rows import DataError, Row, is_nothing, listed, unwrapped
+from raflora.worker.readers.names import as_read
+from raflora.worker.readers.rows import DataError, Row, is_nothing, listed, unwrapped
 
 _KINDS = ("label", "labels", "entity", "entity_group", "type", "tag")  # of a span, as annotation tools call it
 _BEGINS, _ENDS = ("start", "begin", "start_offset", "start_char"), ("end", "end_offset", "end_char")

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row, listed
+from raflora.worker.readers.rows import DataError, Row, listed
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
 _MARK = "####"  # GSM8K's, before the answer

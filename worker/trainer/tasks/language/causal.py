@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM, EvalPrediction
 from trl.data_utils import pack_dataset
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import asked
 from raflora.worker.trainer.tasks.data import Example, Prepared
 from raflora.worker.trainer.tasks.hold_out import Mark, mark_of, marks, marks_of_answers

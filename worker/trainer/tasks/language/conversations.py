@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 from raflora.worker.config import DataConfig
-from raflora.worker.tables.rows import DataError, Row, is_nothing, unwrapped
+from raflora.worker.readers.rows import DataError, Row, is_nothing, unwrapped
 from raflora.worker.trainer.tasks.language.answers import choices_of
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, Message, check_weight, read_tools, read_turns
 

@@ -13,7 +13,7 @@ import structlog
 from jinja2 import TemplateError
 from trl.chat_template_utils import get_training_chat_template, has_generation_markers
 
-from raflora.worker.tables.rows import DataError
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, answer_ends, on_that_day, turn_marks
 from raflora.worker.trainer.tasks.language.conversations import (
     Conversation,

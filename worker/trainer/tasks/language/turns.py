@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raflora.worker.tables.names import as_read
-from raflora.worker.tables.rows import DataError, is_nothing, listed, whole
+from raflora.worker.readers.names import as_read
+from raflora.worker.readers.rows import DataError, is_nothing, listed, whole
 
 ROLES = ("system", "user", "assistant", "tool")
 SYSTEM, USER, ASSISTANT, TOOL = ROLES

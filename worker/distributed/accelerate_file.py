@@ -1,0 +1,234 @@
+"""What a file of `accelerate config` asks of a group, told in our own words before anything is started.
+
+accelerate itself only starts the processes. What its file says of the model (FSDP, DeepSpeed, mixed precision) is read
+here and done by the trainer; what would be another training than the file's or the federation's is refused.
+"""
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Literal, NoReturn, Self, get_args
+
+from pydantic import BeforeValidator, ConfigDict, Field, model_validator
+
+from raflora.common.errors import ConfigError
+from raflora.common.text.text_files import read_text
+from raflora.common.validation import understood
+from raflora.worker.config import LaunchConfig, WorkerConfig
+from raflora.worker.distributed.deepspeed_file import asked_of_deepspeed, sections_of
+from raflora.worker.distributed.sharing import Asked, FullyShard, Said, Wrap
+
+_DTYPES = {"no": "", "bf16": "bfloat16", "fp16": "float16"}
+_Strategy = Literal["FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD", "HYBRID_SHARD", "HYBRID_SHARD_ZERO2"]
+_STRATEGIES: dict[str, str] = {"TRUE": "FULL_SHARD", "FALSE": "SHARD_GRAD_OP"} | {
+    str(number): name for number, name in enumerate(get_args(_Strategy), start=1)
+}
+_WRAPS: Any = {"TRANSFORMER_BASED_WRAP": "classes", "SIZE_BASED_WRAP": "size", "NO_WRAP": "whole", "": "layers"}
+_WITHOUT_EFFECT = frozenset(
+    {"version", "state_dict_type", "use_orig_params", "sync_module_states", "cpu_ram_efficient_loading"}
+    | {"backward_prefetch", "backward_prefetch_policy", "forward_prefetch", "limit_all_gathers"}
+)
+
+_Upper = BeforeValidator(lambda value: str(value).upper())
+_Count = Annotated[
+    int, Field(strict=True), BeforeValidator(lambda value: int(value) if str(value).isdecimal() else value)
+]
+
+
+def _kind(value: object) -> str | None:
+    word = str(value or "NO").upper()  # YAML reads an unquoted NO as false
+    return None if word == "NO" else word
+
+
+def _strategy(value: object) -> str:
+    return _STRATEGIES.get(word := str(value).upper(), word)
+
+
+def _names(value: object) -> tuple[str, ...]:
+    listed = value if isinstance(value, list) else str(value).split(",")
+    return tuple(name for one in listed if (name := str(one).strip()))
+
+
+class _File(Said):
+    """Of its two large sections the one of its kind speaks; accelerate leaves the other behind."""
+
+    distributed_type: Annotated[Literal["MULTI_GPU", "FSDP", "DEEPSPEED"] | None, BeforeValidator(_kind)] = None
+    mixed_precision: Annotated[
+        Literal["no", "bf16", "fp16"], BeforeValidator(lambda value: str(value or "no").lower())
+    ] = "no"
+    num_processes: _Count | None = Field(default=None, ge=1)
+    num_machines: _Count = Field(default=1, ge=1)
+    parallelism_config: Said = Said()
+    fsdp_config: Said = Said()
+    deepspeed_config: Said = Said()
+    dynamo_config: Any = None
+
+    @model_validator(mode="after")
+    def _divides_in_one_way(self) -> Self:
+        sizes = {key: value for key, value in self.parallelism_config.others.items() if key.endswith("_size")}
+        if said := [key for key, value in sizes.items() if "dp_shard" not in key and str(value) not in ("1", "None")]:
+            raise ValueError(
+                f"parallelism_config says {', '.join(said)}; only fsdp_config's ways to divide a model are done here "
+                "(for a whole base on each machine fsdp_sharding_strategy HYBRID_SHARD)"
+            )
+        return self
+
+
+class _Fsdp(Said):
+    """Version 1 names a strategy; version 2 says whether weights are let go after the forward pass."""
+
+    model_config = ConfigDict(alias_generator=lambda name: f"fsdp_{name}", validate_by_name=True)
+
+    sharding_strategy: Annotated[_Strategy | None, BeforeValidator(_strategy)] = None
+    reshard_after_forward: Annotated[_Strategy | None, BeforeValidator(_strategy)] = None
+    auto_wrap_policy: Annotated[Literal["TRANSFORMER_BASED_WRAP", "SIZE_BASED_WRAP", "NO_WRAP", ""], _Upper] = ""
+    transformer_layer_cls_to_wrap: Annotated[tuple[str, ...], BeforeValidator(_names)] = ()
+    min_num_params: float = Field(default=0, allow_inf_nan=False)  # people write 1e8
+    offload_params: bool = False
+    activation_checkpointing: bool = False
+    activation_checkpointing_offload: bool = False
+    ignored_modules: str = ""
+
+    @model_validator(mode="after")
+    def _can_be_done(self) -> Self:
+        one, other = self.reshard_after_forward, self.sharding_strategy
+        if one and other and one != other:
+            both = f"fsdp_reshard_after_forward ({one}) and fsdp_sharding_strategy ({other})"
+            raise ValueError(f"{both} contradict each other; leave one out")
+        if self.strategy == "NO_SHARD" and self.offload_params:
+            raise ValueError("fsdp_offload_params is true, but NO_SHARD keeps the base whole; choose FULL_SHARD")
+        if self.activation_checkpointing_offload:
+            raise ValueError("fsdp_activation_checkpointing_offload is true, which is not done here; set it to false")
+        if self.auto_wrap_policy == "SIZE_BASED_WRAP" and self.min_num_params < 1:
+            raise ValueError("SIZE_BASED_WRAP needs fsdp_min_num_params: at least how many weights to gather at once")
+        return self
+
+    @property
+    def strategy(self) -> _Strategy:
+        """Of either version."""
+        return self.reshard_after_forward or self.sharding_strategy or "FULL_SHARD"
+
+
+def asked_of(launch: LaunchConfig) -> Asked:
+    """What the settings and the file that they name ask. Raises ConfigError that says what to change."""
+    path = launch.accelerate_config
+    if path is None:
+        return Asked(FullyShard() if launch.shard_base else None, launch.processes)
+    file = understood(_File, _read(path, _yaml, "accelerate"), f"launch.accelerate_config: {path}")
+    if file.distributed_type is None:
+        _refuse(
+            path,
+            "asks for one process (distributed_type NO); take launch.accelerate_config out of worker.toml, or answer "
+            "multi-GPU in `accelerate config`",
+        )
+    asked = Asked()
+    if file.distributed_type == "DEEPSPEED":
+        asked = _of_deepspeed(path, file)
+    elif file.distributed_type == "FSDP":
+        asked = _of_fsdp(path, file)
+    if launch.shard_base and asked.sharding is None:
+        if file.distributed_type == "FSDP":
+            _refuse(path, "NO_SHARD keeps the base whole, but launch.shard_base = true divides it; leave one out")
+        asked = replace(asked, sharding=FullyShard())
+    dtype = _DTYPES[file.mixed_precision]
+    if dtype and asked.dtype not in ("", dtype):
+        both = f"mixed_precision is {file.mixed_precision}, but its DeepSpeed settings ask for {asked.dtype}"
+        _refuse(path, f"{both}; let them be the same")
+    unused = (*asked.unused, "dynamo_config") if file.dynamo_config else asked.unused
+    return replace(asked, processes=file.num_processes or 1, dtype=dtype or asked.dtype, unused=unused)
+
+
+def settled(config: WorkerConfig) -> tuple[WorkerConfig, Asked]:
+    """The settings together with what the launch file asks: it fills what is left open, and nothing else is set.
+
+    Once, before anything is measured or loaded. Raises ConfigError if the file contradicts what worker.toml says.
+    """
+    asked = asked_of(config.launch)
+    model, batch_size = config.model, config.batch_size
+    if asked.dtype and model.dtype not in ("auto", asked.dtype):
+        raise ConfigError(
+            f'model.dtype is "{model.dtype}", but {config.launch.accelerate_config} asks for {asked.dtype}; leave one '
+            'of the two out (dtype = "auto", mixed_precision: "no"), or let them be the same'
+        )
+    if asked.sharding is not None and model.quantization != "none":
+        raise ConfigError(
+            f'model.quantization = "{model.quantization}": quantised weights cannot be sharded, which '
+            f"{config.launch.accelerate_config or 'launch.shard_base'} asks for; leave one of the two out"
+        )
+    if asked.batch_size and batch_size not in (None, asked.batch_size):
+        raise ConfigError(
+            f"batch_size is {batch_size}, but {config.launch.accelerate_config} has train_micro_batch_size_per_gpu "
+            f'{asked.batch_size}; leave one of the two out ("auto" takes worker.toml\'s)'
+        )
+    found = {"dtype": asked.dtype, "gradient_checkpointing": asked.gradient_checkpointing}
+    model = model.model_copy(update={key: value for key, value in found.items() if value})
+    return config.model_copy(update={"model": model, "batch_size": batch_size or asked.batch_size}), asked
+
+
+def _of_deepspeed(path: Path, file: _File) -> Asked:
+    block = file.deepspeed_config.others
+    launcher = str(block.get("deepspeed_multinode_launcher", "standard"))
+    if file.num_machines > 1 and launcher.lower() != "standard":
+        _refuse(
+            path,
+            f"deepspeed_multinode_launcher is {launcher}; choose standard, and start the worker's group on all "
+            "machines through launch.command",
+        )
+    named = block.get("deepspeed_config_file")
+    own = _read(Path(str(named)), json.loads, "DeepSpeed") if named else {}
+    speaking = Path(str(named)) if named else path
+    return asked_of_deepspeed(
+        sections_of(block, own, partial(_refuse, path)), str(speaking), partial(_refuse, speaking)
+    )
+
+
+def _of_fsdp(path: Path, file: _File) -> Asked:
+    fsdp = understood(_Fsdp, file.fsdp_config.others, f"launch.accelerate_config: {path}")
+    machines = file.num_machines if fsdp.strategy.startswith("HYBRID") else 1
+    if (file.num_processes or machines) % machines:
+        both = f"num_processes {file.num_processes} on num_machines {machines}"
+        _refuse(path, f"{both}: HYBRID_SHARD needs as many on each")
+    policy = _WRAPS[fsdp.auto_wrap_policy]
+    classes = fsdp.transformer_layer_cls_to_wrap if policy == "classes" else ()
+    sharding = FullyShard(
+        wrap=Wrap(policy, classes, int(fsdp.min_num_params) if policy == "size" else 0),
+        reshards=fsdp.strategy in ("FULL_SHARD", "HYBRID_SHARD"),
+        offloads=fsdp.offload_params,
+        machines=machines,  # each of which keeps the whole base among its own processes
+        kept_whole=fsdp.ignored_modules,
+    )
+    unused = {key for key in fsdp.others if key.removeprefix("fsdp_") in _WITHOUT_EFFECT}
+    return Asked(
+        sharding=None if fsdp.strategy == "NO_SHARD" else sharding,
+        gradient_checkpointing=fsdp.activation_checkpointing,
+        unused=tuple(sorted(unused)),
+        unknown=tuple(sorted(fsdp.others.keys() - unused)),
+    )
+
+
+def _refuse(path: Path, why: str) -> NoReturn:
+    raise ConfigError(f"launch.accelerate_config: {path}: {why}")
+
+
+def _yaml(text: str) -> Any:
+    import yaml  # type: ignore[import-untyped] # noqa: PLC0415 # comes with accelerate; a worker without a group does not need it
+
+    try:
+        return yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise ValueError(error) from None
+
+
+def _read(path: Path, parse: Callable[[str], Any], whose: str) -> dict[str, Any]:
+    try:
+        content = parse(read_text(path.expanduser()))
+    except FileNotFoundError:
+        advice = f"; `accelerate config --config_file {path}` makes one" if whose == "accelerate" else ""
+        raise ConfigError(f"launch.accelerate_config: {path.absolute()}: there is no such file{advice}") from None
+    except (OSError, ValueError) as error:
+        _refuse(path, f"cannot be read: {error}")
+    if not isinstance(content, dict):
+        _refuse(path, f"holds no settings of {whose}")
+    return content

@@ -1,0 +1,145 @@
+"""What DeepSpeed's own settings mean here: sections of its JSON file, or the block in a file of `accelerate config`.
+
+Three decide. The federation: what is computed (the batch, clipping, optimizer, schedule), whatever the file says of it.
+The site: precision, and whether and how the base is divided. DeepSpeed: how it does stage 3.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from difflib import get_close_matches
+from typing import Annotated, Any, NoReturn, Self
+
+from pydantic import AliasChoices, BeforeValidator, Field, ValidationError, model_validator
+
+from raflora.common.validation import explained
+from raflora.worker.distributed.sharing import Asked, Said, Zero3
+
+BLOCK = "deepspeed_config"
+AUTO = "auto"
+_FEDERATIONS = ("train_batch_size", "gradient_accumulation_steps", "gradient_clipping", "optimizer", "scheduler")
+_OURS = ("AdamW", "WarmupLR")  # a constant rate after a warm-up
+_WITHOUT_EFFECT = frozenset(
+    {"steps_per_print", "wall_clock_breakdown", "memory_breakdown", "dump_state", "flops_profiler", "comms_logger"}
+    | {"tensorboard", "wandb", "comet", "csv_monitor", "checkpoint", "activation_checkpointing", "disable_allgather"}
+    | {"zero_allow_untested_optimizer", "zero_force_ds_cpu_optimizer", "prescale_gradients", "data_types"}
+    | {"gradient_predivide_factor", "communication_data_type", "sparse_gradients", "seed"}
+)
+_ANOTHER_TRAINING = frozenset(
+    {"amp", "autotuning", "compression_training", "curriculum_learning", "data_efficiency", "eigenvalue", "elasticity"}
+    | {"hybrid_engine", "pipeline", "progressive_layer_drop", "quantize_training", "sparse_attention"}
+    | {"tensor_parallel", "torch_autocast", "compile"}
+)
+_SLIP = 0.8  # how alike two keys are that are meant to be one; DeepSpeed has no two of its own that are
+_NOT_OF_THE_BASE = frozenset(
+    {"stage", "offload_optimizer", "stage3_gather_16bit_weights_on_model_save"}
+    | {"stage3_gather_fp16_weights_on_model_save"}
+)
+_OTHER_ENGINES = ("mics_shard_size", "zenflow")  # sharding by other classes of DeepSpeed than stage 3's own
+# Of accelerate's block alone: for its launcher, and in the place of sections that a file of DeepSpeed has.
+_LAUNCHERS = frozenset(
+    {"deepspeed_config_file", "zero3_init_flag", "zero3_save_16bit_model", "deepspeed_moe_layer_cls_names"}
+    | {"deepspeed_multinode_launcher", "deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_exclusion_filter"}
+)
+_OFFLOADS = {
+    f"{section}_{name}": (section, name)
+    for section in ("offload_param", "offload_optimizer")
+    for name in ("device", "nvme_path")
+}
+
+Refuse = Callable[[str], NoReturn]
+_NotAuto = BeforeValidator(lambda value: None if value == AUTO else value)
+
+
+class _Offload(Said):
+    device: Annotated[str, BeforeValidator(lambda value: str(value).lower())] = "none"
+
+
+class _Zero(Said):
+    stage: int = Field(default=0, ge=0, le=3, strict=True)
+    offload_param: _Offload = _Offload()
+    offload_optimizer: _Offload = _Offload()
+
+    @model_validator(mode="after")
+    def _is_done_here(self) -> Self:
+        if self.stage < 3 and self.offload_param.device != "none":
+            raise ValueError(f"offload_param with stage {self.stage}: only stage 3 keeps weights elsewhere; say none")
+        for key in _OTHER_ENGINES:
+            if self.others.get(key) and self.others[key] != -1:
+                raise ValueError(f"{key}: of DeepSpeed's ways to divide a model only stage 3 itself is used; drop it")
+        return self
+
+
+class _Precision(Said):
+    enabled: Annotated[bool | None, _NotAuto] = None
+
+
+class _Sections(Said):
+    zero_optimization: _Zero = _Zero()
+    bf16: _Precision = Field(default=_Precision(), validation_alias=AliasChoices("bf16", "bfloat16"))
+    fp16: _Precision = _Precision()
+    aio: dict[str, Any] = Field(default_factory=dict)
+    train_micro_batch_size_per_gpu: Annotated[int | None, Field(ge=1, strict=True), _NotAuto] = None
+
+    @model_validator(mode="after")
+    def _is_the_federations_training(self) -> Self:
+        if slip := _slip_in(self.others, _KNOWN):
+            raise ValueError(slip)
+        for key in sorted(_ANOTHER_TRAINING & self.others.keys()):
+            if not isinstance(self.others[key], dict) or self.others[key].get("enabled", True):
+                raise ValueError(f"{key}: this would be another training than the federation's; take the section out")
+        if self.bf16.enabled and self.fp16.enabled:
+            raise ValueError("bf16 and fp16 are both enabled; one of them can be trained with")
+        return self
+
+
+_KNOWN = _WITHOUT_EFFECT | _ANOTHER_TRAINING | {*_FEDERATIONS, *_Sections.model_fields}
+
+
+def sections_of(block: Mapping[str, Any], own: Mapping[str, Any], refuse: Refuse) -> Mapping[str, Any]:
+    """The sections as a file of DeepSpeed has them: `own`, if accelerate's block names one, or made from the block."""
+    if slip := _slip_in(block, _KNOWN | _LAUNCHERS | {"zero_stage", *_OFFLOADS}):
+        refuse(slip)
+    said = {key: value for key, value in block.items() if key not in _LAUNCHERS and value is not None}
+    if own and said:
+        refuse(f"{BLOCK} names a file of DeepSpeed and says {', '.join(sorted(said))} besides; leave these out")
+    zero: dict[str, Any] = {"stage": said.pop("zero_stage", 2)}
+    for key, (section, name) in _OFFLOADS.items():
+        if str(value := said.pop(key, "none")).lower() != "none":
+            zero.setdefault(section, {})[name] = value
+    return own or {"zero_optimization": zero, **said}
+
+
+def asked_of_deepspeed(sections: Mapping[str, Any], file: str, refuse: Refuse) -> Asked:
+    """What the sections of this file ask; `refuse` raises an error with a reason."""
+    try:
+        said = _Sections.model_validate(sections)
+    except ValidationError as error:
+        refuse(explained(error, "", _Sections))
+    zero, others = said.zero_optimization, said.others
+    # How stages 1 and 2 would be done has no effect; stage 3 is given all that is said of it.
+    idle = set() if zero.stage == 3 else zero.others.keys() - _NOT_OF_THE_BASE - {*_OTHER_ENGINES}
+    kept = zero.model_dump(exclude_defaults=True, exclude={*_NOT_OF_THE_BASE})
+    return Asked(
+        sharding=Zero3(kept, said.aio, file) if zero.stage == 3 else None,
+        zero_stage=zero.stage,
+        offloads_optimizer=zero.offload_optimizer.device != "none",
+        dtype="bfloat16" if said.bf16.enabled else "float16" if said.fp16.enabled else "",
+        batch_size=said.train_micro_batch_size_per_gpu,
+        federations={key: others[key] for key in _FEDERATIONS if _is_said(others.get(key, AUTO))},
+        unused=tuple(sorted((_WITHOUT_EFFECT & others.keys()) | {f"zero_optimization.{key}" for key in idle})),
+        unknown=tuple(sorted(others.keys() - _KNOWN)),
+    )
+
+
+def _slip_in(keys: Iterable[str], known: Collection[str]) -> str:
+    """What to say of a key that is nearly a known one: it would do nothing, and DeepSpeed passes over it in silence."""
+    for key in sorted({*keys} - {*known}):
+        if meant := get_close_matches(key, sorted(known), n=1, cutoff=_SLIP):
+            return f"{key}: there is no such key; did you mean {meant[0]}?"
+    return ""
+
+
+def _is_said(value: object) -> bool:
+    """Whether it is more than "auto", or what is done anyway."""
+    if isinstance(value, dict):
+        return value.get("type") not in _OURS or any(_is_said(inner) for inner in value.get("params", {}).values())
+    return bool(value != AUTO)

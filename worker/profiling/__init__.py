@@ -1,0 +1,1 @@
+"""Memory profiling that finds the LoRA rank a device can train."""

@@ -1,0 +1,129 @@
+"""Rows of JSON files: objects one a line, one after the other or in a list, and other forms of published tables."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TextIO
+
+from raflora.common.text.text_files import open_text
+from raflora.worker.readers.names import Columns
+from raflora.worker.readers.rows import DataError, Row
+
+_NEXT_VALUE = re.compile(r"[^\s,\ufeff]")  # files that were put together have a byte-order mark each
+_SHOWN = 60  # characters of what was found, in a message
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """All that an object holds, also under a name that is there twice; a database writes those of a join so."""
+    found = dict(pairs)
+    if len(found) == len(pairs):
+        return found
+    names = Columns().named(tuple(name for name, _ in pairs))
+    return dict(zip(names, (value for _, value in pairs), strict=True))
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_object)
+
+
+def json_rows(path: Path, columns: Columns) -> Iterator[Row]:
+    """Raises DataError; and what raflora.common.text.text_files raises."""
+    folder = path.parent
+    with open_text(path) as file:
+        for where, record in _found(path, file, columns):
+            if not isinstance(record, dict):
+                found = json.dumps(record, ensure_ascii=False)
+                raise DataError(f"{where}: an object with columns as keys is expected, found {found:.{_SHOWN}}")
+            yield Row(where, folder, columns.record(record))
+
+
+def _found(path: Path, file: TextIO, columns: Columns) -> Iterable[tuple[str, object]]:
+    """What should be records, and where each stands."""
+    first = next(filter(str.strip, file), "").strip()
+    is_alone = next(filter(str.strip, file), None) is None
+    file.seek(0)
+    # An object that is written over several lines begins with one that does not end it.
+    if not is_alone and not first.startswith("[") and not (first.startswith("{") and not first.endswith("}")):
+        return _in_lines(path, file)
+    found = list(_in_text(path, file.read()))
+    if len(found) != 1:
+        return found
+    (_, value) = found[0]
+    records = _records_in(path, value, columns) if isinstance(value, dict) else value
+    if not isinstance(records, list):
+        return found
+    return ((f"{path}, record {number}", record) for number, record in enumerate(records, start=1))
+
+
+def _in_lines(path: Path, file: TextIO) -> Iterator[tuple[str, object]]:
+    before = f"{path}, line "
+    for number, line in enumerate(file, start=1):
+        if line.strip():
+            try:
+                found = _DECODER.decode(line)
+            except (ValueError, RecursionError):
+                yield from _in_text(path, line.rstrip(), number)
+            else:
+                yield f"{before}{number}", found
+
+
+def _in_text(path: Path, text: str, line: int = 1) -> Iterator[tuple[str, object]]:
+    """Values that follow one another, with or without commas; the first stands in this line of the file."""
+    first, end = line, 0
+    while (begin := _NEXT_VALUE.search(text, end)) is not None:
+        line += text.count("\n", end, begin.start())
+        try:
+            value, after = _DECODER.raw_decode(text, begin.start())
+        except (ValueError, RecursionError) as error:
+            at = first + error.lineno - 1 if isinstance(error, json.JSONDecodeError) else line
+            raise DataError(f"{path}, line {at}: {_no_json(text, error)}") from None
+        yield f"{path}, line {line}", value
+        line += text.count("\n", begin.start(), after)
+        end = after
+
+
+def _no_json(text: str, error: ValueError | RecursionError) -> str:
+    if not isinstance(error, json.JSONDecodeError):
+        return f"not JSON: {error}"
+    found = text[error.pos :].partition("\n")[0][:_SHOWN]
+    return f"not JSON: {error.msg}, found {found!r}" if found else f"not JSON: {error.msg}, but the line ends"
+
+
+def _records_in(path: Path, value: dict[str, Any], columns: Columns) -> dict[str, Any] | list[Any]:
+    """The records of a file that holds one object: the object itself, unless it holds them.
+
+    What is published stands under a name of its own, or by columns, as pandas' to_json writes a table.
+    """
+    inside = list(value.values())
+    if columns.among(value):
+        return _by_columns(value, inside) or value
+    if not columns.asked or not value:
+        return value
+    match value:
+        case {"columns": list(names), "data": [[*_], *_] as rows}:  # to_json's orient="split"
+            return [dict(zip(names, cells, strict=False)) for cells in rows]
+    if all(isinstance(each, dict) and columns.among(each) for each in inside):
+        return inside
+    holding = [name for name, each in value.items() if isinstance(each, list) and each and isinstance(each[0], dict)]
+    if len(holding) > 1:
+        raise DataError(
+            f"{path}: there are records under {' and under '.join(map(repr, holding))}; write those that you mean into "
+            "a file of their own, as a list"
+        )
+    if not holding and all(isinstance(each, dict | list) for each in inside):
+        raise DataError(
+            f"{path}: one object with {', '.join(value)}; a list of records, or one a line, is expected, each an "
+            "object with columns as keys"
+        )
+    return value[holding[0]] if holding else value
+
+
+def _by_columns(value: dict[str, Any], inside: Sequence[Any]) -> list[Any]:
+    """The records of a table that is written column by column; none if it is not."""
+    first = inside[0]
+    if all(isinstance(each, dict) and each.keys() == first.keys() for each in inside):
+        return [{name: cells[key] for name, cells in value.items()} for key in first]
+    is_table = len(inside) > 1 and all(isinstance(each, list) and len(each) == len(first) for each in inside)
+    if is_table and not any(isinstance(cell, dict) for each in inside for cell in each[:1]):
+        return [dict(zip(value, cells, strict=True)) for cells in zip(*inside, strict=True)]
+    return []

@@ -1,0 +1,80 @@
+"""Rows of parquet files, column by column as they are stored."""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from raflora.common.text.text_files import what_begins
+from raflora.worker.readers.names import Columns
+from raflora.worker.readers.rows import ClassName, DataError, Row
+
+_BATCH_ROWS = 1024
+_BEGINNING_BYTES = 64
+
+
+def parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
+    """Raises DataError."""
+    import pyarrow  # noqa: PLC0415 # half a second that jsonl and csv do not need
+    from pyarrow import parquet  # noqa: PLC0415
+
+    before, folder, number = f"{path}, row ", path.parent, 0
+    try:
+        with parquet.ParquetFile(path) as file:
+            class_names = _class_names_in(file.schema_arrow.metadata or {})
+            names = columns.named(tuple(file.schema_arrow.names))
+            for batch in file.iter_batches(batch_size=_BATCH_ROWS):
+                cells = [
+                    class_named(_listed(each), class_names.get(name, ()))
+                    for name, each in zip(batch.schema.names, batch.columns, strict=True)
+                ]
+                for values in zip(*cells, strict=True):
+                    number += 1
+                    yield Row(f"{before}{number}", folder, dict(zip(names, values, strict=True)))
+    except (pyarrow.ArrowException, ValueError, OverflowError) as error:
+        with path.open("rb") as opened:
+            found = what_begins(opened.read(_BEGINNING_BYTES))
+        raise DataError(f"{path}: not a parquet file that can be read{found and f', but {found}'}: {error}") from None
+
+
+def class_named(cells: Sequence[Any], known: Sequence[str]) -> Sequence[Any]:
+    """A column with the data set's own names of its classes, if any: its numbers need not be the federation's."""
+    if not known:
+        return cells
+    return [_named(cell, known) for cell in cells]
+
+
+def _named(cell: Any, known: Sequence[str]) -> Any:
+    if isinstance(cell, list):  # one for each word of a text
+        return [_named(one, known) for one in cell]
+    return ClassName(known[cell]) if isinstance(cell, int) and 0 <= cell < len(known) else cell
+
+
+def _listed(column: Any) -> list[Any]:
+    """A column's cells. Where Python knows no such values, each is the reason: perhaps nobody asks for them."""
+    import pyarrow  # noqa: PLC0415
+
+    # Times as text, for databases have some before and after those that Python knows; and texts, which Hive and Impala
+    # store without saying that they are some. No picture's bytes are a text.
+    if pyarrow.types.is_temporal(column.type) or pyarrow.types.is_binary(column.type):
+        with suppress(pyarrow.ArrowException):
+            column = column.cast("string")
+    try:
+        return list(column.to_pylist())
+    except (pyarrow.ArrowException, ValueError, OverflowError, LookupError) as error:  # the last for a time zone
+        return [error] * len(column)
+
+
+def _class_names_in(metadata: Mapping[bytes, bytes]) -> dict[str, list[str]]:
+    """The classes' names by column, as `datasets` writes them into a parquet file."""
+    try:
+        features = json.loads(metadata[b"huggingface"])["info"]["features"]
+        inner = {column: feature.get("feature", feature) for column, feature in features.items()}  # of a list's cells
+        return {
+            column: [str(name) for name in feature["names"]]
+            for column, feature in inner.items()
+            if isinstance(feature, dict) and feature.get("_type") == "ClassLabel"
+        }
+    except (KeyError, TypeError, ValueError, AttributeError):
+        return {}  # not written by `datasets`; numbers are then the federation's

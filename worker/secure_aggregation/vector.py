@@ -1,0 +1,133 @@
+"""What this site sends in place of its update: a round's changes in words, under pads that only a sum is free of."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod, sqrt
+from pathlib import Path
+
+import numpy as np
+
+from raflora.common.lora.codec import Layout, read_module, read_tensor
+from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, to_words
+from raflora.common.secure_aggregation.roster import Roster
+from raflora.common.secure_aggregation.vectors import METERS, segment_words
+from raflora.worker.secure_aggregation.secrets import Secrets, pads_of
+
+
+@dataclass(frozen=True)
+class KeptTraining:
+    """A round's training as it lies on the disk."""
+
+    slice: Path  # as it was received
+    update: Path
+    layout: Layout  # of both
+    scaling: float
+    train_loss: float | None  # None: the site tells none
+    usual: float = 0.0  # root mean square of the changes
+    max_change: float = 0.0  # times what is usual; 0: any
+
+
+class _Changes:
+    """What the training has changed, as it leaves this site.
+
+    A coordinator that sees no update cannot clip one that is broken, so every site does that itself: each segment, and
+    what is trained beside LoRA, is taken back to what is usual if it went more than `max_change` times as far.
+    """
+
+    def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
+        self._trained = trained
+        self._taken, self._taken_beside = np.ones(trained.layout.rank), 1.0  # the share of each rank index's change
+        if trained.max_change:
+            self._clip(segments)
+        self.are_clipped = bool(min(self._taken_beside, *self._taken) < 1.0)
+
+    def of_tensor(self, name: str) -> Numbers:
+        """One that is trained beside LoRA."""
+        ended, began = (read_tensor(path, self._trained.layout, name) for path in self._paths)
+        return self._taken_beside * (ended.astype(np.float64) - began)
+
+    def of_module(self, name: str) -> tuple[Numbers, Numbers]:
+        """Of lora_A and of lora_B, which are summed without and with the site's scaling."""
+        ended, began = (read_module(path, self._trained.layout, name) for path in self._paths)
+        lora_A = ended.lora_A.astype(np.float64) - began.lora_A
+        lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
+        return self._taken[:, None] * lora_A, self._taken * lora_B
+
+    @property
+    def _paths(self) -> tuple[Path, Path]:
+        return self._trained.update, self._trained.slice
+
+    def _clip(self, segments: Sequence[tuple[int, int]]) -> None:
+        spec, squares = self._trained.layout.spec, np.zeros(self._trained.layout.rank)
+        for module in spec.modules:
+            lora_A, lora_B = self.of_module(module.name)
+            squares += np.sum(lora_A**2, axis=1) + np.sum((lora_B / self._trained.scaling) ** 2, axis=0)
+        of_index = sum(module.in_features + module.out_features for module in spec.modules)
+        of_tensors = sum(float(np.sum(self.of_tensor(tensor.name) ** 2)) for tensor in spec.tensors)
+        for low, high in segments:
+            self._taken[low:high] = self._share(float(np.sum(squares[low:high])), of_index * (high - low))
+        self._taken_beside = self._share(of_tensors, sum(prod(tensor.shape) for tensor in spec.tensors))
+
+    def _share(self, squares: float, numbers: int) -> float:
+        times = sqrt(squares / numbers) / self._trained.usual if squares else 0.0
+        return 1.0 / times if times > self._trained.max_change else 1.0
+
+
+class _Segment:
+    """One segment on its way into the file."""
+
+    def __init__(self, kept: Secrets, roster: Roster, sharers: frozenset[str], segment: int) -> None:
+        self._members = len(roster.members)
+        self._weight = roster.weights(segment)[kept.client_id]
+        self._added, self._subtracted = pads_of(kept, roster, sharers, segment)
+        self.bounds = roster.segments[segment]
+
+    def masked(self, changes: Numbers, limit: float) -> bytes:
+        """The next numbers of the segment, as they are sent."""
+        words = to_words(changes.reshape(-1), self._weight, limit=limit, members=self._members)
+        for pad in self._added:
+            pad.add_to(words)
+        for pad in self._subtracted:
+            pad.subtract_from(words)
+        return words.astype("<u2", copy=False).tobytes()
+
+
+def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> bool:
+    """Writes the vector; the same arguments give the same bytes. One module is in memory at a time.
+
+    Whether the changes were clipped.
+    """
+    spec = trained.layout.spec
+    segments = [_Segment(kept, roster, sharers, s) for s in range(roster.segments_of(roster.member(kept.client_id)))]
+    sizes = [segment_words(spec, segment.bounds) * WORD_BYTES for segment in segments]
+    ends = [sum(sizes[:place]) for place in range(len(segments))]  # where each goes on
+    trained_changes, cut, count = _Changes(trained, [segment.bounds for segment in segments]), 0, 0
+    target.unlink(missing_ok=True)  # a file that is cut to nothing and written again is flushed at once by some systems
+    with target.open("wb") as file:
+
+        def write(place: int, changes: Numbers, limit: float) -> None:
+            content = segments[place].masked(changes, limit)
+            file.seek(ends[place])
+            file.write(content)
+            ends[place] += len(content)
+
+        for tensor in spec.tensors:
+            changes = trained_changes.of_tensor(tensor.name)
+            cut, count = cut + _beyond(changes, roster.limit), count + changes.size
+            write(0, changes, roster.limit)
+        for module in spec.modules:
+            lora_A, lora_B = trained_changes.of_module(module.name)
+            cut += _beyond(lora_A, roster.limit) + _beyond(lora_B, roster.scaled_limit)
+            count += lora_A.size + lora_B.size
+            for place, segment in enumerate(segments):
+                low, high = segment.bounds
+                write(place, lora_A[low:high], roster.limit)
+                write(place, lora_B[:, low:high], roster.scaled_limit)
+        told, cut_share = trained.train_loss is not None, 1.0 if trained_changes.are_clipped else cut / count
+        for value, limit in zip((cut_share, trained.train_loss or 0.0, float(told)), METERS, strict=True):
+            write(0, np.array([value]), limit)
+    return trained_changes.are_clipped
+
+
+def _beyond(changes: Numbers, limit: float) -> int:
+    return int(np.count_nonzero(np.abs(changes) > limit))

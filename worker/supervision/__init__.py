@@ -1,0 +1,1 @@
+"""Supervision of the trainer process or a custom training script."""

@@ -1,0 +1,120 @@
+"""A federation in which every site runs training code of its own (model.task = "custom"), as the agent sees it.
+
+The script trains where else our trainer process would: the same orders go to it, under the same lease and policy.
+What of that is particular stands here; how a script joins is in worker/trainer/own. Nothing here imports torch.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+import structlog
+
+from raflora.common.errors import AdapterMismatch, ConfigError, RafloraError
+from raflora.common.lora.codec import Layout
+from raflora.common.lora.remainder import RemainderLayout
+from raflora.worker.config import CUSTOM, WorkerConfig
+from raflora.worker.context import Means, Terms
+from raflora.worker.guard import forms
+from raflora.worker.messages import Result
+from raflora.worker.supervision.process import Running
+from raflora.worker.supervision.supervisor import Result as Answer
+from raflora.worker.supervision.supervisor import TrainerProcess, tell
+from raflora.worker.trainer_protocol import End, Evaluate, RemainderFile, Request
+
+log = structlog.get_logger()
+
+
+class ScriptLeft(RafloraError):
+    """The script that called raflora.join has ended, or left its site."""
+
+    reason = "script_left"
+
+    def __init__(self, *, for_good: bool) -> None:
+        super().__init__("the script has left")
+        self.for_good = for_good  # it said so; else it may be started again
+
+
+class JoinedScript(TrainerProcess):
+    """A script that called raflora.join: it started this agent, so that nothing here starts or ends it."""
+
+    def __init__(self, max_task_seconds: float, running: Running, leaving: "asyncio.Task[bytes]") -> None:
+        """`leaving` is done when the script is gone; what it then has, if anything, says that it left for good."""
+        super().__init__(max_task_seconds)
+        self._joined = running
+        self._leaving = leaving
+
+    async def while_there(self, waiting: Coroutine[Any, Any, Answer]) -> Answer:
+        """What is waited for. Raises ScriptLeft."""
+        work = asyncio.create_task(waiting)
+        try:
+            await asyncio.wait({work, self._leaving}, return_when=asyncio.FIRST_COMPLETED)
+            if self._leaving.done():
+                raise ScriptLeft(for_good=bool(self._leaving.result()))
+            return work.result()
+        finally:
+            work.cancel()
+            await asyncio.gather(work, return_exceptions=True)
+
+    async def conclude(self, ending: End) -> None:
+        """Tells the script that nothing more will come; its end is its own matter."""
+        await tell(self._joined, ending)
+
+    async def _begin(self) -> Running:
+        if self._leaving.done():
+            raise ScriptLeft(for_good=bool(self._leaving.result()))
+        return self._joined
+
+    async def _give_up(self, running: Running, request: Request) -> None:
+        await self._interrupt(running, request)
+
+
+def check_code(config: WorkerConfig, task: str) -> None:
+    """Raises ConfigError if the federation trains otherwise than this site would."""
+    if task == CUSTOM and not config.trainer.script:
+        raise ConfigError(
+            'the federation\'s task is "custom": every site trains with code of its own, and these settings name none; '
+            'call raflora.join or raflora.federate, or set [trainer] script = "train.py" (docs/python.md)'
+        )
+    if task != CUSTOM and config.trainer.script:
+        raise ConfigError(
+            f'the federation\'s task is "{task}", which every site trains in the same way: run `raflora worker` with '
+            '[model] and [data] and no script; code of your own needs model.task = "custom" in federation.toml'
+        )
+
+
+async def hand_over(means: Means, terms: Terms, result: Result | None) -> None:
+    """Gives the site's script the last adapter, and lets it end."""
+    ending = End()
+    try:
+        if result is not None:
+            ending = End(result=await fetch_result(means, terms, result))
+    except RafloraError as error:
+        log.warning("the last adapter could not be had; the model keeps the one of its last task", why=str(error))
+    await means.trainer.conclude(ending)
+
+
+async def fetch_result(means: Means, terms: Terms, result: Result) -> Evaluate:
+    """The last adapter on this disk, as an order names it. Raises AdapterMismatch for what cannot be it."""
+    forms.check_result(result)
+    most = terms.global_rank if terms.trains_core else terms.max_rank
+    if not 1 <= result.lora_rank <= most:
+        raise AdapterMismatch(f"result: rank {result.lora_rank}; 1 to {most} is expected")
+    expected = {"slice": (result.adapter, Layout(terms.spec, result.lora_rank, terms.wire_dtype).size_bytes)}
+    if result.remainder is not None:
+        size_bytes = RemainderLayout(terms.spec, result.lora_rank, terms.global_rank).size_bytes
+        expected["remainder"] = (result.remainder, size_bytes)
+    for what, (blob, size_bytes) in expected.items():
+        if blob.size_bytes != size_bytes or size_bytes > means.config.policy.max_update_bytes:
+            raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, but is exactly {size_bytes}")
+    path, remainder = await means.slices.fetch(result.adapter), None
+    if result.remainder is not None:
+        found = await means.remainders.fetch(result.remainder)
+        remainder = RemainderFile(str(found.absolute()), terms.global_rank)
+    return Evaluate(
+        slice_path=str(path.absolute()),
+        lora_rank=result.lora_rank,
+        scaling=result.scaling,
+        wire_dtype=terms.wire_dtype.value,
+        remainder=remainder,
+    )

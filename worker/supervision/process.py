@@ -1,0 +1,201 @@
+"""A trainer that runs: how each kind of it is started, its pipes, its last words and its end.
+
+Nothing here imports torch, or knows what is said to a trainer.
+"""
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import structlog
+
+from raflora.common.errors import RafloraError
+from raflora.common.settings import SITE_VARIABLE, environment_alone, trainers_nursery
+from raflora.common.system.fork_server import through
+from raflora.common.system.processes import how_it_ended, signal_all
+from raflora.worker.config import LaunchConfig, ScriptConfig
+from raflora.worker.distributed.launch import Meeting, first_of, group_command, group_environment, launched
+from raflora.worker.trainer_protocol import MAX_LINE_BYTES
+
+DEFAULT_COMMAND = (
+    sys.executable,
+    "-P",
+    "-m",
+    "raflora.worker.trainer",
+)  # -P: what lies in the working directory is not ours
+MAX_START_SECONDS = 900.0  # of a group, until its first process speaks; a cluster's launcher may be slow
+MAX_SCRIPT_SECONDS = 6 * 3600.0  # until a script of one's own joins: it may load, and prepare, a lot first
+_REMEMBERED_LINES = 8  # of the trainer's stderr, for the message when it has died
+_LONGEST_QUOTE = 600
+_MAX_STDERR_BYTES = 64 << 10  # a longer line is passed through in pieces
+_REAP_SECONDS = 5.0
+
+log = structlog.get_logger()
+
+
+class TrainerDied(RafloraError):
+    """The trainer process ended, or no longer speaks the protocol."""
+
+    reason = "trainer_died"
+
+
+class TaskFailed(RafloraError):
+    """The trainer lives, but could not do it; `word` says why in one word ("out_of_memory")."""
+
+    reason = "task_failed"
+
+    def __init__(self, word: str, message: str) -> None:
+        super().__init__(message)
+        self.word = word
+
+
+class UploadTimedOut(TaskFailed):
+    """The coordinator did not take the update for as long as the site allows."""
+
+
+@dataclass(frozen=True)
+class Running:
+    """A running trainer, its pipes and its last words."""
+
+    stdin: asyncio.StreamWriter
+    stdout: asyncio.StreamReader
+    process: asyncio.subprocess.Process | None  # None: somebody else started it, and ends it
+    last_words: deque[str] = field(default_factory=deque)
+    listening: asyncio.Task[None] | None = None
+    is_group: bool = False
+
+    def kill(self) -> None:
+        """Ends it and everything it started: data loader workers must not outlive it."""
+        if self.process is None:
+            return
+        signal_all(self.process.pid)
+        if self.is_group:
+            # Launchers put their processes into sessions of their own. Those end with their launcher, and also
+            # where that is on another machine, as soon as the first one loses its agent.
+            self.stdin.close()
+
+    async def reap(self) -> None:
+        """Waits for its end and its last words; not for ever, as a stray child may keep the pipes open."""
+        if self.process is None or self.listening is None:
+            return
+        try:
+            async with asyncio.timeout(_REAP_SECONDS):
+                await self.process.wait()
+                await self.listening
+        except TimeoutError:
+            self.listening.cancel()
+
+    async def epitaph(self) -> str:
+        """How a trainer ended whose pipes are closed, in a sentence."""
+        if self.process is None:
+            return "the script ended, or left its site"
+        await self.reap()
+        status = self.process.returncode
+        if status is None:
+            return "trainer closed its output and went on without us"
+        return _how_it_ended(status, self.last_words)
+
+
+async def start_alone(command: Sequence[str], held: Sequence[int] = ()) -> Running:
+    """Starts one process, which speaks through its standard input and output; it keeps the descriptors `held` open."""
+    nursery = trainers_nursery() if command == DEFAULT_COMMAND else None
+    # Without the join token: the trainer runs code of the model's libraries.
+    process, last_words, listening = await _spawned(through(nursery, command), environment_alone(), held)
+    if process.stdin is None or process.stdout is None:
+        raise RuntimeError("two pipes were asked for")
+    return Running(process.stdin, process.stdout, process, last_words, listening)
+
+
+async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequence[int] = ()) -> Running:
+    """Starts the launcher and waits for the group's first process. Raises ConfigError, TrainerDied or TaskFailed."""
+    return await _start_and_meet(
+        lambda socket: group_command(launch, trainer, socket),
+        lambda _: group_environment(launch),
+        MAX_START_SECONDS,
+        held,
+    )
+
+
+async def start_script(script: ScriptConfig, launch: LaunchConfig) -> Running:
+    """Starts a site's own training code and waits until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
+    command = (sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(script.script), *script.arguments)
+    surroundings = group_environment(launch) if launch.is_group else environment_alone()
+    return await _start_and_meet(
+        lambda _: launched(launch, command) if launch.is_group else through(trainers_nursery(), command),
+        lambda socket: {**surroundings, SITE_VARIABLE: str(socket)},
+        MAX_SCRIPT_SECONDS,
+    )
+
+
+async def _start_and_meet(
+    command_for: Callable[[Path], Sequence[str]],
+    environment_for: Callable[[Path], dict[str, str]],
+    limit_seconds: float,
+    held: Sequence[int] = (),
+) -> Running:
+    """Both are made for the socket at which the trainer finds us."""
+    meeting = Meeting()
+    try:
+        await meeting.open()
+        process, last_words, listening = await _spawned(
+            command_for(meeting.path), environment_for(meeting.path), held, by_pipes=False
+        )
+        ended = asyncio.create_task(process.wait())
+        try:
+            connection = await first_of(meeting, ended, limit_seconds)
+            if connection is None:
+                await asyncio.wait({listening}, timeout=_REAP_SECONDS)
+                raise TrainerDied(_how_it_ended(process.returncode, last_words))
+        except TimeoutError:
+            signal_all(process.pid)
+            raise TaskFailed("time_limit", f"trainer: no process came within {limit_seconds:g} s") from None
+        except BaseException:
+            signal_all(process.pid)
+            raise
+        finally:
+            ended.cancel()
+        return Running(connection[1], connection[0], process, last_words, listening, is_group=True)
+    finally:
+        meeting.close()
+
+
+async def _spawned(
+    command: Sequence[str], environment: Mapping[str, str], held: Sequence[int], *, by_pipes: bool = True
+) -> tuple[asyncio.subprocess.Process, deque[str], asyncio.Task[None]]:
+    """A process in a session of its own; its last words, and who passes its words on. It may speak to us by pipes."""
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        stdin=asyncio.subprocess.PIPE if by_pipes else asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE if by_pipes else asyncio.subprocess.STDOUT,
+        limit=MAX_LINE_BYTES,
+        start_new_session=True,
+        env=environment,
+        pass_fds=tuple(held),
+    )
+    words = process.stderr or process.stdout
+    if words is None:
+        raise RuntimeError("a pipe was asked for")
+    last_words: deque[str] = deque(maxlen=_REMEMBERED_LINES)
+    return process, last_words, asyncio.create_task(_pass_through(words, last_words))
+
+
+def _how_it_ended(status: int | None, last_words: Sequence[str]) -> str:
+    if status is None:
+        return "trainer ended"
+    how = how_it_ended(status)
+    log.warning("trainer ended", how=how, last_words=" | ".join(last_words)[-_LONGEST_QUOTE:])
+    # What it wrote may hold local data; it stays in the site's log.
+    return f"trainer {how}; the worker's log has its last words"
+
+
+async def _pass_through(stderr: asyncio.StreamReader, last_words: deque[str]) -> None:
+    """Everything that the trainer writes to stderr goes to ours, as it is."""
+    while data := await stderr.read(_MAX_STDERR_BYTES):
+        text = data.decode(errors="replace")
+        sys.stderr.write(text)
+        sys.stderr.flush()
+        last_words.extend(line.strip() for line in text.splitlines() if line.strip())

@@ -1,0 +1,124 @@
+"""A Trainer that somebody has already, made to train under differential privacy; or the refusal, by name.
+
+Each step draws its records by chance, cuts the gradient of each, and adds noise. Optimizer, precision and callbacks
+stay the trainer's own.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from transformers import Trainer
+
+from raflora.worker.trainer.custom.one_by_one import OneByOne
+from raflora.worker.trainer.custom.planned import changed
+from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, shares_of
+from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
+from raflora.worker.trainer_protocol import Privacy
+
+_WHO_IS_IN_A_BATCH = ("get_train_dataloader", "_get_train_sampler")  # is decided by these methods of a Trainer
+_STEPS_IN_BACKWARD = ("lomo", "layerwise")  # in the names of optimizers that use each gradient as soon as it is there
+
+
+def check_trainer(trainer: Any) -> None:
+    """Raises NotPrivate, before anything is spent, for what no noise can cover; it says all of it, and what to do."""
+    if obstacles := list(_obstacles(trainer)):
+        raise NotPrivate(f"policy.privacy: {'; '.join(obstacles)}")
+    check_model(trainer.model)
+
+
+def _obstacles(trainer: Any) -> Iterator[str]:
+    args = trainer.args
+    if args.world_size > 1:
+        yield f"{args.world_size} processes train together, each with noise of its own; start the script as one process"
+    if trainer.accelerator.mixed_precision == "fp16":
+        yield "with fp16 the gradient of a single record is lost to rounding; set bf16=True, or neither"
+    if getattr(args, "packing", False):
+        yield "packing puts several records into one row of the data; set packing=False"
+    if getattr(trainer, "calculate_KL", False):
+        yield f"the loss {args.loss_type!r} holds each answer against another record's; choose another loss_type"
+    optimizer = str(getattr(args.optim, "value", args.optim))
+    if any(word in optimizer for word in _STEPS_IN_BACKWARD):
+        yield f"the optimizer {optimizer!r} uses gradients before there is noise on them; choose another optim"
+    for name in _WHO_IS_IN_A_BATCH:
+        if getattr(getattr(trainer, name), "__func__", None) is not getattr(Trainer, name):
+            yield f"{type(trainer).__name__}.{name} decides who is in a batch, which only chance may; do without it"
+
+
+@contextmanager
+def privately(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes = os.urandom) -> Iterator[None]:
+    """While it lasts `trainer.train()` makes the steps that the site's ledger says; without privacy it is as ever.
+
+    Raises NotPrivate.
+    """
+    if privacy is None:
+        yield
+        return
+    records = OneByOne(trainer)
+    steps = _Steps(trainer, records, Mechanism(privacy, len(records), random_bytes))
+    own = {
+        "training_step": steps.take,
+        "get_train_dataloader": lambda: [()] * privacy.steps,  # each step draws its records itself
+    }
+    plan = {
+        "max_steps": privacy.steps,
+        "gradient_accumulation_steps": 1,
+        "max_grad_norm": 0.0,  # each record's is cut already
+        "auto_find_batch_size": False,  # it would begin anew, with steps that are in no ledger
+    }
+    with changed(trainer, own), changed(trainer.args, plan):
+        yield
+    if steps.made != trainer.state.global_step:
+        raise NotPrivate(
+            f"policy.privacy: {type(trainer).__name__}.train() made {trainer.state.global_step} steps, of which "
+            f"{steps.made} went through training_step; what it does besides cannot be covered"
+        )
+
+
+class _Steps:
+    """In the place of a trainer's own training step."""
+
+    def __init__(self, trainer: Any, records: OneByOne, mechanism: Mechanism) -> None:
+        self._trainer = trainer
+        self._records = records
+        self._mechanism = mechanism
+        self.made = 0
+
+    def take(self, model: Any, _batch: Any, _num_items: Any = None) -> torch.Tensor:
+        """Leaves the gradients of one private step in the model; the records' mean loss. Raises NotPrivate."""
+        privacy = self._mechanism.privacy
+        if self.made == privacy.steps:
+            raise NotPrivate(
+                f"policy.privacy: the trainer makes more steps than are written down for this round ({self.made}); "
+                "let train() go through its data once"
+            )
+        if not self.made:
+            self._check_optimizer()
+            self._records.try_out(model)
+        self.made += 1
+        chosen = self._mechanism.draw().tolist()
+        sums = {parameter: torch.zeros_like(parameter, dtype=torch.float32) for parameter in self._records.trained}
+        losses = torch.zeros((), device=self._trainer.args.device)
+        for number in chosen:
+            gradients, loss = self._records.gradients(model, number)
+            share = shares_of(torch.nn.utils.get_total_norm(gradients.values()), privacy.clip)
+            for parameter, gradient in gradients.items():
+                counts = share.to(gradient.device)
+                sums[parameter] += torch.where(counts > 0, counts * gradient, 0.0)
+            losses += loss
+        if self.made == privacy.steps:
+            self._records.try_again(model)
+        self._mechanism.put_gradients(sums)
+        return losses / max(1, len(chosen))
+
+    def _check_optimizer(self) -> None:
+        known = set(self._records.trained)
+        for group in self._trainer.optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad and parameter not in known:
+                    raise NotPrivate(
+                        f"policy.privacy: the optimizer trains a tensor {tuple(parameter.shape)} that is not the "
+                        "model's, on which there would be no noise; make it a part of the model, or freeze it"
+                    )

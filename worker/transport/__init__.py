@@ -1,0 +1,1 @@
+"""The worker's gRPC client, transfers and retries."""

@@ -1,0 +1,413 @@
+"""The coordinator as a worker sees it: one method per RPC, values in, values out.
+
+Protobuf and gRPC stay in here. Nothing is retried in here: who holds the file resumes a broken stream.
+"""
+
+import asyncio
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Generator, Mapping
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from io import BufferedIOBase
+from typing import Any, TypeAlias, TypeVar, cast
+
+import grpc
+import grpc.aio
+
+from raflora.common.errors import CorruptTransfer, RafloraError, Unavailable
+from raflora.common.transport import byte_planes
+from raflora.common.transport.byte_planes import BadPlanes
+from raflora.common.transport.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
+from raflora.common.transport.chunk_message import Chunk, message_of, read_chunk
+from raflora.common.transport.prefetch import one_ahead
+from raflora.common.transport.reachability import ContactStep, probe
+from raflora.common.transport.transfer import CHUNK_BYTES, pieces_from
+from raflora.common.transport.wire_errors import OWN_ERROR, meaning_of
+from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
+from raflora.v1 import federation_pb2 as pb
+from raflora.v1 import federation_pb2_grpc as rpc
+from raflora.v1 import identity_pb2, identity_pb2_grpc
+from raflora.worker.auth.certificates import Issued
+from raflora.worker.config import CoordinatorAddress
+from raflora.worker.messages import (
+    Blob,
+    Enrolment,
+    Evaluation,
+    MaskedTask,
+    Outcome,
+    Place,
+    Polled,
+    Progress,
+    Task,
+    Update,
+    Welcome,
+)
+from raflora.worker.transport import wire_messages as wire
+from raflora.worker.transport.address import Addresses, tls_of
+
+POLL_SECONDS = 45.0  # the most that a coordinator grants
+MAX_CALL_BYTES = 64 << 20  # of one upload call: bounds its deadline, and lets connections be rebalanced
+_POLL_GRACE_SECONDS = 15.0
+_STREAM_SECONDS = 30.0  # a stream may take this long and then one second for every
+_SLOWEST_BYTES_PER_SECOND = 64 << 10
+_PROBE_SECONDS = 3.0  # for each step of finding out why TLS fails
+
+_SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
+
+Answer = TypeVar("Answer")
+UploadCall: TypeAlias = "grpc.aio.StreamUnaryCall[Chunk, pb.UploadAdapterResponse]"
+
+
+@dataclass(frozen=True)
+class Credentials:
+    """Who is calling."""
+
+    client_id: str
+    enrol_key: str
+    software_version: str
+    # Of this process: a second one with the same identity is told apart by it.
+    session: str = field(default_factory=lambda: secrets.token_hex(8))
+
+
+class _Line:
+    """A channel with the certificates of the moment when it was made, and how many calls are on it."""
+
+    def __init__(self, address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> None:
+        self.tls = tls.read() if isinstance(tls, Tls) else tls
+        self.channel = client_channel(address, self.tls, keepalive)
+        self.federation = rpc.FederationServiceStub(self.channel)
+        # The two streams of chunks, as the stub has them but for protobuf's copies.
+        self.upload_adapter = self.channel.stream_unary(
+            f"/{_SERVICE}/UploadAdapter",
+            request_serializer=message_of,
+            response_deserializer=pb.UploadAdapterResponse.FromString,
+        )
+        self.download_adapter = self.channel.unary_stream(
+            f"/{_SERVICE}/DownloadAdapter",
+            request_serializer=pb.DownloadAdapterRequest.SerializeToString,
+            response_deserializer=wire.download_chunk_of,
+        )
+        self.identity = identity_pb2_grpc.IdentityServiceStub(self.channel)
+        self.calls = 0
+        self.is_replaced = False
+
+
+class CoordinatorClient:
+    """One connection to one coordinator, opened at the first call; of several to the next as soon as one is away.
+
+    Every method has a deadline and raises a class of raflora.common.errors: Unavailable if nobody answered,
+    otherwise what the coordinator said. A `join_token` is shown instead of what the settings name.
+    """
+
+    def __init__(self, where: CoordinatorAddress, who: Credentials, *, join_token: Pem | None = None) -> None:
+        self._addresses = Addresses(where.address)
+        self._software_version = who.software_version
+        self._me = {"client_id": who.client_id, "enrol_key": who.enrol_key}
+        self._session = who.session
+        self._rpc_seconds = where.rpc_timeout_seconds
+        self.wants_planes = where.encoding == "byte-planes"  # for this site fewer bytes are what matters
+        self._number_bytes = 0  # on the wire, if the coordinator reads byte planes; 0: chunks are sent as they are
+        self._wire_dtype = ""
+        self._tls = join_token or tls_of(where)
+        self._line = _Line(self.address, self._tls, self._addresses.keepalive)
+
+    @property
+    def address(self) -> str:
+        """Of the coordinator that is asked now."""
+        return self._addresses.current
+
+    @property
+    def client_id(self) -> str:
+        """Who is calling."""
+        return self._me["client_id"]
+
+    @property
+    def papers(self) -> Pem | None:
+        """What this side shows and trusts; None: in the clear."""
+        return self._line.tls
+
+    async def close(self) -> None:
+        """Ends the connection."""
+        await self._line.channel.close()
+
+    async def reconnect(self) -> None:
+        """Makes further calls with what the certificate files hold now; those in progress end where they began.
+
+        Raises ConfigError, and goes on as before, if the files cannot be read.
+        """
+        before, self._line = self._line, _Line(self.address, self._tls, self._addresses.keepalive)
+        before.is_replaced = True
+        if not before.calls:
+            await before.channel.close()
+
+    async def enrol(self, request: bytes, worker: str) -> Issued:
+        """The first certificate for this signing request. Raises BadJoinToken."""
+        message = identity_pb2.EnrolRequest(signing_request=request, worker=worker)
+        answer = await self._answer(self._line.identity.Enrol(message, timeout=self._rpc_seconds))
+        return Issued(answer.certificate, answer.authority)
+
+    async def renew(self, request: bytes) -> Issued:
+        """The next certificate. Raises Revoked, NotAuthenticated."""
+        message = identity_pb2.RenewRequest(signing_request=request)
+        answer = await self._answer(self._line.identity.Renew(message, timeout=self._rpc_seconds))
+        return Issued(answer.certificate, answer.authority)
+
+    async def handshake(self, *, is_joining: bool = True) -> Welcome:
+        """Agrees on a protocol; tells what to load. Raises ProtocolTooOld.
+
+        Who is joining is shown to the operator as loading until it has joined.
+        """
+        request = pb.HandshakeRequest(
+            protocol_min=PROTOCOL_OLDEST,
+            protocol_max=PROTOCOL,
+            software_version=self._software_version,
+            client_id=self._me["client_id"] if is_joining else "",
+        )
+        answer = await self._answer(self._line.federation.Handshake(request, timeout=self._rpc_seconds))
+        return wire.welcome_of(answer)
+
+    async def join(self, enrolment: Enrolment) -> Place:
+        """Enrols. Raises BaseModelMismatch, SpecMismatch, IdentityConflict, Evicted."""
+        request = wire.join_request(enrolment, self._me, self._software_version)
+        answer = await self._answer(self._line.federation.Join(request, timeout=self._rpc_seconds))
+        self._wire_dtype = answer.wire_dtype
+        return wire.place_of(answer)
+
+    async def poll_task(self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False) -> Polled:
+        """Waits for work."""
+        request = pb.PollTaskRequest(
+            **self._me, wait_seconds=wait_seconds, session=self._session, wants_result=wants_result
+        )
+        answer = await self._answer(self._line.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS))
+        tasks = (wire.task_of(answer.task),) if answer.HasField("task") else ()
+        return Polled(tasks, answer.finished, answer.status_sentence, wire.result_of(answer))
+
+    async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
+        """Renews a lease; False: stop the work."""
+        request = pb.HeartbeatRequest(
+            **self._me,
+            lease_token=lease_token,
+            session=self._session,
+            progress=pb.Progress(
+                activity=progress.activity,
+                step=progress.step,
+                total_steps=progress.total_steps,
+                train_loss=progress.train_loss,
+                waiting_seconds=progress.waiting_seconds,
+            ),
+        )
+        answer = await self._answer(self._line.federation.Heartbeat(request, timeout=self._rpc_seconds))
+        return answer.directive != pb.LEASE_DIRECTIVE_STOP
+
+    async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
+        """The blob's bytes from an offset; may break off with Unavailable anywhere. Close the iterator.
+
+        Raises CorruptTransfer for a chunk that cannot be decoded.
+        """
+        encodings = [pb.CONTENT_ENCODING_BYTE_PLANES] if self.wants_planes else []
+        request = pb.DownloadAdapterRequest(**self._me, digest=blob.digest, offset=offset, encodings=encodings)
+        async with self._calling() as line:
+            call = line.download_adapter(request, timeout=_stream_seconds(blob.size_bytes - offset))
+            try:
+                async for chunk in call:
+                    if chunk is None:  # all that gRPC says of a message that `download_chunk_of` raised for
+                        raise CorruptTransfer(f"rank slice {blob.digest[:12]}: a message that cannot be parsed")
+                    yield await asyncio.to_thread(chunk.plain) if chunk.is_planes else chunk.data
+            except BadPlanes as error:
+                raise CorruptTransfer(f"rank slice {blob.digest[:12]}: a chunk in byte planes: {error}") from None
+            finally:
+                call.cancel()
+
+    async def locate(self, blob: Blob, offset: int) -> tuple[list[str], int]:
+        """Where the blob can be read past the coordinator, from an offset, and the size of a piece. ProtocolTooOld."""
+        request = pb.LocateAdapterRequest(**self._me, digest=blob.digest, offset=offset)
+        answer = await self._answer(self._line.federation.LocateAdapter(request, timeout=self._rpc_seconds))
+        return list(answer.addresses), answer.piece_bytes
+
+    async def begin_upload(self, lease_token: int, blob: Blob) -> int:
+        """Announces an upload; the number of bytes that are durable already."""
+        request = pb.BeginUploadRequest(**self._me, lease_token=lease_token, blob=wire.blob(blob))
+        answer = await self._answer(self._line.federation.BeginUpload(request, timeout=self._rpc_seconds))
+        is_understood = pb.CONTENT_ENCODING_BYTE_PLANES in answer.encodings
+        self._number_bytes = wire.number_bytes_of(self._wire_dtype) if self.wants_planes and is_understood else 0
+        return answer.committed_bytes
+
+    async def collect(self, blob: Blob) -> tuple[int, list[str], int]:
+        """Has the coordinator take an announced upload from the object store. Raises ProtocolTooOld.
+
+        Returns the number of bytes that are durable, where the next pieces may be put, and the size of a piece.
+        """
+        request = pb.CollectUploadRequest(**self._me, digest=blob.digest)
+        seconds = _stream_seconds(min(blob.size_bytes, MAX_CALL_BYTES))
+        answer = await self._answer(self._line.federation.CollectUpload(request, timeout=seconds))
+        return answer.committed_bytes, list(answer.addresses), answer.piece_bytes
+
+    async def upload(self, blob: Blob, offset: int, source: BufferedIOBase) -> int:
+        """Streams at most MAX_CALL_BYTES from a file that stands at this offset of the blob.
+
+        Returns the number of bytes that are durable afterwards.
+        Raises WrongOffset with the right one, CorruptTransfer if everything must come again.
+        """
+        metadata = (
+            ("raflora-client-id", self._me["client_id"]),
+            ("raflora-enrol-key", self._me["enrol_key"]),
+            ("raflora-digest", blob.digest),
+            ("raflora-offset", str(offset)),
+        )
+        seconds = _stream_seconds(min(blob.size_bytes - offset, MAX_CALL_BYTES))
+        async with self._calling() as line:
+            call = line.upload_adapter(metadata=metadata, timeout=seconds)
+            ending = Ending(call)
+            try:
+                await write(call, chunks_to_send(source, offset, MAX_CALL_BYTES, self._number_bytes))
+                return (await call).committed_bytes
+            except grpc.aio.AioRpcError as error:
+                raise ending.told or error from None
+            finally:
+                call.cancel()
+
+    async def submit_update(self, update: Update) -> Outcome:
+        """Commits an uploaded update; repeating it changes nothing."""
+        request = pb.SubmitUpdateRequest(
+            **self._me,
+            lease_token=update.task.lease_token,
+            round=update.task.round,
+            attempt=update.task.attempt,
+            blob=wire.blob(update.blob),
+            slice_digest=update.task.adapter.digest,
+            num_examples=update.num_examples,
+            metrics=update.metrics,
+            training_seconds=update.training_seconds,
+        )
+        answer = await self._answer(self._line.federation.SubmitUpdate(request, timeout=self._rpc_seconds))
+        return wire.outcome_of(answer.outcome)
+
+    async def answer_step(self, task: Task, asked: MaskedTask, content: bytes) -> Outcome:
+        """Answers a step of a masked round; repeating it changes nothing."""
+        request = wire.answer_to(task, asked, content)
+        request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
+        answer = await self._answer(self._line.federation.AnswerStep(request, timeout=self._rpc_seconds))
+        return wire.outcome_of(answer.outcome)
+
+    async def submit_evaluation(self, evaluation: Evaluation) -> Outcome:
+        """Commits an evaluation; repeating it changes nothing."""
+        request = pb.SubmitEvaluationRequest(
+            **self._me,
+            lease_token=evaluation.task.lease_token,
+            round=evaluation.task.round,
+            attempt=evaluation.task.attempt,
+            slice_digest=evaluation.task.adapter.digest,
+            num_examples=evaluation.num_examples,
+            metrics=evaluation.metrics,
+        )
+        answer = await self._answer(self._line.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
+        return wire.outcome_of(answer.outcome)
+
+    async def fail_task(self, lease_token: int, reason: str, message: str, *, is_upload: bool = False) -> bool:
+        """Gives a task back; whether this client may be given it again. `is_upload`: nobody took the update in time."""
+        request = pb.FailTaskRequest(
+            **self._me,
+            lease_token=lease_token,
+            reason=reason,
+            message=message,
+            upload_timed_out=is_upload,
+        )
+        return (await self._answer(self._line.federation.FailTask(request, timeout=self._rpc_seconds))).will_retry
+
+    async def report_gain(self, shares: Mapping[str, float], kept: str) -> None:
+        """Tells what the federation gained this site. Raises ProtocolTooOld where the coordinator is older."""
+        request = wire.gain_request(shares, kept)
+        request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
+        await self._answer(self._line.federation.ReportGain(request, timeout=self._rpc_seconds))
+
+    async def leave(self, timeout_seconds: float, reason: str = "") -> None:
+        """Leaves the federation, or says why this site does not come in."""
+        request = pb.LeaveRequest(**self._me, reason=reason)
+        await self._answer(self._line.federation.Leave(request, timeout=timeout_seconds))
+
+    async def _answer(self, call: Awaitable[Answer]) -> Answer:
+        """The answer to a call that was just made."""
+        async with self._calling():
+            return await call
+
+    @asynccontextmanager
+    async def _calling(self) -> AsyncIterator[_Line]:
+        """The present line; a replaced one is closed by the last call on it. Statuses come out as our errors."""
+        line = self._line
+        line.calls += 1
+        try:
+            yield line
+        except grpc.aio.AioRpcError as error:
+            meant = await self._meaning_of(error, line)
+            if isinstance(meant, Unavailable) and self._addresses.has_others and line is self._line:
+                self._addresses.go_on()
+                await self.reconnect()
+            raise meant from None
+        finally:
+            line.calls -= 1
+            if line.is_replaced and not line.calls:
+                await line.channel.close()
+
+    async def _meaning_of(self, error: grpc.aio.AioRpcError, line: _Line) -> RafloraError:
+        trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
+        meant = meaning_of(error.code().name, error.details() or "no details", trailing, self.address)
+        if REASON_KEY in trailing or not isinstance(meant, Unavailable) or proxy_for(self.address):
+            return meant
+        # gRPC says little about certificates, and nothing about one of ours that the other side does not like. In the
+        # clear only a connection that was closed is worth a look: the other side may want TLS.
+        if line.tls is not None or str(meant).endswith(("connection closed", "connection reset")):
+            found = await asyncio.to_thread(probe, self.address, line.tls, _PROBE_SECONDS)
+            if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:
+                return Unavailable(f"coordinator {self.address} cannot be reached: {found.cause}")
+        return meant
+
+
+def _stream_seconds(size_bytes: int) -> float:
+    return _STREAM_SECONDS + size_bytes / _SLOWEST_BYTES_PER_SECOND
+
+
+def chunks_to_send(source: BufferedIOBase, offset: int, most_bytes: int, number_bytes: int) -> Generator[Chunk]:
+    """At most so many bytes of a file that stands at the offset; as byte planes if numbers have `number_bytes`."""
+    for chunk in pieces_from(partial(read_chunk, source), offset, CHUNK_BYTES, most_bytes):
+        planes = byte_planes.encode(chunk.data, number_bytes) if number_bytes else None
+        yield chunk if planes is None else Chunk(planes, is_planes=True)
+
+
+class Ending:
+    """The status that an upload was ended with.
+
+    If a chunk is being written at that moment, gRPC puts an error of its own in the place of the status, before or
+    after it has come. A done callback sees both.
+    """
+
+    def __init__(self, call: UploadCall) -> None:
+        self.told: grpc.aio.AioRpcError | None = None
+        call.add_done_callback(self._note)
+
+    def _note(self, call: UploadCall) -> None:
+        code, details = _at_once(call.code()), _at_once(call.details())
+        if (code, details) != (grpc.StatusCode.INTERNAL, OWN_ERROR):
+            metadata = _at_once(call.initial_metadata()), _at_once(call.trailing_metadata())
+            self.told = grpc.aio.AioRpcError(code, *metadata, details)
+
+
+def _at_once(known: Coroutine[Any, Any, Answer]) -> Answer:
+    """What a coroutine returns that has nothing to wait for: in the next turn of the event loop it may be another."""
+    try:
+        known.send(None)
+    except StopIteration as end:
+        return cast(Answer, end.value)
+    raise AssertionError("gRPC waits for the status of a call that is done")
+
+
+async def write(call: UploadCall, chunks: Generator[Chunk]) -> None:
+    """Writes the chunks, or as many as come through until the call is over (its status then says why)."""
+    # write() and not an iterator: an iterator that fails looks like our own cancellation.
+    async with aclosing(one_ahead(chunks)) as pieces:
+        async for chunk in pieces:
+            try:
+                await call.write(chunk)
+            except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
+                return
+    await call.done_writing()

@@ -1,0 +1,136 @@
+"""Adapters and updates travel through the federation's object store, if this site allows it, or the coordinator.
+
+Whatever goes wrong with the store, the rest goes through the coordinator from the same offset on. Who reads checks the
+digest.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import structlog
+
+from raflora.common.errors import ProtocolTooOld, RafloraError, TooBusy
+from raflora.common.transport.prefetch import one_ahead
+from raflora.worker.messages import Blob
+from raflora.worker.transport.client import CoordinatorClient
+from raflora.worker.transport.presigned_urls import Piece, StoreFailed, put_piece, read_piece
+
+REST_SECONDS = 30.0  # after a failure, before the store is tried again; after each further one twice as long
+MAX_REST_SECONDS = 600.0
+
+log = structlog.get_logger()
+
+
+class Transfers:
+    """One for a worker's life: it remembers that the store did not answer."""
+
+    def __init__(self, client: CoordinatorClient, store: str) -> None:
+        """`store` is the only origin that is ever asked; empty: none."""
+        self._client = client
+        self._store = store.lower().rstrip("/")
+        self._rests_until, self._rest_seconds = 0.0, REST_SECONDS
+        self._read = ""  # what came from the store last: whoever wants it anew has found it damaged
+        self._said = ""
+
+    @property
+    def address(self) -> str:
+        """Of the coordinator."""
+        return self._client.address
+
+    async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
+        """As CoordinatorClient.download. Close the iterator."""
+        is_suspect = blob.digest == self._read and not offset
+        if self._is_open and not is_suspect:
+            try:
+                async with aclosing(self._from_store(blob, offset)) as chunks:
+                    async for chunk in chunks:
+                        offset += len(chunk)
+                        yield chunk
+            except (StoreFailed, ProtocolTooOld, TooBusy) as error:
+                self._fall_back(error)
+        if offset < blob.size_bytes:
+            async with aclosing(self._client.download(blob, offset)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+
+    async def upload(self, path: Path, blob: Blob, committed_bytes: int) -> int:
+        """As much of an announced upload as the store takes; how many bytes are durable at the coordinator then."""
+        if not self._is_open or self._client.wants_planes:
+            return committed_bytes
+        try:
+            return await self._into_store(path, blob)
+        except (StoreFailed, ProtocolTooOld, TooBusy) as error:
+            self._fall_back(error)
+        return committed_bytes
+
+    async def _into_store(self, path: Path, blob: Blob) -> int:
+        before = -1
+        while True:
+            committed, addresses, piece_bytes = await self._client.collect(blob)
+            if committed >= blob.size_bytes or not addresses or not piece_bytes:
+                return committed
+            if committed <= before:
+                raise StoreFailed("the coordinator does not find there what was put")
+            before = committed
+            starts = range(committed - committed % piece_bytes, blob.size_bytes, piece_bytes)
+            for offset, address in zip(starts, addresses, strict=False):
+                self._check(address)
+                piece = Piece(path, offset, min(piece_bytes, blob.size_bytes - offset))
+                try:
+                    await asyncio.to_thread(put_piece, address, piece)
+                except StoreFailed:
+                    if offset == starts[0]:
+                        raise
+                    break  # the addresses may have ended; there are new ones
+                finally:
+                    piece.is_over.set()
+
+    @property
+    def _is_open(self) -> bool:
+        return bool(self._store) and time.monotonic() >= self._rests_until
+
+    def _fall_back(self, error: RafloraError) -> None:
+        if not isinstance(error, TooBusy):  # that passes by itself
+            self._rests_until = time.monotonic() + self._rest_seconds
+            self._rest_seconds = min(2 * self._rest_seconds, MAX_REST_SECONDS)
+        sentence = "adapters and updates go through the coordinator, not through its object store"
+        self._say(log.warning, sentence, why=str(error))
+
+    def _go_past(self) -> None:
+        self._rest_seconds = REST_SECONDS
+        what = "adapters come from" if self._client.wants_planes else "adapters and updates go through"
+        self._say(log.info, f"{what} the object store", store=self._store)
+
+    async def _from_store(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
+        while offset < blob.size_bytes:
+            addresses, piece_bytes = await self._client.locate(blob, offset)
+            if not addresses or not piece_bytes:
+                return  # made by another process, or the federation has no store
+            self._read, began_at = blob.digest, offset
+            try:
+                for address in addresses:
+                    self._check(address)
+                    left = min(blob.size_bytes - offset, piece_bytes - offset % piece_bytes)
+                    async with aclosing(one_ahead(read_piece(address, offset % piece_bytes, left))) as chunks:
+                        async for chunk in chunks:
+                            offset += len(chunk)
+                            yield chunk
+            except StoreFailed:
+                if offset == began_at:
+                    raise
+                # The addresses may have ended; there are new ones.
+        self._go_past()
+
+    def _check(self, address: str) -> None:
+        parts = urlsplit(address)
+        if (found := f"{parts.scheme}://{parts.netloc}".lower()) != self._store:
+            raise StoreFailed(f"they lie at {found[:200]!r}, but coordinator.store allows {self._store}")
+
+    def _say(self, tell: Callable[..., None], sentence: str, **more: str) -> None:
+        if sentence != self._said:
+            tell(sentence, **more)
+        self._said = sentence
