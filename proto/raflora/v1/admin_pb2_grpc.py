@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AdminServiceStub(object):
-    """The operator's levers.
+    """The calls with which an operator controls a running federation.
     """
 
     def __init__(self, channel):
@@ -73,53 +73,54 @@ class AdminServiceStub(object):
 
 
 class AdminServiceServicer(object):
-    """The operator's levers.
+    """The calls with which an operator controls a running federation.
     """
 
     def Pause(self, request, context):
-        """Opens no further round; the open one goes on.
+        """Stops new rounds from opening. The open round continues.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resume(self, request, context):
-        """Takes a pause back.
+        """Resumes a paused federation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseRound(self, request, context):
-        """Closes the open round now with the updates that are here.
+        """Closes the open round now, with the updates that have arrived.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AbortRound(self, request, context):
-        """Throws the open round's updates away and opens it anew.
+        """Discards the updates of the open round and reopens it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EvictClient(self, request, context):
-        """Shuts a client out; its update of the open round is dropped.
+        """Excludes a client from the federation and drops its update from the open round.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetClientRank(self, request, context):
-        """Grants a client another rank from the next round on.
+        """Grants a client a different rank, starting with the next round.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveSite(self, request, context):
-        """Takes a site out for good: deletes what no published adapter is made of, and says what remains.
+        """Removes a site permanently. Deletes its data, except for what is part of a published adapter, and reports what
+        remains.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,7 +173,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService(object):
-    """The operator's levers.
+    """The calls with which an operator controls a running federation.
     """
 
     @staticmethod

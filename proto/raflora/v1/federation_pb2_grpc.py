@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class FederationServiceStub(object):
-    """The worker's side of a federation.
+    """The calls that a worker makes to take part in a federation.
     """
 
     def __init__(self, channel):
@@ -118,18 +118,18 @@ class FederationServiceStub(object):
 
 
 class FederationServiceServicer(object):
-    """The worker's side of a federation.
+    """The calls that a worker makes to take part in a federation.
     """
 
     def Handshake(self, request, context):
-        """Agrees on a protocol version and tells a worker what it must load before it can join.
+        """Negotiates the protocol version and tells the worker which model to load before it joins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """Enrols a client with its rank profile; repeating it changes nothing but the profile.
+        """Registers a client with its rank profile. Repeating the call only updates the profile.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -150,85 +150,86 @@ class FederationServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DownloadAdapter(self, request, context):
-        """Streams the bytes of the caller's rank slice from an offset.
+        """Streams the caller's rank slice or remainder, starting at an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LocateAdapter(self, request, context):
-        """Tells where the caller's rank slice can be read past the coordinator.
+        """Returns presigned URLs for downloading the caller's rank slice directly from the object store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginUpload(self, request, context):
-        """Announces an upload; answers how much of it is already durable.
+        """Announces an upload and returns how many of its bytes are already durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UploadAdapter(self, request_iterator, context):
-        """Streams bytes; the metadata keys "raflora-client-id", "raflora-enrol-key", "raflora-digest" and
-        "raflora-offset" say whose, of what and from where.
+        """Streams the bytes of an upload. The metadata keys "raflora-client-id", "raflora-enrol-key", "raflora-digest" and
+        "raflora-offset" identify the client, the blob and the starting offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CollectUpload(self, request, context):
-        """Has the coordinator take an announced upload from the federation's object store; tells where its next pieces go.
+        """Makes the coordinator read an announced upload from the object store, and returns presigned URLs for the next
+        pieces.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def QueryUpload(self, request, context):
-        """Asks how much of an upload is durable.
+        """Returns how many bytes of an upload are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SubmitUpdate(self, request, context):
-        """Commits an uploaded update to the open round: small, idempotent, durable before it is answered.
+        """Commits an uploaded update to the open round. The call is idempotent, and durable before it returns.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AnswerStep(self, request, context):
-        """Answers one of the small steps of a masked round, likewise.
+        """Submits the response to a secure aggregation step. The call is idempotent, and durable before it returns.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SubmitEvaluation(self, request, context):
-        """Commits the result of an evaluation task, likewise.
+        """Commits the result of an evaluation task. The call is idempotent, and durable before it returns.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FailTask(self, request, context):
-        """Gives a task back with the reason why it could not be done.
+        """Reports that a task could not be completed, and why.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportGain(self, request, context):
-        """Tells what the federation gained the site, if its policy allows that.
+        """Reports what the site gained over local-only training, if the site policy allows that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Leaves the federation; the client may join again.
+        """Leaves the federation. The client may join again later.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -326,7 +327,7 @@ def add_FederationServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FederationService(object):
-    """The worker's side of a federation.
+    """The calls that a worker makes to take part in a federation.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class IdentityServiceStub(object):
-    """Issues certificates. Served only by a coordinator that has an authority of its own.
+    """Issues certificates. Only a coordinator with a built-in certificate authority offers this service.
     """
 
     def __init__(self, channel):
@@ -48,18 +48,18 @@ class IdentityServiceStub(object):
 
 
 class IdentityServiceServicer(object):
-    """Issues certificates. Served only by a coordinator that has an authority of its own.
+    """Issues certificates. Only a coordinator with a built-in certificate authority offers this service.
     """
 
     def Enrol(self, request, context):
-        """Turns a join token's certificate into the worker's own. Repeating it with the same key is harmless.
+        """Exchanges the certificate in a join token for the worker's own. It is safe to retry with the same key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """A fresh certificate for the caller's own key.
+        """Issues a new certificate for the caller's existing key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +87,7 @@ def add_IdentityServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class IdentityService(object):
-    """Issues certificates. Served only by a coordinator that has an authority of its own.
+    """Issues certificates. Only a coordinator with a built-in certificate authority offers this service.
     """
 
     @staticmethod

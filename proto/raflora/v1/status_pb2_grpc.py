@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class StatusServiceStub(object):
-    """Read-only; never changes anything.
+    """Read-only access to the state of a federation.
     """
 
     def __init__(self, channel):
@@ -63,39 +63,39 @@ class StatusServiceStub(object):
 
 
 class StatusServiceServicer(object):
-    """Read-only; never changes anything.
+    """Read-only access to the state of a federation.
     """
 
     def GetStatus(self, request, context):
-        """The federation as it stands.
+        """Returns the current status of the federation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchStatus(self, request, context):
-        """The same, again after each change, at most twice a second, at least every ten seconds.
+        """Streams the status after each change, at most twice a second and at least every ten seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRounds(self, request, context):
-        """Finished rounds, oldest first.
+        """Lists the finished rounds, oldest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListClients(self, request, context):
-        """Every client that ever joined, by id.
+        """Lists every client that has ever joined, sorted by ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchAdapter(self, request, context):
-        """Streams the published adapter cut to a rank, as safetensors bytes.
+        """Streams the published adapter, truncated to a rank, as safetensors bytes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -138,7 +138,7 @@ def add_StatusServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StatusService(object):
-    """Read-only; never changes anything.
+    """Read-only access to the state of a federation.
     """
 
     @staticmethod
