@@ -21,13 +21,13 @@ from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.merging import report_from_json
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
+from raflora.simulation.clients.torch_work import TorchWork, load_work
+from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare
+from raflora.simulation.engine.play import play
 from raflora.simulation.experiment import Arm, ExperimentConfig
-from raflora.simulation.local_work import LocalTask, LocalUpdate
-from raflora.simulation.play import play
-from raflora.simulation.prepare import Files, PreparedExperiment, prepare
 from raflora.simulation.results import read_results
 from raflora.simulation.schedule import first_plans
-from raflora.simulation.torch_work import TorchWork, load_work
 
 BROKEN = "client-0000"
 FACTOR = np.float32(1000)

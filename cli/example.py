@@ -27,7 +27,7 @@ def digits(
     if (sample_for is None) == (clients is None):
         raise ConfigError("raflora digits: give --sample-for NAME or --clients N, one of the two")
     try:
-        from raflora.simulation import digits as example  # noqa: PLC0415 - needs an extra
+        from raflora.simulation.data import digits as example  # noqa: PLC0415 - needs an extra
 
         task = example.digits_task()
     except ModuleNotFoundError as error:

@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
-import raflora.simulation.preload  # noqa: F401 - before those that bring transformers and PEFT
-from raflora.simulation.digits import BASE_FOLDER
+import raflora.simulation.executors.preload  # noqa: F401 - before those that bring transformers and PEFT
+from raflora.simulation.data.digits import BASE_FOLDER
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.quiet import silence_libraries

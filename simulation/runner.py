@@ -18,15 +18,15 @@ from typing import Protocol
 from raflora.common.errors import ConfigError, RafloraError, StateInUse
 from raflora.common.system.durable import write_durably
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
-from raflora.simulation.crew import Crew, Encoded, OrderFailed, Prepare, Ready
+from raflora.simulation.engine.run import RunProgress, settings_of
+from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
+from raflora.simulation.executors.materials import RunPlace, material_of
+from raflora.simulation.executors.pool import Fleet, NodeView
+from raflora.simulation.executors.run_processes import Crew, Encoded, OrderFailed, Prepare, Ready
+from raflora.simulation.executors.run_threads import SpreadCrew
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.materials import RunPlace, material_of
 from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results
-from raflora.simulation.run import RunProgress, settings_of
-from raflora.simulation.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
 from raflora.simulation.schedule import Choice, RunPlan, best_plans, choices_of, first_plans, twin_of, untuned_plans
-from raflora.simulation.spread.crew import SpreadCrew
-from raflora.simulation.spread.pool import Fleet, NodeView
 
 EXPERIMENT_FILE = "experiment.json"
 WRITE_SECONDS = 30.0  # between two writings of the merged tables, which grow with every run

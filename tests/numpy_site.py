@@ -20,9 +20,7 @@ from raflora.coordinator.config import BaseModelConfig
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.contents import Contents
-from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.local_work import (
+from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
     Judged,
@@ -31,9 +29,11 @@ from raflora.simulation.local_work import (
     LocalUpdate,
     WorkDiverged,
 )
-from raflora.simulation.partition import Indices
+from raflora.simulation.data.contents import Contents
+from raflora.simulation.data.partition import Indices
+from raflora.simulation.engine.run import Material, RunProgress, play_on
+from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunKey
-from raflora.simulation.run import Material, RunProgress, play_on
 from raflora.simulation.schedule import RunPlan
 
 CLASSES, FEATURES = 8, 10
@@ -43,7 +43,7 @@ CONTENTS = Contents(train_examples="7ea1" * 16, test_examples="7e57" * 16, base_
 
 
 class NumpyWork:
-    """See raflora.simulation.local_work.LocalWork."""
+    """See raflora.simulation.clients.local_work.LocalWork."""
 
     spec = SPEC
     base_model_digest = DIGEST

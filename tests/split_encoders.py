@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from tiny_models import save_bert
 from transformers import AutoModel, AutoTokenizer
 
-from raflora.simulation.encoder import Features, SplitEncoder, features_of, load_encoder, write_base
-from raflora.simulation.prepare import FeatureExamples
+from raflora.simulation.data.encoder import Features, SplitEncoder, features_of, load_encoder, write_base
+from raflora.simulation.data.prepare import FeatureExamples
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer_protocol import ModelOrder

@@ -144,7 +144,7 @@ def test_the_table_catches_a_common_that_imports_anything_of_ours() -> None:
         ("cli/one_machine/demo.py", "from transformers import Trainer"),
         ("coordinator/engine.py", "import grpc.aio"),
         ("worker/agent.py", "import grpc"),
-        ("simulation/run.py", "from grpc_health.v1 import health"),
+        ("simulation/engine/run.py", "from grpc_health.v1 import health"),
         ("coordinator/engine.py", "from raflora.v1 import status_pb2"),
         ("worker/agent.py", "from google.protobuf.message import Message"),
     ],
@@ -157,7 +157,7 @@ def test_a_library_in_the_wrong_file_is_caught(path: str, line: str) -> None:
     ("path", "line"),
     [
         ("worker/trainer/model/adapter.py", "import torch"),
-        ("simulation/run.py", "import datasets"),
+        ("simulation/engine/run.py", "import datasets"),
         ("coordinator/servicers/status.py", "import grpc.aio"),
         ("coordinator/server.py", "from raflora.v1 import status_pb2"),
     ],

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from raflora.simulation.data.population import make_population
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.population import make_population
 
 RANK, BATCH, RATE, SEED = 8, 10, 4e-3, 0
 
@@ -39,7 +39,7 @@ def experiment_of(setting: Setting) -> ExperimentConfig:
 
 def write_material(setting: Setting, folder: Path) -> None:
     """Pictures, labels, whose they are, and the base model's folder."""
-    from raflora.simulation.prepare import Files, prepare  # noqa: PLC0415 - torch, which our turn loads once, elsewhere
+    from raflora.simulation.data.prepare import Files, prepare  # noqa: PLC0415 - torch, which our turn loads once, elsewhere
 
     experiment = experiment_of(setting)
     prepared = prepare(experiment, Files(folder, folder / "cache", folder / "base"), lambda *_: None)

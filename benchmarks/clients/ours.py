@@ -17,12 +17,12 @@ from raflora.cli.studies.screen import SimulationScreen
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.materials import RunPlace
+from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.pool import Fleet
+from raflora.simulation.executors.process_backend import LocalFleet
+from raflora.simulation.executors.ray_backend import RayFleet
 from raflora.simulation.runner import run_experiment
 from raflora.simulation.schedule import first_plans
-from raflora.simulation.spread.on_processes import LocalFleet
-from raflora.simulation.spread.on_ray import RayFleet
-from raflora.simulation.spread.pool import Fleet
 
 _STORE_BYTES = 100_000_000
 

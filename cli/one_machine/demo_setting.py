@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raflora.cli.one_machine.federation import Files
 from raflora.common.errors import ConfigError
-from raflora.simulation import digits
+from raflora.simulation.data import digits
 
 MARKER = "made-by-raflora-demo"  # only a folder that holds this file is ever cleared
 _DOWNLOAD = {"raflora": 'download = "whole"\ncore = true', "flexlora": 'download = "slice"'}

@@ -98,7 +98,7 @@ def choose(name: str, wanted: Wanted = Wanted()) -> Chosen:
 
 def check_files(chosen: Chosen) -> None:
     """Raises ConfigError, with what to do, if a file of the data is not there; a hub's data set is not asked for."""
-    from raflora.simulation.text_data import DataPlace  # noqa: PLC0415 - loads the trainer's side
+    from raflora.simulation.data.text_data import DataPlace  # noqa: PLC0415 - loads the trainer's side
     from raflora.worker.readers.reading import FILE_KINDS, kind_of  # noqa: PLC0415
 
     for arm in chosen.config.arms:

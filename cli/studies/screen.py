@@ -16,11 +16,11 @@ from rich.text import Text
 
 from raflora.cli.output import LiveScreen
 from raflora.cli.words import NOTHING, counted, human_seconds, percent, plain
+from raflora.simulation.engine.run import RunProgress
+from raflora.simulation.executors.pool import NodeView
 from raflora.simulation.results import RunKey, RunRow
-from raflora.simulation.run import RunProgress
 from raflora.simulation.runner import name_of
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
-from raflora.simulation.spread.pool import NodeView
 
 _PER_SECOND = 4
 _NAME_WIDTH = 44

@@ -29,10 +29,10 @@ from raflora.cli.words import counted
 from raflora.common.errors import ConfigError
 
 if TYPE_CHECKING:
+    from raflora.simulation.executors.materials import RunPlace
+    from raflora.simulation.executors.pool import Fleet
     from raflora.simulation.experiment import ExperimentConfig
-    from raflora.simulation.materials import RunPlace
     from raflora.simulation.runner import ExperimentOutcome
-    from raflora.simulation.spread.pool import Fleet
 
 CACHE = Path("runs/cache")  # of encoded records, shared by all experiments
 _NEEDED = ("torch", "transformers", "peft", "accelerate", "datasets")
@@ -109,8 +109,8 @@ def settled(chosen: Chosen, ray: str = "") -> Chosen:
     check_files(chosen)
     if not chosen.config.without_gpu:
         return chosen
-    from raflora.simulation.crew import sees_gpu  # noqa: PLC0415 - loads the coordinator's storage
-    from raflora.simulation.spread.on_ray import connected, has_gpu  # noqa: PLC0415
+    from raflora.simulation.executors.ray_backend import connected, has_gpu  # noqa: PLC0415
+    from raflora.simulation.executors.run_processes import sees_gpu  # noqa: PLC0415 - loads the coordinator's storage
 
     if chosen.config.model.device == "cpu":
         return chosen.on_cpu
@@ -122,7 +122,7 @@ def carry_out(
 ) -> "ExperimentOutcome":
     """Everything that is still to be run. Raises ConfigError, RunsFailed; Ctrl-C says how to go on."""
     from raflora.cli.studies.screen import SimulationScreen  # noqa: PLC0415 - loads the coordinator's storage
-    from raflora.simulation.materials import RunPlace  # noqa: PLC0415
+    from raflora.simulation.executors.materials import RunPlace  # noqa: PLC0415
     from raflora.simulation.report.stages import cpu_variant  # noqa: PLC0415 - loads the coordinator's storage
     from raflora.simulation.runner import run_experiment  # noqa: PLC0415
 
@@ -142,8 +142,8 @@ def carry_out(
 
 def _fleet(chosen: Chosen, place: "RunPlace", jobs: int | None, ray: str) -> "Fleet | None":
     """Who trains the clients of all runs; None where each run has a process of its own."""
-    from raflora.simulation.spread.on_processes import LocalFleet  # noqa: PLC0415
-    from raflora.simulation.spread.on_ray import RayFleet  # noqa: PLC0415
+    from raflora.simulation.executors.process_backend import LocalFleet  # noqa: PLC0415
+    from raflora.simulation.executors.ray_backend import RayFleet  # noqa: PLC0415
 
     if ray:
         return RayFleet(ray, place, with_gpu=chosen.config.model.device != "cpu", most=jobs)

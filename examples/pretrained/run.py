@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
-from raflora.simulation.partition import dirichlet_partition
+from raflora.simulation.data.partition import dirichlet_partition
 
 RANKS = (4, 8, 16, 32, 64)
 PATIENCE_SECONDS = 5.0

@@ -20,7 +20,7 @@ import pyarrow
 from PIL import Image
 from pyarrow import parquet
 
-from raflora.simulation.partition import dirichlet_partition
+from raflora.simulation.data.partition import dirichlet_partition
 
 HERE = Path(__file__).resolve().parent
 RANKS, TINY_RANKS = (8, 16, 32, 48, 64), (2, 4, 8, 12, 16)

@@ -12,8 +12,8 @@ from functools import partial
 from html import escape
 from statistics import fmean
 
+from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.population import rank_counts
 from raflora.simulation.report.figures import draw_all
 from raflora.simulation.report.findings import Finding, best_and_worst, findings_of
 from raflora.simulation.report.gains import gains_table, summarise_gains

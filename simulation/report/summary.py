@@ -11,8 +11,8 @@ from statistics import fmean, stdev
 
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.watching.warnings import runs_away
+from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import Arm, ExperimentConfig
-from raflora.simulation.population import rank_counts
 from raflora.simulation.results import ALONE, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 

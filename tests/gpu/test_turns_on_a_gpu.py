@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raflora.simulation.digits import BASE_FOLDER, LABELS, sites_for, write_jsonl
+from raflora.simulation.data.digits import BASE_FOLDER, LABELS, sites_for, write_jsonl
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
 from raflora.worker.gpu_sharing.devices import devices_of
 from raflora.worker.gpu_sharing.turn import Turns

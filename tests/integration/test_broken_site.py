@@ -16,8 +16,8 @@ from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.simulation.local_work import EvaluationSet, LocalTask
-from raflora.simulation.population import SimulatedClient
+from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
+from raflora.simulation.data.population import SimulatedClient
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Enrolment, RankProfile, Task
 

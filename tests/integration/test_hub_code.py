@@ -12,7 +12,7 @@ import torch
 from tiny_models import VIT_ORDER, save_vit, side_images
 from transformers.utils.import_utils import KERNELS_MIN_VERSION
 
-from raflora.simulation import crew
+from raflora.simulation.executors import run_processes
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer.hub_code import leave_hub_kernels
@@ -52,7 +52,7 @@ def test_the_trainer_has_no_use_for_it_whatever_the_environment_says(kernels: Pa
     assert not kernels.exists()
 
 
-@pytest.mark.parametrize("modules", [crew._LOADED, ("raflora.simulation.check_adapter", "peft")])
+@pytest.mark.parametrize("modules", [run_processes._LOADED, ("raflora.simulation.check_adapter", "peft")])
 def test_nor_have_the_processes_of_a_simulation_and_the_demo(kernels: Path, modules: tuple[str, ...]) -> None:
     loads = "".join(f"import {module}\n" for module in modules)
     subprocess.run([sys.executable, "-c", loads], check=True, timeout=250)

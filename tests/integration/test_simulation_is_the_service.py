@@ -19,11 +19,11 @@ from raflora.coordinator.federation.events import AdapterPublished, FederationFo
 from raflora.coordinator.merging import report_from_json
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.local_work import LocalWork
-from raflora.simulation.population import SimulatedClient, make_population
-from raflora.simulation.run import Material, coordinator_config, play_on
+from raflora.simulation.clients.local_work import LocalWork
+from raflora.simulation.clients.torch_work import Examples, TorchWork
+from raflora.simulation.data.population import SimulatedClient, make_population
+from raflora.simulation.engine.run import Material, coordinator_config, play_on
 from raflora.simulation.schedule import RunPlan
-from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.run import work

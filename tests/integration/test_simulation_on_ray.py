@@ -22,12 +22,12 @@ from raflora.common.version import software_version
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.materials import RunPlace
-from raflora.simulation.run import RunProgress
+from raflora.simulation.engine.run import RunProgress
+from raflora.simulation.executors import ray_backend
+from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.pool import TrainerGone
+from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
-from raflora.simulation.spread import on_ray
-from raflora.simulation.spread.pool import TrainerGone
-from raflora.simulation.spread.trainer import Hello, PutBase
 
 pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(600)]
 
@@ -101,8 +101,8 @@ class Endless(PutBase):
 def test_a_trainer_that_hangs_is_given_up(
     cluster: tuple[Any, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(on_ray, "SILENCE_SECONDS", 0.0)
-    fleet = on_ray.RayFleet(cluster[0].address, RunPlace(tmp_path, tmp_path, tmp_path))
+    monkeypatch.setattr(ray_backend, "SILENCE_SECONDS", 0.0)
+    fleet = ray_backend.RayFleet(cluster[0].address, RunPlace(tmp_path, tmp_path, tmp_path))
     trainer = fleet.start(fleet.devices()[0])
     try:
         assert trainer.ask(Hello()) == software_version()

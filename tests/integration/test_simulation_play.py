@@ -10,13 +10,13 @@ import pytest
 pytest.importorskip("sklearn")
 torch = pytest.importorskip("torch")
 
+from raflora.simulation.clients.custom_work import OwnWork  # noqa: E402
+from raflora.simulation.clients.torch_work import load_work  # noqa: E402
+from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare  # noqa: E402
+from raflora.simulation.engine.play import play, work_of  # noqa: E402
 from raflora.simulation.experiment import ExperimentConfig  # noqa: E402 - after the skips
-from raflora.simulation.own_work import OwnWork  # noqa: E402
-from raflora.simulation.play import play, work_of  # noqa: E402
-from raflora.simulation.prepare import Files, PreparedExperiment, prepare  # noqa: E402
 from raflora.simulation.results import Results, read_results  # noqa: E402
 from raflora.simulation.schedule import first_plans  # noqa: E402
-from raflora.simulation.torch_work import load_work  # noqa: E402
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 

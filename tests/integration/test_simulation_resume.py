@@ -11,8 +11,8 @@ import pytest
 from numpy_site import NumpyWork, material_on, run_plan
 
 from raflora.coordinator.stores.journal import SqlJournal
+from raflora.simulation.engine.run import play_on
 from raflora.simulation.results import read_results
-from raflora.simulation.run import play_on
 
 
 def kill_in_the_middle(folder: Path, method: str, at_training: int) -> None:

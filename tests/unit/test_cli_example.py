@@ -7,7 +7,7 @@ import pytest
 
 from raflora.cli.example import digits
 from raflora.common.errors import ConfigError
-from raflora.simulation.digits import LABELS
+from raflora.simulation.data.digits import LABELS
 
 pytest.importorskip("sklearn", reason="the extra `demo` is not installed")
 

@@ -24,9 +24,9 @@ from raflora.cli.studies.chosen import (
 from raflora.cli.studies.screen import SimulationScreen
 from raflora.cli.studies.tables import findings_screen, outcome_json, outcome_screen
 from raflora.common.errors import ConfigError
+from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import Results, write_results
-from raflora.simulation.run import RunProgress
 from raflora.simulation.runner import ExperimentOutcome
 from raflora.simulation.schedule import first_plans
 

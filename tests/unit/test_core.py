@@ -19,9 +19,9 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.config import BaseModelConfig
+from raflora.simulation.clients.torch_work import Examples, TorchWork
+from raflora.simulation.engine.run import Material, play_on
 from raflora.simulation.results import read_results
-from raflora.simulation.run import Material, play_on
-from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter

@@ -38,10 +38,10 @@ from raflora.coordinator.aggregation.round import (
 )
 from raflora.coordinator.config import BaseModelConfig
 from raflora.coordinator.worker_requirements import check_core
-from raflora.simulation.local_work import LocalTask, LocalUpdate
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
+from raflora.simulation.clients.torch_work import Examples, TorchWork
+from raflora.simulation.engine.run import Material, play_on
 from raflora.simulation.results import read_results
-from raflora.simulation.run import Material, play_on
-from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.custom.adapting import adapt

@@ -9,7 +9,7 @@ from faults.small_disk import small_disk
 from numpy.typing import NDArray
 
 from raflora.common.errors import ConfigError
-from raflora.simulation.feature_files import Computation, FeatureFiles
+from raflora.simulation.data.feature_files import Computation, FeatureFiles
 
 
 def batches() -> Iterator[tuple[Sequence[int], NDArray[np.float32]]]:

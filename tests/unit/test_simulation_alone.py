@@ -7,12 +7,12 @@ import pytest
 from numpy_site import NumpyWork, material_on, run_plan
 
 from raflora.common.errors import ConfigError
+from raflora.simulation.clients.local_work import WorkDiverged
+from raflora.simulation.engine.run import play_on
 from raflora.simulation.experiment import Arm
-from raflora.simulation.local_work import WorkDiverged
 from raflora.simulation.report.render import ExperimentReport, render
 from raflora.simulation.report.summary import rivals_of, summarise
 from raflora.simulation.results import Results, read_results
-from raflora.simulation.run import play_on
 from raflora.simulation.runner import final_accuracy
 from raflora.simulation.schedule import check_arms, first_plans
 

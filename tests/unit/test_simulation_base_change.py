@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.aggregation.round import EffectiveUpdate
-from raflora.simulation.base_change import accumulated, base_content, base_of, change_bytes, report_on_model
+from raflora.simulation.engine.base_change import accumulated, base_content, base_of, change_bytes, report_on_model
 
 SHAPES = {"one": (6, 5), "other": (4, 7)}
 

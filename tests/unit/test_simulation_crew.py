@@ -10,11 +10,11 @@ import pytest
 
 from raflora.common.errors import ConfigError
 from raflora.coordinator.stores.lock import lock_state_folder
-from raflora.simulation.crew import Crew, OrderFailed, Prepare
+from raflora.simulation.engine.run import RunProgress, settings_of
+from raflora.simulation.executors.materials import RunPlace, material_of
+from raflora.simulation.executors.run_processes import Crew, OrderFailed, Prepare
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.materials import RunPlace, material_of
 from raflora.simulation.results import RunRow
-from raflora.simulation.run import RunProgress, settings_of
 from raflora.simulation.runner import name_of, read_outcome, run_experiment
 from raflora.simulation.schedule import RunPlan, first_plans
 

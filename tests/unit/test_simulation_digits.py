@@ -12,8 +12,8 @@ from trainer_nursery import with_torch
 from transformers import AutoModelForImageClassification
 
 from raflora.simulation.check_adapter import check_adapter
-from raflora.simulation.digits import BASE_FOLDER, LABELS, digits_task, sample_for, sites_for, write_jsonl
-from raflora.simulation.pretrain_digits import accuracy, as_pixels
+from raflora.simulation.data.digits import BASE_FOLDER, LABELS, digits_task, sample_for, sites_for, write_jsonl
+from raflora.simulation.data.pretrain_digits import accuracy, as_pixels
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.reading import read_rows

@@ -16,8 +16,8 @@ from transformers import AutoModel, AutoTokenizer
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import data_folder
-from raflora.simulation.encoder import SplitEncoder, features_of, load_encoder, minilm_folder, write_base
-from raflora.simulation.prepare import FeatureExamples
+from raflora.simulation.data.encoder import SplitEncoder, features_of, load_encoder, minilm_folder, write_base
+from raflora.simulation.data.prepare import FeatureExamples
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.task import ModelError
 

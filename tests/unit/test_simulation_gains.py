@@ -11,11 +11,11 @@ from numpy_site import NumpyWork, material_on, run_plan
 from simulated_rows import key
 
 from raflora.common.errors import ConfigError
-from raflora.simulation.local_work import LocalTask, LocalUpdate, WorkDiverged
-from raflora.simulation.population import make_population
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.data.population import make_population
+from raflora.simulation.engine.run import play_on
 from raflora.simulation.report.gains import gains_table, is_clearly_worse, summarise_gains
 from raflora.simulation.results import GainRow, Results, read_results
-from raflora.simulation.run import play_on
 from raflora.simulation.schedule import RunPlan, check_arms
 
 UNLIKE = {"clients__alpha": 0.05, "clients__per_round": 12, "clients__min_examples": 10, "home__test": 0.3}

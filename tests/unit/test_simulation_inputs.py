@@ -11,11 +11,11 @@ pytest.importorskip("torch")
 
 from tiny_models import save_bert
 
-from raflora.simulation.feature_files import Told
-from raflora.simulation.materials import RunPlace
-from raflora.simulation.spread.inputs import inputs_of
-from raflora.simulation.spread.pool import Device, Job, Pool
-from raflora.simulation.spread.trainer import LayDown, Load, Loaded, Order, OrderRefused, Trainer
+from raflora.simulation.data.feature_files import Told
+from raflora.simulation.executors.inputs import inputs_of
+from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.pool import Device, Job, Pool
+from raflora.simulation.executors.trainer import LayDown, Load, Loaded, Order, OrderRefused, Trainer
 
 pytestmark = pytest.mark.torch
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raflora.common.errors import InvalidRequest
-from raflora.simulation.partition import dirichlet_partition, skewed_sample
+from raflora.simulation.data.partition import dirichlet_partition, skewed_sample
 
 LABELS = [n % 10 for n in range(500)]
 

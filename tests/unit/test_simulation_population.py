@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raflora.common.errors import InvalidRequest
+from raflora.simulation.data.partition import natural_partition, shard_partition
+from raflora.simulation.data.population import SimulatedClient, make_population, rank_counts
 from raflora.simulation.experiment import ClientsSection
-from raflora.simulation.partition import natural_partition, shard_partition
-from raflora.simulation.population import SimulatedClient, make_population, rank_counts
 
 LABELS = [n % 10 for n in range(600)]
 GROUPS = [("bank", "travel", "home", "work")[n % 4] for n in range(600)]

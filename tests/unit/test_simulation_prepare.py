@@ -15,11 +15,11 @@ from tiny_models import PLAN, save_bert, save_vit, side_images, tiny_llama
 
 from raflora.cli.studies.screen import SimulationScreen
 from raflora.common.errors import ConfigError
-from raflora.simulation.digits import BASE_FOLDER
-from raflora.simulation.materials import RunPlace
-from raflora.simulation.prepare import Files, PreparedExperiment, prepare
+from raflora.simulation.data.digits import BASE_FOLDER
+from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare
+from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.process_backend import LocalFleet
 from raflora.simulation.runner import run_experiment
-from raflora.simulation.spread.on_processes import LocalFleet
 from raflora.worker.config import DataConfig
 from raflora.worker.trainer.model.adapter import load_model, read_adapter
 from raflora.worker.trainer.tasks.data import LocalData, load_data

@@ -7,8 +7,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import plan_by
+from raflora.simulation.engine.federation import privacy_of
 from raflora.simulation.experiment import PrivacySection
-from raflora.simulation.federation import privacy_of
 from raflora.simulation.schedule import first_plans
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.messages import Blob, Task, TaskKind

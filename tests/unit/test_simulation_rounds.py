@@ -15,11 +15,11 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.codec import Layout, digest_of, encode
 from raflora.coordinator.federation.events import AdapterPublished, RankSet, RoundOpened, TaskFailed, UpdateAccepted
-from raflora.simulation.federation import has_diverged
-from raflora.simulation.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate, WorkDiverged
-from raflora.simulation.population import make_population
+from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.data.population import make_population
+from raflora.simulation.engine.federation import has_diverged
+from raflora.simulation.engine.run import RunProgress, play_on
 from raflora.simulation.results import Results, read_results
-from raflora.simulation.run import RunProgress, play_on
 from raflora.simulation.schedule import RunPlan
 
 PRUNING = {"method": "hetlora", "prune_share": 0.5, "prune_penalty": 0.05}

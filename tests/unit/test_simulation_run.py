@@ -11,9 +11,9 @@ from numpy_site import FEATURES, NumpyWork, journal_of, material_on, run_plan
 
 from raflora.common.errors import ConfigError
 from raflora.coordinator.federation.events import RoundOpened, TaskFailed
-from raflora.simulation.local_work import LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.engine.run import RunProgress, play_on
 from raflora.simulation.results import Results, read_results
-from raflora.simulation.run import RunProgress, play_on
 from raflora.simulation.schedule import RunPlan
 
 METHODS = [

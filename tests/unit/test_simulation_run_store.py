@@ -9,12 +9,12 @@ from numpy_site import CONTENTS, NumpyWork, material_on, run_plan
 
 from raflora.common.errors import ConfigError, CorruptStore, StateInUse
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.contents import CONTENTS_FILE, Contents, claim_contents, digest_of_examples
-from raflora.simulation.federation import Setup, found
-from raflora.simulation.population import make_population
+from raflora.simulation.data.contents import CONTENTS_FILE, Contents, claim_contents, digest_of_examples
+from raflora.simulation.data.population import make_population
+from raflora.simulation.engine.federation import Setup, found
+from raflora.simulation.engine.run import coordinator_config, play_on
+from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, RunStore
 from raflora.simulation.results import FILE_NAMES, GainRow, Results, read_results
-from raflora.simulation.run import coordinator_config, play_on
-from raflora.simulation.run_store import FINISHED_FILE, SETTINGS_FILE, RunStore
 
 PLAN = run_plan()
 

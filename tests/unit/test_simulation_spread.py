@@ -11,17 +11,17 @@ import pytest
 from numpy_site import CONTENTS, NumpyWork, journal_of, material_on, run_plan
 
 from raflora.coordinator.federation.events import AdapterPublished
-from raflora.simulation.contents import Contents
-from raflora.simulation.feature_files import Told
-from raflora.simulation.local_work import LocalTask
-from raflora.simulation.materials import RunPlace
+from raflora.simulation.clients.local_work import LocalTask
+from raflora.simulation.data.contents import Contents
+from raflora.simulation.data.feature_files import Told
+from raflora.simulation.engine.run import RunProgress, play_on
+from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FALSE_STARTS, Device, Job, NodeView, Pool, TrainerGone
+from raflora.simulation.executors.trainer import Load, Loaded, Order, Run, Trainer
+from raflora.simulation.executors.work import SpreadWork
 from raflora.simulation.results import RunRow, read_results
-from raflora.simulation.run import RunProgress, play_on
 from raflora.simulation.runner import RunsFailed, run_experiment
 from raflora.simulation.schedule import RunPlan, first_plans
-from raflora.simulation.spread.pool import MAX_DEATHS, MAX_FALSE_STARTS, Device, Job, NodeView, Pool, TrainerGone
-from raflora.simulation.spread.trainer import Load, Loaded, Order, Run, Trainer
-from raflora.simulation.spread.work import SpreadWork
 
 
 class PointsTrainer(Trainer):

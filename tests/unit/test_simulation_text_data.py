@@ -11,8 +11,8 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import DATA_VARIABLE
-from raflora.simulation.digits import digits_task
-from raflora.simulation.text_data import Corpus, DataPlace, read_test, read_train
+from raflora.simulation.data.digits import digits_task
+from raflora.simulation.data.text_data import Corpus, DataPlace, read_test, read_train
 from raflora.worker.readers.rows import DataError
 
 pytestmark = pytest.mark.torch

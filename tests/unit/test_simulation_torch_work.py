@@ -12,14 +12,14 @@ from raflora.common.lora.codec import encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.manifest import plan_by
-from raflora.simulation.base_change import accumulated
+from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate, WorkDiverged
+from raflora.simulation.clients.torch_work import Examples, TorchWork
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.base_change import accumulated
+from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.process_backend import LocalFleet
+from raflora.simulation.executors.trainer import Load
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.local_work import EvaluationSet, LocalTask, LocalUpdate, WorkDiverged
-from raflora.simulation.materials import RunPlace
-from raflora.simulation.population import SimulatedClient
-from raflora.simulation.spread.on_processes import LocalFleet
-from raflora.simulation.spread.trainer import Load
-from raflora.simulation.torch_work import Examples, TorchWork
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.model.adapter import load_model

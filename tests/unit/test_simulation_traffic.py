@@ -10,10 +10,10 @@ from numpy_site import CLASSES, FEATURES, SPEC, NumpyWork, journal_of, material_
 
 from raflora.common.lora.codec import Layout
 from raflora.coordinator.federation.events import AdapterPublished, RoundOpened, TaskClaimed
+from raflora.simulation.engine.run import play_on
+from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.results import RoundRow, read_results
-from raflora.simulation.run import play_on
 from raflora.simulation.schedule import RunPlan
-from raflora.simulation.traffic import BaseDownloads
 
 PUBLISHED = ('{"simulation": {"newest_change_bytes": 10}}', '{"simulation": {"newest_change_bytes": 20}}')
 LARGE = {"dense": np.zeros((100, 100))}

@@ -1,0 +1,194 @@
+"""The real local work: one frozen model, adapters swapped in, and the very Trainer that a worker runs.
+
+Kept loaded over all rounds and runs; nothing here draws, aggregates or writes a file.
+"""
+
+import gc
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from transformers import EvalPrediction
+
+from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder
+from raflora.common.telemetry.metric_names import SCORES, WHOLE_ANSWERS
+from raflora.simulation.clients.local_work import (
+    BaseChange,
+    EvaluationSet,
+    Judged,
+    LocalEvaluation,
+    LocalTask,
+    LocalUpdate,
+    WorkDiverged,
+)
+from raflora.simulation.data.partition import Indices
+from raflora.simulation.data.prepare import PreparedExperiment
+from raflora.worker.trainer.dp.training import train_privately
+from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
+from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.training import Diverged, LastTrainer, Pruning, WorkOutcome, evaluate, train
+
+
+@dataclass(frozen=True)
+class Examples:
+    """All data of a simulation, prepared for the model."""
+
+    train: Sequence[Example]
+    test: Sequence[Example]
+    collator: Collator
+
+
+class TorchWork:
+    """See LocalWork."""
+
+    def __init__(self, model: AdaptedModel, examples: Examples) -> None:
+        self._model = model
+        self._examples = examples
+        self._last = LastTrainer()
+        self._has_trained = False
+        self._original: dict[str, torch.Tensor] = {}  # of the weights that a method has changed
+
+    @property
+    def spec(self) -> AdapterSpec:
+        """See LocalWork."""
+        return self._model.spec
+
+    @property
+    def base_model_digest(self) -> str:
+        """See LocalWork."""
+        return self._model.base_model_digest
+
+    def train(self, task: LocalTask) -> LocalUpdate:
+        """See LocalWork."""
+        trains_core = bool(task.core_beside) and task.privacy is None
+        write_adapter(
+            self._model, task.adapter, scaling=task.scaling, remainder=task.remainder, core_beside=trains_core
+        )
+        try:
+            outcome = _training_of(task, self._last)(
+                self._model,
+                _Selection(self._examples.train, task.client.train.tolist()),
+                task.plan,
+                collator=self._examples.collator,
+                memory_batch=None,
+                report=_unheard,
+            )
+        except Diverged as error:
+            raise WorkDiverged(str(error)) from error
+        train_loss = outcome.metrics["train_loss"]
+        if not self._has_trained:
+            self._has_trained = True
+            _leave_to_stay()  # the Trainer
+        update = read_update(self._model, core_beside=task.core_beside)
+        return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds)
+
+    def evaluate(
+        self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
+    ) -> LocalEvaluation:
+        """See LocalWork."""
+        chosen = self._examples.test if examples.split == "test" else self._examples.train
+        if examples.indices is not None:
+            chosen = _Selection(chosen, examples.indices.tolist())
+        write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
+        outcome = self._evaluated(chosen)
+        score = next(outcome.metrics[name] for name in (*SCORES, WHOLE_ANSWERS) if name in outcome.metrics)
+        return LocalEvaluation(score, outcome.metrics["eval_loss"], len(chosen))
+
+    def judge(
+        self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
+    ) -> Judged:
+        """See LocalWork."""
+        if not examples.size:
+            return Judged(np.empty(0), 0)
+        seen: list[EvalPrediction] = []
+        write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
+        chosen = _Selection(self._examples.train, examples.tolist())
+        self._evaluated(chosen, look=seen.append)
+        task = self._model.task
+        return Judged(np.asarray(task.outcomes(seen[0]), np.float64), task.num_classes(seen[0]))
+
+    def put_base(self, change: BaseChange) -> None:
+        """See LocalWork."""
+        for name in {*self._original, *change}:
+            weight = self._weight_of(name)
+            original = self._original.setdefault(name, weight.detach().clone())
+            with torch.no_grad():
+                if name in change:
+                    # One rounding of the whole sum: what many rounds add up to does not drift.
+                    added = torch.from_numpy(change[name]).to(weight.device)
+                    weight.copy_(original.to(torch.float64) + added)
+                else:
+                    weight.copy_(original)
+
+    def _evaluated(
+        self, examples: Sequence[Example], look: Callable[[EvalPrediction], None] = lambda _: None
+    ) -> WorkOutcome:
+        """The live adapter on these; `look` is shown the predictions."""
+        collator = self._examples.collator
+        try:
+            return evaluate(self._model, examples, collator=collator, memory_batch=None, report=_unheard, look=look)
+        except Diverged as error:
+            raise WorkDiverged(str(error)) from error
+
+    def _weight_of(self, module: str) -> torch.nn.Parameter:
+        layer: Any = self._model.base.get_submodule(module)
+        weight: torch.nn.Parameter = layer.get_base_layer().weight
+        return weight
+
+
+class _Selection(Sequence[Example]):
+    """Some of the examples, without a copy."""
+
+    def __init__(self, examples: Sequence[Example], indices: Sequence[int]) -> None:
+        self._examples = examples
+        self._indices = indices
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, position: Any) -> Any:
+        return self._examples[self._indices[position]]
+
+
+def load_work(prepared: PreparedExperiment, *, lora_rank: int) -> TorchWork:
+    """Loads the base model, in the state in which every run begins. Raises ModelError or InvalidRequest."""
+    _forget_lomo()
+    # The seed is that of PEFT's own first factors, which every slice replaces.
+    model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0))
+    examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
+    work = TorchWork(model, examples)
+    _leave_to_stay()
+    return work
+
+
+def _forget_lomo() -> None:
+    """An optimizer that nobody here has: accelerate would look for it in all folders, twice a step."""
+    sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None says that there is none
+
+
+def _leave_to_stay() -> None:
+    """The Trainer collects garbage for every client; what stays for ever need not be looked at each time."""
+    gc.collect()
+    gc.freeze()
+
+
+def _training_of(task: LocalTask, last: LastTrainer) -> Callable[..., WorkOutcome]:
+    if task.privacy is None:
+        return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last)
+    # A run can be repeated; a site's own noise never can.
+    return partial(train_privately, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
+
+
+def _pruning_of(task: LocalTask) -> Pruning | None:
+    method = task.method
+    return Pruning(method.prune_share, method.prune_penalty) if method.prune_penalty > 0.0 else None
+
+
+def _unheard(*_: object) -> None:
+    """Nobody waits for a step of a simulated client."""

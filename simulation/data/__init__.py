@@ -1,0 +1,1 @@
+"""Datasets, non-IID partitions and model preparation for simulations."""

@@ -1,0 +1,60 @@
+"""An experiment's frozen layers, run once for each record: what they gave lies in a cache folder for all processes."""
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raflora.simulation.data.feature_files import Computation, FeatureFiles, Features, Told
+from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
+from raflora.worker.trainer.model.frozen_part import Recalling, check_recall, equally_long, run_frozen
+from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer_protocol import ModelOrder
+
+CollatorFor = Callable[[AdaptedModel], Collator]
+_FORMAT = "raflora kept 1"  # goes into the digest: another way to compute means another cache file
+
+
+@dataclass(frozen=True)
+class Source:
+    """What is needed to run the frozen layers, and what tells them from others."""
+
+    model: ModelConfig
+    order: ModelOrder
+    collator_for: CollatorFor
+    contents: str  # of model and examples
+
+
+def keep(source: Source, examples: Sequence[Example], cache_dir: Path, told: Told) -> Features:
+    """What the layers below the first with LoRA give for every example. Raises ModelError."""
+    words = "\n".join([_FORMAT, *source.order.target_modules, source.contents])
+    files = FeatureFiles(cache_dir, hashlib.sha256(words.encode()).hexdigest(), of_tokens=True)
+    return files.read() or files.write(_computed(source, examples), told)
+
+
+def recalling(collator_for: CollatorFor, features: Features) -> CollatorFor:
+    """Makes the model go on from what was kept."""
+    return lambda model: Recalling(model, collator_for(model), features)
+
+
+def _computed(source: Source, examples: Sequence[Example]) -> Computation:
+    model = load_model(source.model, source.order)
+    collator = source.collator_for(model)
+    Recalling(model, collator, {})
+    check_recall(model, collator, examples[0])
+
+    def run(numbers: Sequence[int]) -> NDArray[np.float32]:
+        return run_frozen(model, collator([examples[number] for number in numbers]))
+
+    def batches() -> Iterator[tuple[Sequence[int], NDArray[np.float32]]]:
+        for numbers in equally_long(examples):
+            yield numbers, run(numbers)
+
+    tokens, width = run([0]).shape[1:]
+    lengths = [len(example["input_ids"]) if "input_ids" in example else tokens for example in examples]
+    return Computation(lengths, width, batches())

@@ -1,0 +1,234 @@
+"""An experiment's examples: rows with what clients are divided by, a label or a group.
+
+Read as a worker reads its site's data, by worker/trainer/tasks/data.py; nothing here is tokenized, and nothing is
+divided among clients. The parts that are taken of large files are the same for every seed of an experiment.
+"""
+
+import json
+from collections.abc import Sequence, Set
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from zipfile import BadZipFile, ZipFile
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raflora.common.errors import ConfigError
+from raflora.common.settings import DATA_VARIABLE, data_folder
+from raflora.common.text.text_files import read_text
+from raflora.simulation.data import digits
+from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import ClassName, Row
+from raflora.worker.readers.verdicts import standing
+from raflora.worker.trainer.tasks.data import read_source
+from raflora.worker.trainer.tasks.entities.spans import spans_in
+from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+from raflora.worker.trainer.tasks.language.conversations import response_in
+
+DIGITS = "digits"
+ENTITIES = "token-classification"
+_PART_SEED = 77  # of the one choice of max_train and max_test
+
+
+@dataclass(frozen=True)
+class Corpus:
+    """The rows of a file, or the part of them that is used."""
+
+    rows: tuple[Row, ...]
+    labels: NDArray[np.int64]  # [rows], the classes' numbers; where there are no classes, the groups'
+    groups: tuple[str, ...] | None  # of each row, for clients that are divided by groups
+    class_names: tuple[str, ...]  # of entities the tags
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def texts(self, column: str) -> list[str]:
+        """A column of texts. Raises DataError for the first that is none."""
+        return [row.text(column) for row in self.rows]
+
+
+@dataclass(frozen=True)
+class DataPlace:
+    """Where an experiment's files may lie."""
+
+    data: DataSection
+    experiment_folder: Path
+
+    def find(self, name: Path, setting: str) -> Path:
+        """The file of that name. Raises ConfigError that tells where it was looked for."""
+        name = name.expanduser()
+        own, environment = self.data.folder, data_folder()
+        if own is not None:
+            candidates = [self.experiment_folder / own.expanduser()]
+        else:
+            candidates = [folder for folder in (environment, self.experiment_folder) if folder is not None]
+        for folder in candidates:
+            if (folder / name).is_file():
+                return folder / name
+        raise ConfigError(
+            f"{setting} {str(name)!r}: there is no such file. A relative path begins in data.folder "
+            f"({own or 'not set'}), or else in the folder that the environment's {DATA_VARIABLE} names "
+            f"({environment or 'not set'}), or else in the experiment's own folder ({self.experiment_folder})"
+        )
+
+
+def read_train(place: DataPlace, clients: ClientsSection, *, offline: bool, task: str = "") -> Corpus:
+    """What is divided among the clients. Raises ConfigError or DataError."""
+    if task in WITHOUT_CLASSES:
+        return _unclassified(place, clients, task, offline=offline)
+    rows, names = _rows_and_names(place, "train", offline, clients.group_column)
+    corpus = _corpus(_part(rows, place.data.max_train), names, place.data.label_column)
+    return Corpus(corpus.rows, corpus.labels, _groups(corpus, place, clients), names)
+
+
+def read_test(place: DataPlace, *, offline: bool, task: str = "") -> Corpus:
+    """What is evaluated on. Raises ConfigError or DataError."""
+    if task in WITHOUT_CLASSES:
+        rows = _part(_short(_read(place, "test", offline, set()), place.data), place.data.max_test)
+        return Corpus(rows, np.zeros(len(rows), dtype=np.int64), None, ())
+    found, names = _rows_and_names(place, "test", offline)
+    return _corpus(_part(found, place.data.max_test), names, place.data.label_column)
+
+
+def _unclassified(place: DataPlace, clients: ClientsSection, task: str, *, offline: bool) -> Corpus:
+    """Records without a class: their group stands for it where clients are divided."""
+    column, spans = clients.group_column, place.data.spans_column
+    rows = _part(_short(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train)
+    groups = tuple(str(row[column]) if column else "" for row in rows)
+    tags: tuple[str, ...] = ()
+    if task == ENTITIES:
+        kinds = {span.kind for row in rows for span in spans_in(row, row.text(place.data.text_column), spans)}
+        tags = ("O", *(f"{letter}-{kind}" for kind in sorted(kinds) for letter in "BI"))
+    return Corpus(rows, np.unique(groups, return_inverse=True)[1].astype(np.int64), groups if column else None, tags)
+
+
+def _rows_and_names(
+    place: DataPlace, part: str, offline: bool, group_column: str = ""
+) -> tuple[Sequence[Row], tuple[str, ...]]:
+    """All rows of the training ("train") or test data ("test"), and the classes' names."""
+    data, source = place.data, place.data.train if part == "train" else place.data.test
+    if (data.train == DIGITS) != (data.test == DIGITS):
+        raise ConfigError(f"data.train {data.train!r} and data.test {data.test!r}: {DIGITS!r} is both or none of them")
+    if source == DIGITS:
+        task = digits.digits_task()
+        return _digit_rows(task.sites if part == "train" else task.test, data), digits.LABELS
+    names = _class_names(place)
+    asked = {data.text_column, data.image_column, data.label_column, group_column} - {""}
+    return _read(place, part, offline, asked), names
+
+
+def _read(place: DataPlace, part: str, offline: bool, asked: Set[str]) -> Sequence[Row]:
+    """All rows that stand."""
+    source = place.data.train if part == "train" else place.data.test
+    if kind_of(source) in FILE_KINDS:
+        path = place.find(Path(source), f"data.{part}")
+        rows = list(read_rows(path, asked))
+        if not rows:
+            raise ConfigError(f"data.{part}: {path} holds no records")
+        return standing(rows, asked)
+    if Path(source).suffix == ".zip":
+        return pictures_in(place.find(Path(source), f"data.{part}"), part, place.data)
+    return standing(read_source(source, None, part, offline=offline, asked=asked), asked)
+
+
+def _digit_rows(found: digits.Digits, data: DataSection) -> list[Row]:
+    pairs = zip(found.images.tolist(), found.labels.tolist(), strict=True)
+    return [
+        Row(f"{DIGITS}, row {number}", Path(), {data.image_column: image, data.label_column: label})
+        for number, (image, label) in enumerate(pairs, start=1)
+    ]
+
+
+def _class_names(place: DataPlace) -> tuple[str, ...]:
+    if place.data.labels_file is None:
+        return place.data.labels
+    path = place.find(place.data.labels_file, "data.labels_file")
+    names = _json_in(path, "data.labels_file")
+    if not isinstance(names, list) or len(names) < 2 or not all(isinstance(name, str) for name in names):
+        raise ConfigError(f"data.labels_file: {path} holds no JSON list of at least two names")
+    return tuple(names)
+
+
+def _json_in(path: Path, setting: str) -> Any:
+    try:
+        return json.loads(read_text(path))
+    except OSError as error:
+        raise ConfigError(f"{setting}: {path} cannot be read: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{setting}: {path} is not JSON: {error}") from None
+
+
+def _short(rows: Sequence[Row], data: DataSection) -> Sequence[Row]:
+    if not data.max_response_chars:
+        return rows
+    lengths = [len(response_in(row, data.response_column)) for row in rows]
+    if lengths and min(lengths) > data.max_response_chars:
+        raise ConfigError(
+            f"data.max_response_chars {data.max_response_chars} leaves no record: the shortest response "
+            f"({rows[lengths.index(min(lengths))].where}) has {min(lengths)} characters; raise it"
+        )
+    return [row for row, length in zip(rows, lengths, strict=True) if length <= data.max_response_chars]
+
+
+def _part(rows: Sequence[Row], most: int) -> tuple[Row, ...]:
+    if not most or len(rows) <= most:
+        return tuple(rows)
+    chosen = np.random.Generator(np.random.PCG64(_PART_SEED)).permutation(len(rows))[:most]
+    return tuple(rows[number] for number in np.sort(chosen))
+
+
+def _corpus(rows: tuple[Row, ...], names: tuple[str, ...], label_column: str) -> Corpus:
+    column = LabelColumn(label_column, names)
+    labels = np.asarray([column.number(row) for row in rows], dtype=np.int64)
+    return Corpus(rows, labels, None, names)
+
+
+def _groups(corpus: Corpus, place: DataPlace, clients: ClientsSection) -> tuple[str, ...] | None:
+    """The group of each row, if the settings name any: also for an arm that divides its clients otherwise.
+
+    Arms that differ only in how they divide the same data share what is read here.
+    """
+    if clients.groups_file is None:
+        if not clients.group_column:
+            return None
+        return tuple(str(row[clients.group_column]) for row in corpus.rows)
+    group_of = _group_of_label(place.find(clients.groups_file, "clients.groups_file"), Labels(corpus.class_names))
+    groupless = sorted(corpus.class_names[label] for label in set(corpus.labels.tolist()) - group_of.keys())
+    if groupless:
+        raise ConfigError(f"clients.groups_file: no group holds the labels {groupless[:5]}")
+    return tuple(group_of[label] for label in corpus.labels.tolist())
+
+
+def _group_of_label(path: Path, known: Labels) -> dict[int, str]:
+    """By the class's number. A name that is none of the data's is nobody's: one file may serve several data sets."""
+    groups = _json_in(path, "clients.groups_file")
+    if not isinstance(groups, dict) or not all(isinstance(labels, list) for labels in groups.values()):
+        raise ConfigError(f"clients.groups_file: {path} holds no JSON object of group names to lists of labels")
+    group_of: dict[int, str] = {}
+    for group, labels in groups.items():
+        for label in labels:
+            number = known.number_of(str(label))
+            if number is not None and group_of.setdefault(number, group) != group:
+                raise ConfigError(
+                    f"clients.groups_file: {path} has the label {label!r} in {group_of[number]!r} and {group!r}"
+                )
+    return group_of
+
+
+def pictures_in(path: Path, part: str, data: DataSection) -> list[Row]:
+    """The part's pictures in the order of their names. Raises ConfigError if there are none."""
+    rows = []
+    try:
+        with ZipFile(path) as file:
+            for name in sorted(file.namelist()):
+                folders = name.split("/")
+                if len(folders) == 3 and folders[0] == part and folders[2]:
+                    values = {data.image_column: file.read(name), data.label_column: ClassName(folders[1])}
+                    rows.append(Row(f"{path}, {name}", path.parent, values))
+    except (BadZipFile, OSError) as error:
+        raise ConfigError(f"data.{part}: {path} cannot be read: {error}") from None
+    if not rows:
+        raise ConfigError(f"data.{part}: {path} has no pictures called {part}/CLASS/NAME")
+    return rows

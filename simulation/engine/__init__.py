@@ -1,0 +1,1 @@
+"""One simulated run: its rounds, baselines and stored state."""

@@ -1,0 +1,399 @@
+"""A simulated federation: the service's state machine, manifest, slices and aggregation, driven by one loop.
+
+Requests, digests, wire rounding, seeds and cohorts are those of the service, so what is published is, byte for byte,
+what a coordinator and its workers would publish. Time is simulated: it moves only where a deadline is waited for.
+Nothing here reads a clock to decide anything, or touches a file.
+"""
+
+import json
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+
+from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
+from raflora.common.lora.adapter import Adapter, Factors, effective
+from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
+from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.federation.due import next_deadline
+from raflora.coordinator.federation.events import Event
+from raflora.coordinator.federation.requests import (
+    AbortRound,
+    Claim,
+    Fail,
+    Found,
+    Join,
+    Outcome,
+    Pause,
+    Publish,
+    Request,
+    Resume,
+    SetRank,
+    SubmitUpdate,
+    Tick,
+)
+from raflora.coordinator.federation.rounds import Assignment, OpenRound, Update
+from raflora.coordinator.federation.state import Phase, Profile, State
+from raflora.coordinator.federation.step import Aggregate, pending, step
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.merging import change_rule
+from raflora.simulation.clients.handout import Handout, Received
+from raflora.simulation.clients.local_work import (
+    BaseChange,
+    LocalTask,
+    LocalUpdate,
+    LocalWork,
+    WorkDiverged,
+    WorksAhead,
+)
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
+from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
+from raflora.simulation.experiment import PrivacySection
+from raflora.simulation.seeds import seeded_generator
+from raflora.worker.privacy.accounting import noise_for
+from raflora.worker.trainer_protocol import Privacy
+
+MAX_WAITS = 3  # looks at one attempt: a deadline, its extension, the end; more would be a loop of ours
+MAX_REASON_CHARS = 500  # of a failure, in the journal
+DIVERGENCES = (WorkDiverged, NotFinite, OutOfBounds)  # training has driven numbers out of all bounds
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What a simulated federation consists of; never changes."""
+
+    manifest: Manifest
+    population: Sequence[SimulatedClient]
+    work: LocalWork
+    dropout: float = 0.0  # the chance that an invited client never answers
+    privacy: PrivacySection | None = None  # of every client
+
+
+@dataclass(frozen=True)
+class Standing:
+    """Where a federation stands between two rounds: all that a resumption needs."""
+
+    state: State
+    now: float  # federation seconds
+    adapter: Adapter  # the global one, effective
+    base: BaseChange = field(default_factory=dict)  # accumulated over all rounds; empty for most methods
+    downloads: BaseDownloads = field(default_factory=BaseDownloads)  # of what changed in the base
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further round will be published: all are, or the federation paused itself."""
+        return self.state.phase is Phase.FINISHED or self.state.is_paused
+
+
+@dataclass(frozen=True)
+class Advance:
+    """What brought a federation from one standing to the next."""
+
+    standing: Standing
+    events: tuple[tuple[float, Event], ...]  # federation time, event
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A merged round that is about to be published."""
+
+    number: int
+    adapter: Adapter
+    base: BaseChange
+
+
+@dataclass(frozen=True)
+class Evaluations:
+    """What was measured of a candidate, as plain JSON: it goes into the round's record."""
+
+    accuracy: tuple[Mapping[str, Any], ...] = ()  # one an evaluation that came to finite numbers
+    diverged_ranks: tuple[int, ...] = ()  # at which an evaluation did not
+
+
+@dataclass(frozen=True)
+class Watching:
+    """Who looks on: neither changes what is published."""
+
+    measure: Callable[[Candidate], Evaluations] = lambda _: Evaluations()
+    trained: Callable[[OpenRound, int], None] = lambda *_: None  # the round, and how many of it are done
+
+
+def found(setup: Setup) -> Advance:
+    """Founds the federation and lets everybody join before the first round opens."""
+    manifest = setup.manifest
+    adapter = manifest.first_adapter()
+    stretch = _Stretch(setup, Standing(State(), 0.0, adapter))
+    stretch.ask(Found(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
+    stretch.ask(Pause())  # or the first round would invite those who joined first
+    for client in setup.population:
+        profile = Profile(max_rank=client.rank, num_examples=client.num_examples)
+        stretch.ask(Join(client.client_id, client.client_id, profile))
+    stretch.ask(Resume())
+    return stretch.advance()
+
+
+def publish_next(setup: Setup, standing: Standing, watching: Watching = Watching()) -> Advance:
+    """Goes on until one more round is published, or the federation pauses itself because it cannot."""
+    stretch = _Stretch(setup, standing)
+    while not stretch.standing.is_over and stretch.standing.state.round == standing.state.round:
+        stretch.attempt(watching)
+    return stretch.advance()
+
+
+def has_diverged(reason: str) -> bool:
+    """Whether the reason for which a round was given up names numbers out of bounds, not only absent clients."""
+    return any(f"{kind.reason}: " in reason for kind in DIVERGENCES)
+
+
+class _Stretch:
+    """One stretch of a federation's way: asks, and keeps what came of it."""
+
+    def __init__(self, setup: Setup, standing: Standing) -> None:
+        self.standing = standing
+        self._setup = setup
+        self._events: list[tuple[float, Event]] = []
+        self._download_bytes = 0  # since the last published round
+        self._upload_bytes = 0
+        self._started = time.perf_counter()
+
+    def advance(self) -> Advance:
+        return Advance(self.standing, tuple(self._events))
+
+    def ask(self, request: Request) -> Outcome:
+        """One step. Raises the typed error of a refused request."""
+        now = self.standing.now
+        before = self.standing
+        transition = step(before.state, request, now)
+        downloads = before.downloads
+        for event in transition.events:
+            downloads = downloads.after(event, before.state.round)
+        self.standing = replace(before, state=transition.state, downloads=downloads)
+        self._events += [(now, event) for event in transition.events]
+        return transition.outcome
+
+    def attempt(self, watching: Watching) -> None:
+        """One attempt of the open round, up to its publication or its end without one."""
+        opened = self.standing.state.open
+        assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
+        updates, shrunk = self._train(opened, watching)
+        self._wait_for_the_end(opened)
+        for command in pending(self.standing.state):
+            self._carry_out(command, updates, shrunk, watching)
+
+    # ------------------------------------------------------------ the clients' part
+
+    def _train(self, opened: OpenRound, watching: Watching) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
+        """The round's updates by client, and the ranks that clients have pruned themselves to."""
+        setup, standing = self._setup, self.standing
+        updates: dict[str, EffectiveUpdate] = {}
+        shrunk: dict[str, int] = {}
+        setup.work.put_base(standing.base)
+        # By rank, so that the model is re-ranked as seldom as possible; the order changes no bytes.
+        order = sorted(opened.assignments, key=lambda each: (each.rank, each.client_id))
+        tasks = self._tasks(opened, order)
+        if isinstance(setup.work, WorksAhead):
+            setup.work.expect([task for task, _ in tasks.values()])
+        for done, assignment in enumerate(order):
+            if done:
+                watching.trained(opened, done)
+            if not self._is_open(opened):
+                break  # too many have failed: what the others would send is no longer wanted
+            if assignment.client_id not in tasks:
+                continue
+            task, digest = tasks[assignment.client_id]
+            token = self._claim(opened, assignment, digest)
+            try:
+                update, rank = self._work_on(task)
+                updates[assignment.client_id] = self._submit(opened, task, update, (token, digest))
+            except DIVERGENCES as error:
+                self.ask(Fail(assignment.client_id, token, _told(error)))
+                continue
+            self._upload_bytes += upload_bytes(setup.manifest, rank)
+            if rank < assignment.rank:
+                shrunk[assignment.client_id] = rank
+        watching.trained(opened, len(opened.assignments))
+        return updates, shrunk
+
+    def _tasks(self, opened: OpenRound, order: Sequence[Assignment]) -> dict[str, tuple[LocalTask, str]]:
+        """What each client trains that does not drop out, with the digest of its slice."""
+        setup = self._setup
+        manifest, clients = setup.manifest, {client.client_id: client for client in setup.population}
+        handout, handed_out = Handout(manifest, self.standing.adapter), dict[int, Received]()
+        tasks = {}
+        for assignment in order:
+            client_id, rank = assignment.client_id, assignment.rank
+            if _drops_out(setup, opened, client_id):
+                continue
+            if rank not in handed_out:
+                handed_out[rank] = handout.for_rank(rank)
+            got, client, plan = handed_out[rank], clients[client_id], manifest.plan(opened.number, client_id)
+            task = LocalTask(
+                client=client,
+                adapter=got.adapter,
+                scaling=manifest.scaling(rank),
+                plan=plan,
+                method=manifest.aggregation.options,
+                remainder=got.remainder,
+                core_beside=manifest.core_beside,
+                privacy=privacy_of(setup.privacy, plan, client.num_examples, manifest.rounds.num_rounds),
+            )
+            tasks[client_id] = task, got.digest
+        return tasks
+
+    def _claim(self, opened: OpenRound, assignment: Assignment, digest: str) -> int:
+        client_id = assignment.client_id
+        self._download_bytes += download_bytes(self._setup.manifest, assignment.rank)
+        self._download_bytes += self.standing.downloads.missed_bytes(client_id, self.standing.base)
+        self.ask(Claim(client_id, opened.kind, opened.number, opened.attempt, digest))
+        return self.standing.state.last_lease_token
+
+    def _work_on(self, task: LocalTask) -> tuple[LocalUpdate, int]:
+        """What the client trained, and the rank at which it goes on."""
+        trained, share = self._setup.work.train(task), task.method.prune_share
+        if share == 0.0:
+            return trained, trained.adapter.rank
+        rank = pruned_rank(task.adapter, trained.adapter, share)
+        return replace(trained, adapter=_cut(trained.adapter, rank)), rank
+
+    def _submit(
+        self, opened: OpenRound, task: LocalTask, trained: LocalUpdate, lease: tuple[int, str]
+    ) -> EffectiveUpdate:
+        manifest, (token, slice_digest) = self._setup.manifest, lease
+        layout, client_id = manifest.update_layout(trained.adapter.rank), task.client.client_id
+        content = encode(trained.adapter, manifest.adapter.wire_dtype)
+        check_numbers(content, layout, client_id)
+        received = decode(content, layout, client_id)
+        update = Update(
+            digest=digest_of(content),
+            size_bytes=len(content),
+            num_examples=task.client.num_examples,
+            metrics={**trained.metrics, "train_loss": trained.train_loss},
+            training_seconds=trained.seconds,
+        )
+        self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
+        examples, scaling = task.client.num_examples, task.scaling
+        return EffectiveUpdate(
+            client_id, effective(received, scaling=scaling), examples, manifest.steps(examples), scaling
+        )
+
+    def _is_open(self, opened: OpenRound) -> bool:
+        now_open = self.standing.state.open
+        return now_open is not None and (now_open.number, now_open.attempt) == (opened.number, opened.attempt)
+
+    def _wait_for_the_end(self, opened: OpenRound) -> None:
+        """Lets time pass to the round's deadlines, until it is closed or given up."""
+        for _ in range(MAX_WAITS):
+            deadline = next_deadline(self.standing.state)
+            if deadline is None or not self._is_open(opened):
+                return
+            self.standing = replace(self.standing, now=max(self.standing.now, deadline))
+            self.ask(Tick())
+        raise AssertionError(f"round {opened.number} is neither closed nor given up after {MAX_WAITS} deadlines")
+
+    # ------------------------------------------------------------ the coordinator's part
+
+    def _carry_out(
+        self,
+        command: Aggregate,
+        updates: Mapping[str, EffectiveUpdate],
+        shrunk: Mapping[str, int],
+        watching: Watching,
+    ) -> None:
+        """Merges and publishes, or aborts the round with the reason."""
+        setup, state = self._setup, self.standing.state
+        started = time.perf_counter()
+        inputs = [updates[contribution.client_id] for contribution in command.inputs]
+        try:
+            options, rule = setup.manifest.aggregation.options, change_rule(setup.manifest, state)
+            run = setup.work.run if isinstance(setup.work, WorksAhead) else map
+            merged = aggregate_adapters(self.standing.adapter, inputs, options, state.rank_levels, rule, run=run)
+            digest = digest_of(encode(merged.adapter))
+            base = accumulated(self.standing.base, merged.base_changes)
+            report = merged.report
+            if base:
+                learned = report_on_model(base, merged.adapter, inputs, state.rank_levels)
+                report = replace(learned, clipping=report.clipping)
+        except (RafloraError, np.linalg.LinAlgError) as error:
+            self.ask(AbortRound(command.number, f"the aggregation failed: {_told(error)}"))
+            return
+        seconds = time.perf_counter() - started
+        evaluations = watching.measure(Candidate(command.number, merged.adapter, base))
+        record = {
+            "report": report.to_json(),
+            "aggregation_seconds": seconds,
+            "simulation": asdict(self._measured(change_bytes(merged.base_changes), base)),
+            **asdict(evaluations),
+        }
+        for client_id, rank in sorted(shrunk.items()):
+            self.ask(SetRank(client_id, rank))
+        self.standing = replace(self.standing, adapter=merged.adapter, base=base)
+        self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
+
+    def _measured(self, newest_change_bytes: int, base: BaseChange) -> "SimulatedRecord":
+        return SimulatedRecord(
+            download_bytes=self._download_bytes,
+            upload_bytes=self._upload_bytes,
+            newest_change_bytes=newest_change_bytes,
+            base_digest=digest_of(base_content(base)) if base else "",
+            seconds=time.perf_counter() - self._started,
+        )
+
+
+@dataclass(frozen=True)
+class SimulatedRecord:
+    """What a simulation writes into a round's record beside the report."""
+
+    download_bytes: int  # all attempts of the round, to all who fetched their task
+    upload_bytes: int
+    newest_change_bytes: int  # of the change of the base that this round brought
+    base_digest: str  # of the accumulated change of the base; empty if there is none
+    seconds: float  # of this machine; for people
+
+
+def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:
+    if setup.dropout == 0.0:
+        return False
+    name = f"dropout/{opened.number}/{opened.attempt}/{client_id}"
+    return bool(seeded_generator(name, setup.manifest.rounds.seed).random() < setup.dropout)
+
+
+def _cut(adapter: Adapter, rank: int) -> Adapter:
+    """The adapter with nothing in the directions from `rank` on."""
+
+    def cut(factors: Factors) -> Factors:
+        lora_A, lora_B = factors.lora_A.copy(), factors.lora_B.copy()
+        lora_A[rank:], lora_B[:, rank:] = 0.0, 0.0
+        return Factors(lora_A, lora_B)
+
+    return Adapter({name: cut(factors) for name, factors in adapter.modules.items()}, adapter.tensors)
+
+
+def _told(error: Exception) -> str:
+    """As `has_diverged` reads it."""
+    reason = error.reason if isinstance(error, RafloraError) else type(error).__name__
+    return f"{reason}: {error}"[:MAX_REASON_CHARS]
+
+
+def privacy_of(
+    section: PrivacySection | None, plan: TrainingPlan, num_examples: int, num_rounds: int
+) -> Privacy | None:
+    """How a client trains every one of so many rounds; None without a budget."""
+    if section is None or not section.epsilon:
+        return None
+    per_epoch = -(-num_examples // plan.batch_size)
+    steps = plan.local_steps or -(-per_epoch * plan.local_epochs // 1)
+    rate = min(1.0, plan.batch_size / num_examples)
+    delta = section.delta or 1 / (10 * num_examples)
+    noise = _noise(section.epsilon, delta, rate, int(steps) * num_rounds)
+    return Privacy(noise=noise, clip=section.clip, sampling_rate=rate, steps=int(steps))
+
+
+@lru_cache(maxsize=4096)
+def _noise(epsilon: float, delta: float, rate: float, steps: int) -> float:
+    return noise_for(epsilon, delta, spent=(), planned=[(rate, steps)])

@@ -1,0 +1,98 @@
+"""The arm without a federation: each client trains by itself, for as many steps as it would on average take part with.
+
+Each is measured on the test data of all, as the other arms are, and tuned on its own validation part. Nothing is merged
+or sent, and nothing is kept before the end.
+"""
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from statistics import fmean
+
+from raflora.simulation.clients.handout import Handout
+from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, WorkDiverged, WorksAhead
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.federation import Setup
+from raflora.simulation.engine.rows import DIVERGED
+from raflora.simulation.results import ALONE, AccuracyRow, Results, RunRow
+from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
+from raflora.worker.personalization.recipe import WARM_UP
+
+AT_ONCE = 64  # clients whose adapters may wait in memory for their evaluation
+
+
+def results_alone(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Results:
+    """The run's rows: at each rank the mean of the clients that have it. `told` hears how many are done."""
+    started, rounds = time.perf_counter(), setup.manifest.rounds.num_rounds
+    ranks = [client.rank for client in setup.population]
+    try:
+        status, measured = FINISHED, _measured(run, setup, told)
+    except WorkDiverged as error:
+        status, measured = f"{DIVERGED}: {error}", {}
+        if isinstance(setup.work, WorksAhead):
+            setup.work.expect(())
+    row = RunRow(
+        key=run.key,
+        method=ALONE,
+        status=status,
+        rounds=rounds,
+        smallest_rank=min(ranks),
+        global_rank=max(ranks),
+        download_bytes=0,
+        upload_bytes=0,
+        forecast_factor=1.0,
+        initial_energy_ratio=0.0,
+        seconds=time.perf_counter() - started,
+    )
+    return Results(runs=(row,), accuracy=tuple(_mean(row, rank, each) for rank, each in measured.items()))
+
+
+def _measured(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Mapping[int, Sequence[LocalEvaluation]]:
+    """By rank; in tuning all count under the largest, where a rate is judged. Raises WorkDiverged."""
+    work, is_tuning = setup.work, run.key.stage == TUNING
+    clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
+    untouched = Handout(setup.manifest, setup.manifest.first_adapter())
+    measured: dict[int, list[LocalEvaluation]] = {}
+    work.put_base({})
+    for first in range(0, len(clients), AT_ONCE):
+        tasks = [_task(run, untouched, client) for client in clients[first : first + AT_ONCE]]
+        if isinstance(work, WorksAhead):
+            work.expect(tasks)
+        for done, task in enumerate(tasks, start=first + 1):
+            client, trained = task.client, work.train(task).adapter
+            if client.validation.size or not is_tuning:  # who has a single record holds none out
+                examples = EvaluationSet("validation", client.validation) if is_tuning else EvaluationSet("test")
+                found = work.evaluate(trained, examples, scaling=task.scaling)
+                measured.setdefault(clients[-1].rank if is_tuning else client.rank, []).append(found)
+            told(done)
+    return measured
+
+
+def _task(run: RunPlan, untouched: Handout, client: SimulatedClient) -> LocalTask:
+    """All its steps with one optimizer, which nothing interrupts."""
+    manifest, clients = untouched.manifest, run.experiment.clients
+    of_all_rounds = manifest.steps(client.num_examples) * manifest.rounds.num_rounds
+    steps = math.ceil(of_all_rounds * clients.per_round / clients.count)
+    plan = manifest.plan(1, client.client_id)
+    return LocalTask(
+        client=client,
+        adapter=untouched.for_rank(client.rank).adapter,
+        scaling=manifest.scaling(client.rank),
+        plan=replace(plan, local_steps=steps, local_epochs=0.0, warmup_steps=round(WARM_UP * steps)),
+        method=manifest.aggregation.options,
+        decays=run.key.decay != "constant",
+    )
+
+
+def _mean(run: RunRow, rank: int, measured: Sequence[LocalEvaluation]) -> AccuracyRow:
+    sizes, is_tuning = [each.num_examples for each in measured], run.key.stage == TUNING
+    return AccuracyRow(
+        key=run.key,
+        round=run.rounds,
+        split="validation" if is_tuning else "test",
+        rank=rank,
+        accuracy=fmean([each.accuracy for each in measured], sizes),
+        loss=fmean([each.loss for each in measured], sizes),
+        num_examples=sum(sizes),  # each as often as it was answered
+    )

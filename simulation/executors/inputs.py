@@ -1,0 +1,104 @@
+"""The files that an experiment names, for nodes that do not have them: read where they lie, or laid down beforehand.
+
+A node uses its own file where the path and the bytes are those of the first machine. Pictures that a table only names
+are no files of the experiment, and must lie under the same path.
+"""
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from raflora.common.system.durable import write_durably
+from raflora.simulation.data.text_data import DataPlace
+from raflora.simulation.experiment import ExperimentConfig
+from raflora.worker.readers.reading import FILE_KINDS, kind_of
+
+_PACKAGED = ("minilm", "digits")  # models that are installed with a package
+
+
+@dataclass(frozen=True)
+class Input:
+    """One setting that names a file or a folder."""
+
+    setting: str  # "data.train"
+    root: Path  # the folder that the files lie in
+    files: Mapping[str, str]  # SHA-256 by path below it
+    name: str  # of the file below the root; empty: the setting means the root
+
+    def lies_in(self, root: Path) -> bool:
+        """Whether all of it is there, byte for byte."""
+        return all((root / file).is_file() and _digest_of(root / file) == was for file, was in self.files.items())
+
+    def laid_in(self, shelf: Path) -> Path:
+        """Where it goes on a node that has it nowhere else."""
+        return shelf / hashlib.sha256(repr(sorted(self.files.items())).encode()).hexdigest()
+
+
+@dataclass(frozen=True)
+class Missing:
+    """What a trainer answers that lacks some inputs."""
+
+    inputs: tuple[Input, ...]
+
+
+def inputs_of(experiment: ExperimentConfig, experiment_folder: Path) -> tuple[Input, ...]:
+    """All that lie on this machine. Raises ConfigError for a file that is not there."""
+    return tuple(_named(experiment, experiment_folder))
+
+
+def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Path) -> ExperimentConfig | Missing:
+    """The experiment with its files as this node has them."""
+    changes: dict[str, dict[str, object]] = {"data": {}, "clients": {}, "model": {}}
+    missing = []
+    for each in inputs:
+        found = next((root for root in (each.root, each.laid_in(shelf)) if each.lies_in(root)), None)
+        if found is None:
+            missing.append(each)
+            continue
+        section, _, key = each.setting.partition(".")
+        path = found / each.name
+        as_it_was = getattr(getattr(experiment, section), key)
+        if isinstance(as_it_was, tuple):  # a script with its arguments
+            changes[section][key] = (str(path), *as_it_was[1:])
+        else:
+            changes[section][key] = str(path) if isinstance(as_it_was, str) else path
+    if missing:
+        return Missing(tuple(missing))
+    sections = {name: getattr(experiment, name).model_copy(update=update) for name, update in changes.items()}
+    return experiment.model_copy(update=sections)
+
+
+def lay_down(each: Input, contents: Mapping[str, bytes], shelf: Path) -> None:
+    """Writes an input's files for every trainer of this node."""
+    for name, content in contents.items():
+        write_durably(each.laid_in(shelf) / name, content)
+
+
+def _named(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
+    data, clients, model = experiment.data, experiment.clients, experiment.model
+    place = DataPlace(data, folder)
+    for setting, name in (("data.train", data.train), ("data.test", data.test)):
+        if kind_of(name) in FILE_KINDS or name.endswith(".zip"):
+            yield _file(setting, place.find(Path(name), setting))
+    for setting, path in (("data.labels_file", data.labels_file), ("clients.groups_file", clients.groups_file)):
+        if path is not None:
+            yield _file(setting, place.find(path, setting))
+    if model.script:
+        yield _file("model.script", Path(model.script[0]).absolute())
+    if model.path in _PACKAGED:
+        return
+    inside = folder / Path(model.path).expanduser()
+    if root := next((each for each in (inside, Path(model.path)) if each.is_dir()), None):
+        files = sorted(path for path in root.rglob("*") if path.is_file())
+        digests = {path.relative_to(root).as_posix(): _digest_of(path) for path in files}
+        yield Input("model.path", root.absolute(), digests, "")
+
+
+def _file(setting: str, path: Path) -> Input:
+    return Input(setting, path.absolute().parent, {path.name: _digest_of(path)}, path.name)
+
+
+def _digest_of(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
