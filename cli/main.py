@@ -20,8 +20,8 @@ from cyclopts import App, CycloptsError, Group, MissingArgumentError, Parameter,
 from rich.console import Console
 from rich.text import Text
 
-from raflora.cli.errors import ExitCode, exit_code_of, sentence_of
-from raflora.cli.words import plain
+from raflora.cli.support.errors import ExitCode, exit_code_of, sentence_of
+from raflora.cli.support.formatting import plain
 from raflora.common.errors import RafloraError
 from raflora.common.settings import quiet_grpc_core
 from raflora.common.version import software_version
@@ -46,35 +46,35 @@ app.command(
 )
 app.command("raflora.cli.studies.simulate:simulate", group=_RUN)
 app.command("raflora.cli.studies.compare:compare", group=_RUN)
-app.command("raflora.cli.coordinator:coordinator", group=_RUN)
-app.command("raflora.cli.worker:worker", group=_RUN)
+app.command("raflora.cli.run.coordinator:coordinator", group=_RUN)
+app.command("raflora.cli.run.worker:worker", group=_RUN)
 app.command("raflora.cli.watching.status:status", group=_LOOK)
 app.command("raflora.cli.web.web:web", group=_LOOK)
 app.command("raflora.cli.watching.rounds:rounds", group=_LOOK)
 app.command("raflora.cli.watching.clients:clients", group=_LOOK)
 app.command("raflora.cli.watching.health:health", group=_LOOK)
 app.command("raflora.cli.diagnosis.doctor:doctor", group=_LOOK)
-app.command("raflora.cli.privacy:privacy", group=_LOOK)
+app.command("raflora.cli.run.privacy:privacy", group=_LOOK)
 app.command("raflora.cli.manual:docs", group=_LOOK)
-app.command("raflora.cli.home:home", group=_LOOK)
+app.command("raflora.cli.run.personalize:home", group=_LOOK)
 app.command("raflora.cli.results.export:export", group=_LOOK)
 app.command("raflora.cli.results.evaluate:evaluate", group=_LOOK)
-app.command("raflora.cli.operate:pause", group=_OPERATE)
-app.command("raflora.cli.operate:resume", group=_OPERATE)
-app.command("raflora.cli.operate:close_round", group=_OPERATE)
-app.command("raflora.cli.operate:abort_round", group=_OPERATE)
-app.command("raflora.cli.operate:evict", group=_OPERATE)
-app.command("raflora.cli.operate:set_rank", group=_OPERATE)
-app.command("raflora.cli.backup:backup", group=_OPERATE)
-app.command("raflora.cli.backup:restore", group=_OPERATE)
-app.command("raflora.cli.init:init", group=_SET_UP)
-app.command("raflora.cli.site:app", name="site", group=_SET_UP)
-app.command("raflora.cli.access:app", name="access", group=_SET_UP)
-app.command("raflora.cli.spec:spec", group=_SET_UP)
+app.command("raflora.cli.admin.operate:pause", group=_OPERATE)
+app.command("raflora.cli.admin.operate:resume", group=_OPERATE)
+app.command("raflora.cli.admin.operate:close_round", group=_OPERATE)
+app.command("raflora.cli.admin.operate:abort_round", group=_OPERATE)
+app.command("raflora.cli.admin.operate:evict", group=_OPERATE)
+app.command("raflora.cli.admin.operate:set_rank", group=_OPERATE)
+app.command("raflora.cli.admin.backup:backup", group=_OPERATE)
+app.command("raflora.cli.admin.backup:restore", group=_OPERATE)
+app.command("raflora.cli.setup.init:init", group=_SET_UP)
+app.command("raflora.cli.admin.site:app", name="site", group=_SET_UP)
+app.command("raflora.cli.admin.access:app", name="access", group=_SET_UP)
+app.command("raflora.cli.setup.spec:spec", group=_SET_UP)
 app.command("raflora.cli.planning.plan:plan", group=_SET_UP)
 app.command("raflora.cli.planning.probe:probe", group=_SET_UP)
-app.command("raflora.cli.example:digits", group=_SET_UP)
-app.command("raflora.cli.config_reference:app", name="config", group=_SET_UP)
+app.command("raflora.cli.setup.digits:digits", group=_SET_UP)
+app.command("raflora.cli.setup.config:app", name="config", group=_SET_UP)
 app.command("raflora.cli.version:show_version", name="version", group=_SET_UP)
 
 

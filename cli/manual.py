@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rich.markdown import Markdown
 
-from raflora.cli.output import stdout_console
+from raflora.cli.support.output import stdout_console
 from raflora.common.errors import ConfigError
 
 # All that stands at an address which messages name, if what was there is a section of another page now.

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from raflora.cli.config_reference import OVERRIDES, tables
+from raflora.cli.setup.config import OVERRIDES, tables
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.coordinator.config import CoordinatorConfig, MethodConfig, TrainingConfig

@@ -67,7 +67,7 @@ def _settings_in(path: Path, script: str) -> WorkerConfig:
     try:
         return load_settings(WorkerConfig, path, overrides=(override,))
     except ConfigError:
-        from raflora.cli.roles import settings_of  # noqa: PLC0415 - it knows the coordinator's settings, which take a while
+        from raflora.cli.support.roles import settings_of  # noqa: PLC0415 - it knows the coordinator's settings, which take a while
 
         return settings_of(WorkerConfig, path, overrides=(override,))
 

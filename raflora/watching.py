@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
 
-from raflora.cli.connection import Connection
+from raflora.cli.support.connection import Connection
 from raflora.cli.watching.status import ask
 
 _PHASES = {  # as the wire numbers them

@@ -216,9 +216,9 @@ def test_a_state_machine_is_as_pure_as_the_errors_that_it_imports() -> None:
 
 
 def test_a_name_without_the_package_is_caught() -> None:
-    planted = parse("cli/worker.py", "from worker.run import work\n")
+    planted = parse("cli/run/worker.py", "from worker.run import work\n")
     assert _sentences(rules.old_name_breaches([planted])) == [
-        "cli/worker.py:1: worker.run.work is imported as raflora.worker.run.work"
+        "cli/run/worker.py:1: worker.run.work is imported as raflora.worker.run.work"
     ]
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.rounds import workers
-from raflora.cli.coordinator import coordinator
+from raflora.cli.run.coordinator import coordinator
 
 # What is looked at in each process: a name for people, the module, and the function or method in it. Of a function
 # that a module has imported it is that module's name for it which is wrapped.

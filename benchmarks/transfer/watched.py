@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from raflora.cli.coordinator import coordinator
+from raflora.cli.run.coordinator import coordinator
 
 NAP_SECONDS = 0.002
 _WINDOW_SECONDS = 0.1

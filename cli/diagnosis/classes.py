@@ -5,7 +5,7 @@ from itertools import islice
 from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
-from raflora.cli.words import plain
+from raflora.cli.support.formatting import plain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import DataError

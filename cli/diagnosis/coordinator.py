@@ -12,7 +12,7 @@ from urllib.parse import quote
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.diagnosis.machine import check_disk, check_private
 from raflora.cli.diagnosis.network import check_certificate_files
-from raflora.cli.words import counted
+from raflora.cli.support.formatting import counted
 from raflora.common.auth.certificates import describe
 from raflora.common.errors import ConfigError, RafloraError, Unavailable
 from raflora.common.text.timestamps import moment

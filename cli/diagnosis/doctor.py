@@ -12,9 +12,9 @@ from cyclopts import Parameter
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.connection import Connection
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, failed, ok, warning, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
+from raflora.cli.diagnosis.gpu_sharing import check_turns
 from raflora.cli.diagnosis.machine import (
     check_data,
     check_device,
@@ -35,11 +35,11 @@ from raflora.cli.diagnosis.network import (
     check_ways,
     is_of_a_person,
 )
-from raflora.cli.diagnosis.turns import check_turns
-from raflora.cli.errors import ExitCode
-from raflora.cli.output import Format, open_table, print_screen
-from raflora.cli.roles import YOUR_SCRIPT, Role, role_of, site_settings_of
-from raflora.cli.several_workers import files_of
+from raflora.cli.support.connection import Connection
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.multi_worker import files_of
+from raflora.cli.support.output import Format, open_table, print_screen
+from raflora.cli.support.roles import YOUR_SCRIPT, Role, role_of, site_settings_of
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.settings import load_settings
 from raflora.common.telemetry.logs import set_up_logs

@@ -13,8 +13,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from raflora.cli.diagnosis.checks import Check, Verdict, failed, ok, warning, worst
 from raflora.cli.diagnosis.classes import check_classes, unchecked_classes
 from raflora.cli.diagnosis.machine import check_private
+from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.watching.advice import advice_for
-from raflora.cli.words import human_seconds, plain
 from raflora.common.auth.certificates import describe, read_certificate
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import IdentityFolder

@@ -16,8 +16,8 @@ from raflora.cli.joining.understood import Understood, understood
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import asked_by_coordinator
 from raflora.cli.results.loading import is_of_hub
-from raflora.cli.roles import settings_of
-from raflora.cli.words import plain
+from raflora.cli.support.formatting import plain
+from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.system.durable import write_durably

@@ -15,16 +15,16 @@ from cyclopts import Parameter
 from cyclopts.types import NonNegativeInt, PositiveInt
 from rich.text import Text
 
-from raflora.cli.errors import ExitCode, Failed
 from raflora.cli.one_machine.demo_results import Check, results_of, write_results
 from raflora.cli.one_machine.demo_setting import Setting, forget_state, prepare, write_settings
 from raflora.cli.one_machine.federation import Export, Story, run_federation
-from raflora.cli.one_machine.nurseries import nurseries
+from raflora.cli.one_machine.fork_servers import nurseries
 from raflora.cli.one_machine.processes import Nurseries, output_of, until_told_to_end
 from raflora.cli.one_machine.screen import LocalScreen, accuracy_table, energies, name_of
-from raflora.cli.output import stderr_console, stdout_console
+from raflora.cli.support.errors import ExitCode, Failed
+from raflora.cli.support.formatting import human_seconds, percent
+from raflora.cli.support.output import stderr_console, stdout_console
 from raflora.cli.watching.gains import gains_table
-from raflora.cli.words import human_seconds, percent
 from raflora.common.errors import ConfigError
 
 METHOD, RIVAL = "raflora", "flexlora"

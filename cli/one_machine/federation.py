@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from raflora.cli.connection import Connection, reach
-from raflora.cli.errors import Failed
-from raflora.cli.one_machine.nurseries import nurseries
+from raflora.cli.one_machine.fork_servers import nurseries
 from raflora.cli.one_machine.processes import Child, Children, Nurseries, end, output_of, wait_for
 from raflora.cli.results.origin import RECORD_FILE
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import CUSTOM

@@ -12,15 +12,15 @@ from cyclopts.types import PositiveFloat
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.errors import ExitCode
 from raflora.cli.one_machine.federation import Export, Files, Story, newest_gain, run_federation
 from raflora.cli.one_machine.processes import until_told_to_end
 from raflora.cli.one_machine.screen import LocalScreen, energies
-from raflora.cli.output import Format, open_table, stderr_console, stdout_console
-from raflora.cli.roles import settings_of
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.formatting import counted, human_seconds, plain
+from raflora.cli.support.output import Format, open_table, stderr_console, stdout_console
+from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.evaluation_screen import best_line, value_of
 from raflora.cli.watching.gains import gains_table
-from raflora.cli.words import counted, human_seconds, plain
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2

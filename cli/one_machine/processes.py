@@ -14,8 +14,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raflora.cli.errors import Failed
-from raflora.cli.words import plain
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import plain
 from raflora.common.settings import environment_for_sites
 from raflora.common.system.fork_server import through
 from raflora.common.system.processes import how_it_ended, signal_all

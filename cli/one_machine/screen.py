@@ -14,10 +14,10 @@ from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.one_machine.federation import Story
-from raflora.cli.output import LiveScreen, open_table
+from raflora.cli.support.formatting import NOTHING, counted, human_seconds, plain, rank_range
+from raflora.cli.support.output import LiveScreen, open_table
 from raflora.cli.watching.evaluation_screen import central_line, eval_loss, headline, value_of
 from raflora.cli.watching.screens import Partitions, energy_bar, energy_bars, energy_comparison, joined_line, phase_name
-from raflora.cli.words import NOTHING, counted, human_seconds, plain, rank_range
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.clipping import told_change
 from raflora.v1 import status_pb2

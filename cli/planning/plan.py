@@ -11,9 +11,7 @@ from typing import Annotated, Any, Literal
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 
-from raflora.cli.errors import Failed
 from raflora.cli.manual import pages_folder
-from raflora.cli.output import Format, print_screen
 from raflora.cli.planning.budget_costs import TABLE, clarity_for
 from raflora.cli.planning.census import Census, Counted, sites_of
 from raflora.cli.planning.cost import Links, Question, plan_federation
@@ -21,7 +19,9 @@ from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.private import forecast_private
 from raflora.cli.planning.private_screen import private_json, private_screen
 from raflora.cli.planning.tables import Assumed, plan_json, plan_screen
-from raflora.cli.roles import settings_of
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.text.text_files import read_text

@@ -5,9 +5,9 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raflora.cli.output import open_table
 from raflora.cli.planning.private import FEWEST_RECORDS, PrivateForecast
-from raflora.cli.words import NOTHING, human_seconds, named
+from raflora.cli.support.formatting import NOTHING, human_seconds, named
+from raflora.cli.support.output import open_table
 
 
 def private_screen(forecast: PrivateForecast) -> RenderableType:

@@ -10,11 +10,11 @@ from typing import Annotated, TypeVar
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 
-from raflora.cli.errors import ExitCode, Failed
-from raflora.cli.output import Format, print_screen
 from raflora.cli.planning.probe_federation import asked_by_coordinator, asked_in
 from raflora.cli.planning.probe_screen import ProbeReport, ProbeScreen, as_json, screen_of
-from raflora.cli.roles import settings_of
+from raflora.cli.support.errors import ExitCode, Failed
+from raflora.cli.support.output import Format, print_screen
+from raflora.cli.support.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.auth.identity import holding

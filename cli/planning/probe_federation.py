@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from raflora.cli.roles import settings_of
+from raflora.cli.support.roles import settings_of
 from raflora.common.errors import Unavailable
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig

@@ -11,8 +11,8 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import LiveScreen, open_table, stderr_console
-from raflora.cli.words import NOTHING, counted, percent, plain
+from raflora.cli.support.formatting import NOTHING, counted, percent, plain
+from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of

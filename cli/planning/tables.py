@@ -12,11 +12,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import open_table
 from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlannedPartition, PlannedSite, Question
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES
 from raflora.cli.planning.private import FEWEST_RECORDS, small_sites
-from raflora.cli.words import NOTHING, counted, human_seconds, named, percent, plain, rank_range
+from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
+from raflora.cli.support.output import open_table
 from raflora.common.text.formatting import human_bytes
 
 EXACT, ESTIMATED, MEASURED, GIVEN = "exact", "estimated", "measured", "given"

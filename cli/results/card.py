@@ -11,8 +11,8 @@ from datetime import date
 
 from raflora.cli.results.loading import Place, loading_lines
 from raflora.cli.results.origin import Level, Origin
+from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
-from raflora.cli.words import counted, plain
 
 CARD_FILE = "README.md"
 _MARKDOWN = re.compile(r"([\\`*_{}\[\]()<>#!|~$&@:]|(?<=www)\.)", re.IGNORECASE)

@@ -14,11 +14,11 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveInt, UInt32
 from rich.table import Table
 
-from raflora.cli.errors import Failed
-from raflora.cli.output import Format, print_screen
 from raflora.cli.results.card import is_hub_id
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
-from raflora.cli.words import NOTHING, plain
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import NOTHING, plain
+from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE

@@ -19,9 +19,6 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
-from raflora.cli.connection import Connection, reach
-from raflora.cli.errors import Failed
-from raflora.cli.output import Format
 from raflora.cli.results.card import CARD_FILE, Edition, card_of
 from raflora.cli.results.download import fetch_adapter, read_adapter
 from raflora.cli.results.hub import check_can_push, push
@@ -40,9 +37,12 @@ from raflora.cli.results.vllm import (
     unknown_request,
     warnings_for,
 )
-from raflora.cli.roles import settings_of
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import plain
+from raflora.cli.support.output import Format
+from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
-from raflora.cli.words import plain
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.version import software_version

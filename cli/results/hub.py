@@ -6,8 +6,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import cast
 
-from raflora.cli.errors import Failed
-from raflora.cli.words import plain
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 
 _REPOSITORY = re.compile(r"[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}", re.ASCII)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.cli.results.origin import Origin
-from raflora.cli.words import plain
+from raflora.cli.support.formatting import plain
 
 _OF_SOMEBODY = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # as nearly every model of the hub is called
 _TEXTS = "sequence-classification"

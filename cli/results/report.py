@@ -7,7 +7,7 @@ from typing import Any
 
 from raflora.cli.results.card import Edition
 from raflora.cli.results.origin import Origin
-from raflora.cli.words import plain
+from raflora.cli.support.formatting import plain
 from raflora.common.text.formatting import human_bytes
 
 _WEIGHTS = ".safetensors"

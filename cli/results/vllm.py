@@ -12,8 +12,8 @@ from shlex import quote
 
 import numpy as np
 
-from raflora.cli.errors import Failed
 from raflora.cli.results.origin import Asked, Origin
+from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 

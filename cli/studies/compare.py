@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 from rich.console import Console
 
-from raflora.cli.errors import ExitCode
-from raflora.cli.output import stdout_console
 from raflora.cli.studies.chosen import RESULTS, Wanted, choose
 from raflora.cli.studies.simulate import (
     CACHE,
@@ -28,6 +26,8 @@ from raflora.cli.studies.simulate import (
     settled,
     stderr_console,
 )
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.output import stdout_console
 from raflora.common.errors import ConfigError
 from raflora.common.version import software_version
 from raflora.simulation.schedule import TUNING

@@ -14,8 +14,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import LiveScreen
-from raflora.cli.words import NOTHING, counted, human_seconds, percent, plain
+from raflora.cli.support.formatting import NOTHING, counted, human_seconds, percent, plain
+from raflora.cli.support.output import LiveScreen
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors.pool import NodeView
 from raflora.simulation.results import RunKey, RunRow

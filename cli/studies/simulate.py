@@ -12,8 +12,6 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.errors import ExitCode
-from raflora.cli.output import open_table, print_screen, stdout_console
 from raflora.cli.studies.chosen import (
     RESULTS,
     Chosen,
@@ -25,7 +23,9 @@ from raflora.cli.studies.chosen import (
     number_of_runs,
     rough_seconds,
 )
-from raflora.cli.words import counted
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.formatting import counted
+from raflora.cli.support.output import open_table, print_screen, stdout_console
 from raflora.common.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import GAP, open_table
-from raflora.cli.words import plain
+from raflora.cli.support.formatting import plain
+from raflora.cli.support.output import GAP, open_table
 from raflora.common.text.formatting import human_bytes
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.findings import findings_of

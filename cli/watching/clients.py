@@ -1,7 +1,7 @@
 """`raflora clients`: every client that ever joined."""
 
-from raflora.cli.connection import Connection, reach
-from raflora.cli.output import Format, print_json, print_screen
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.output import Format, print_json, print_screen
 from raflora.cli.watching.rounds import PAGE_SIZE
 from raflora.cli.watching.screens import clients_table
 from raflora.common.errors import RafloraError

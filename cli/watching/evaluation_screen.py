@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import open_table
-from raflora.cli.words import NOTHING, counted, decimals, percent, plain
+from raflora.cli.support.formatting import NOTHING, counted, decimals, percent, plain
+from raflora.cli.support.output import open_table
 from raflora.common.telemetry.metric_names import LOSS, SCORES, SHARES
 from raflora.v1 import status_pb2
 

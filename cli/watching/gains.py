@@ -6,8 +6,8 @@ from typing import Protocol
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import open_table
-from raflora.cli.words import NOTHING, counted, percent, plain
+from raflora.cli.support.formatting import NOTHING, counted, percent, plain
+from raflora.cli.support.output import open_table
 from raflora.v1 import status_pb2
 
 _KEPT = {"alone": "alone", "together": "together", "home": "then at home"}  # the column of what a site keeps

@@ -8,8 +8,8 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveFloat
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from raflora.cli.connection import Connection, reach
-from raflora.cli.errors import Failed, sentence_of
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.errors import Failed, sentence_of
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.worker.auth.identity import is_alive
 

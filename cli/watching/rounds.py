@@ -1,7 +1,7 @@
 """`raflora rounds`: every finished round."""
 
-from raflora.cli.connection import Connection, reach
-from raflora.cli.output import Format, print_json, print_screen
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.output import Format, print_json, print_screen
 from raflora.cli.watching.evaluation_screen import evaluations_table
 from raflora.cli.watching.screens import rounds_table
 from raflora.common.errors import RafloraError

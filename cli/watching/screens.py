@@ -14,11 +14,11 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.output import open_table
+from raflora.cli.support.formatting import NOTHING, counted, decimals, human_seconds, named, percent, plain, rank_range
+from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import silent_sites
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line
-from raflora.cli.words import NOTHING, counted, decimals, human_seconds, named, percent, plain, rank_range
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
 

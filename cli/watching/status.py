@@ -11,11 +11,11 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from raflora.cli.connection import Connection, messages_of, reach
-from raflora.cli.output import Format, print_json, print_screen, stdout_console
+from raflora.cli.support.connection import Connection, messages_of, reach
+from raflora.cli.support.formatting import human_seconds, plain
+from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
 from raflora.cli.watching.screens import round_line, standing_line, status_screen
-from raflora.cli.words import human_seconds, plain
 from raflora.common.errors import Unavailable
 from raflora.v1 import status_pb2, status_pb2_grpc
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 import grpc
 import grpc.aio
 
-from raflora.cli.serving import serving_address
+from raflora.cli.support.formatting import counted
 from raflora.cli.web.board import Board
-from raflora.cli.words import counted
 from raflora.common.errors import RafloraError, Unavailable
 from raflora.common.transport.channel import Tls, client_channel
+from raflora.common.transport.leader_discovery import serving_address
 from raflora.common.transport.wire_errors import meaning_of
 from raflora.v1 import status_pb2 as pb
 from raflora.v1.status_pb2_grpc import StatusServiceStub

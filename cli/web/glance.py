@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, silent_sites
 from raflora.cli.web.numbers import told
-from raflora.cli.words import named
 from raflora.v1 import status_pb2 as pb
 
 MAX_SHOWN = 100  # clients of the open round, those first that need a look; the page says how many more there are

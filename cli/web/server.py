@@ -22,10 +22,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
 
+from raflora.cli.web.access_check import Asking, Doors, Verdict, host_of
 from raflora.cli.web.adapters import Adapters, NotExported
 from raflora.cli.web.answers import Answers
 from raflora.cli.web.board import Board
-from raflora.cli.web.doors import Asking, Doors, Verdict, host_of
 from raflora.cli.web.follower import Follower, Source
 from raflora.common.system.file_stamp import mark_of
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
-from raflora.cli.connection import Connection
-from raflora.cli.web.doors import host_of
+from raflora.cli.support.connection import Connection
+from raflora.cli.web.access_check import host_of
 from raflora.cli.web.server import Settings
 from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_with
@@ -115,7 +115,7 @@ def _text(path: Path | None) -> str | None:
 
 def _issued_by(folder: Path, host: str) -> str:
     """A certificate with its key in a file without a name, which the process inherits: the key is on no disk."""
-    from raflora.cli.authority import open_desk  # noqa: PLC0415 - cryptography and SQL, which most pages do without
+    from raflora.cli.admin.authority import open_desk  # noqa: PLC0415 - cryptography and SQL, which most pages do without
     from raflora.coordinator.identity.server_certificates import IssuedPapers  # noqa: PLC0415
 
     names = dict.fromkeys((host, socket.gethostname(), "localhost", "127.0.0.1"))

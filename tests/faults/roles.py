@@ -21,12 +21,12 @@ import numpy as np
 from faults import planted
 from faults.notes import Note, Notebook
 
-import raflora.cli.access
-import raflora.cli.backup
-import raflora.cli.coordinator
-import raflora.cli.init
-import raflora.cli.site
-import raflora.cli.worker
+import raflora.cli.admin.access
+import raflora.cli.admin.backup
+import raflora.cli.admin.site
+import raflora.cli.run.coordinator
+import raflora.cli.run.worker
+import raflora.cli.setup.init
 import raflora.common.transport.channel
 import raflora.common.transport.transfer
 import raflora.coordinator.engine
@@ -89,9 +89,9 @@ def be_coordinator(order: Order, tell: Tell) -> None:
         tell("ready")
 
     listening: Any = partial(run_coordinator, on_listening=on_listening)
-    command: Any = raflora.cli.coordinator
+    command: Any = raflora.cli.run.coordinator
     command.run_coordinator = listening
-    asyncio.run(raflora.cli.coordinator.coordinator(config=Path(order.folder) / "federation.toml"))
+    asyncio.run(raflora.cli.run.coordinator.coordinator(config=Path(order.folder) / "federation.toml"))
 
 
 def be_one_of_two(order: Order, tell: Tell) -> None:
@@ -104,7 +104,7 @@ def be_one_of_two(order: Order, tell: Tell) -> None:
         patched: Any = module
         patched.SILENCE_SECONDS = SILENCE_SECONDS
     raflora.coordinator.failover.standby.RENEW_SECONDS = SILENCE_SECONDS / 5
-    command: Any = raflora.cli.coordinator
+    command: Any = raflora.cli.run.coordinator
     command.begin_anew = lambda: os._exit(BEGINS_ANEW)
     be_coordinator(order, tell)
 
@@ -123,7 +123,7 @@ def be_worker(order: Order, tell: Tell) -> None:
         wall_time=lambda: clock.wall_time() + order.ahead_seconds,
     )
     module.work = partial(raflora.worker.run.work, clock=tempo)
-    asyncio.run(raflora.cli.worker.worker(config=(Path(order.folder) / f"{order.key}.toml",)))
+    asyncio.run(raflora.cli.run.worker.worker(config=(Path(order.folder) / f"{order.key}.toml",)))
 
 
 def be_command(order: Order, _tell: Tell) -> None:

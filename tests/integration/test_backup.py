@@ -22,8 +22,8 @@ from coordinators import (
     to_toml,
 )
 
-from raflora.cli.errors import ExitCode
 from raflora.cli.main import main
+from raflora.cli.support.errors import ExitCode
 from raflora.common.errors import ConfigError, CorruptStore, LeaseSuperseded, TooBusy
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.events import LeasesSkipped

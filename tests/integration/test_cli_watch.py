@@ -12,8 +12,8 @@ import pytest
 from canned_coordinator import Canned, finished, serving, training
 from rich.console import Console
 
-from raflora.cli.connection import Connection
 from raflora.cli.main import main
+from raflora.cli.support.connection import Connection
 from raflora.cli.watching.status import LiveView, watch_status
 
 SECONDS = 60

@@ -13,7 +13,6 @@ from canned_coordinator import client, finished, summary, training
 from rich.console import Console
 
 from benchmarks import collapse_picture
-from raflora.cli.errors import Failed
 from raflora.cli.main import main
 from raflora.cli.one_machine.demo import Wishes, run_demo
 from raflora.cli.one_machine.demo_results import Check
@@ -21,6 +20,7 @@ from raflora.cli.one_machine.demo_setting import MARKER, DemoSite, Setting, prep
 from raflora.cli.one_machine.federation import run_federation
 from raflora.cli.one_machine.processes import output_of
 from raflora.cli.one_machine.screen import LocalScreen
+from raflora.cli.support.errors import Failed
 from raflora.v1 import status_pb2
 
 # Everything here writes scikit-learn's digits or starts a trainer.

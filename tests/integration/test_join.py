@@ -13,7 +13,7 @@ from identities import Identities, serving
 from joining_sites import federation, token_at
 
 from raflora.cli.joining.join import RANK_WITHOUT_GPU, Joining, settings_by
-from raflora.cli.roles import settings_of
+from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.worker.config import WorkerConfig

@@ -10,10 +10,10 @@ import pytest
 from coordinators import clients_of, config_of, entries_of, observing, serving, settings_of, to_toml
 from rich.console import Console
 
-from raflora.cli.errors import Failed
 from raflora.cli.one_machine.federation import Files, Story, run_federation
 from raflora.cli.one_machine.screen import LocalScreen
 from raflora.cli.results.origin import origin_of_published
+from raflora.cli.support.errors import Failed
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.server import run_coordinator

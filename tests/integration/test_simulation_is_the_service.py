@@ -13,7 +13,7 @@ from coordinators import Observer, observing, serving
 from numpy_site import CONTENTS, run_plan
 from tiny_models import SIDES, VIT_ORDER, save_vit, side_images
 
-from raflora.cli.spec import spec_json
+from raflora.cli.setup.spec import spec_json
 from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig, ServerConfig
 from raflora.coordinator.federation.events import AdapterPublished, FederationFounded, RoundOpened
 from raflora.coordinator.merging import report_from_json

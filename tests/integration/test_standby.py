@@ -28,11 +28,11 @@ from journal_promises import entries, entry
 from postgres import needs_postgres
 from sqlalchemy.engine import make_url
 
-from raflora.cli.connection import Connection
 from raflora.cli.diagnosis.checks import Verdict, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.diagnosis.network import Target, check_ways
-from raflora.cli.errors import ExitCode
+from raflora.cli.support.connection import Connection
+from raflora.cli.support.errors import ExitCode
 from raflora.cli.watching.clients import list_clients
 from raflora.cli.watching.health import health
 from raflora.common.errors import DatabaseAway, NotFirst, RafloraError, TooBusy, Unavailable

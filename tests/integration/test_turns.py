@@ -12,7 +12,7 @@ import narrow_trainer
 import pytest
 from worker_site import Site, evaluate, scripted_site, train
 
-from raflora.cli.diagnosis.turns import check_turns
+from raflora.cli.diagnosis.gpu_sharing import check_turns
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import TurnsConfig, WorkerConfig
 from raflora.worker.gpu_sharing.devices import devices_of

@@ -17,7 +17,7 @@ from faults.house import House, no_parts_in
 from faults.kills import Nursery, nursery
 from faults.lives import Life, Lives, living
 
-from raflora.cli.errors import ExitCode
+from raflora.cli.support.errors import ExitCode
 from raflora.common.auth.certificates import check_pair, read_certificate
 from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.auth.join_token import parse_join_token

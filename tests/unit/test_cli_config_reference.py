@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from raflora.cli.config_reference import reference, tables
+from raflora.cli.setup.config import reference, tables
 from raflora.common.settings import Section
 from raflora.worker.config import WorkerConfig
 

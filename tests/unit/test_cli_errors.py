@@ -2,8 +2,8 @@
 
 import pytest
 
-from raflora.cli.connection import Connection
-from raflora.cli.errors import ExitCode, Failed, Refused, exit_code_of, sentence_of
+from raflora.cli.support.connection import Connection
+from raflora.cli.support.errors import ExitCode, Failed, Refused, exit_code_of, sentence_of
 from raflora.common.errors import (
     ConfigError,
     CorruptTransfer,

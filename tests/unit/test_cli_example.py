@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raflora.cli.example import digits
+from raflora.cli.setup.digits import digits
 from raflora.common.errors import ConfigError
 from raflora.simulation.data.digits import LABELS
 

@@ -11,11 +11,11 @@ from canned_coordinator import summary
 from coordinators import config_of, settings_of, to_toml
 from rich.console import Console
 
-from raflora.cli.errors import ExitCode, Failed
 from raflora.cli.main import main
 from raflora.cli.one_machine.federation import Export, Story, exported
 from raflora.cli.one_machine.local import Places, as_json, lacks_evaluations, metrics_table, trains_on_at_home
 from raflora.cli.one_machine.screen import LocalScreen
+from raflora.cli.support.errors import ExitCode, Failed
 from raflora.v1 import status_pb2
 from raflora.worker.config import WorkerConfig
 

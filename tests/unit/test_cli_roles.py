@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from raflora.cli.errors import ExitCode
 from raflora.cli.main import main
-from raflora.cli.roles import folder_there, site_settings_of
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.roles import folder_there, site_settings_of
 from raflora.common.errors import ConfigError
 
 WORKER = 'rank = 2\n[model]\npath = "m"\n[data]\ntrain = "t.csv"\n'

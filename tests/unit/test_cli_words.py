@@ -2,7 +2,7 @@
 
 import pytest
 
-from raflora.cli.words import counted, decimals, human_seconds, percent, plain, rank_range
+from raflora.cli.support.formatting import counted, decimals, human_seconds, percent, plain, rank_range
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-import raflora.cli.errors
+import raflora.cli.support.errors
 from raflora.common import errors
 from raflora.common.errors import RafloraError, WrongOffset, by_reason
 
@@ -31,7 +31,7 @@ def test_the_reason_finds_the_class(kind: type[RafloraError]) -> None:
 
 
 def test_the_command_s_own_errors_take_nobody_s_word() -> None:
-    for kind in vars(raflora.cli.errors).values():
+    for kind in vars(raflora.cli.support.errors).values():
         if isinstance(kind, type) and issubclass(kind, RafloraError):
             assert by_reason(kind.reason) is kind
 

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from origins import ORIGIN
 
-from raflora.cli.errors import Failed
 from raflora.cli.results.export import asked_by
 from raflora.cli.results.loading import Place, loading_lines
 from raflora.cli.results.origin import Asked, Origin, read_origin, write_origin
@@ -26,6 +25,7 @@ from raflora.cli.results.vllm import (
     unknown_request,
     warnings_for,
 )
+from raflora.cli.support.errors import Failed
 from raflora.common.errors import AdapterMismatch, ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.coordinator.config import CoordinatorConfig

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raflora.cli.home import _Screen
 from raflora.cli.one_machine.federation import Story, gains_in
 from raflora.cli.one_machine.local import why_untold
-from raflora.cli.output import print_screen
+from raflora.cli.run.personalize import _Screen
+from raflora.cli.support.output import print_screen
 from raflora.cli.watching.gains import gains_table
 from raflora.common.lora.adapter import Adapter as Adapter_
 from raflora.common.lora.adapter import Factors

@@ -18,8 +18,8 @@ pytest.importorskip("torch")
 
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, save_bert, save_distilbert, save_vit, tiny_llama
 
-from raflora.cli.init_model import UNKNOWN_HEAD, Subject, model_settings, narrowest_layer_of
 from raflora.cli.main import main
+from raflora.cli.setup.init_model import UNKNOWN_HEAD, Subject, model_settings, narrowest_layer_of
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import AdapterConfig
 from raflora.worker.config import ModelConfig
@@ -36,7 +36,7 @@ def _asks_no_hub(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a coordinator's machine."""
-    monkeypatch.setattr("raflora.cli.init_model.find_spec", lambda _: None)
+    monkeypatch.setattr("raflora.cli.setup.init_model.find_spec", lambda _: None)
 
 
 @pytest.fixture

@@ -23,8 +23,8 @@ from transformers import (
 )
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
 
-from raflora.cli.init_model import Subject, model_settings
-from raflora.cli.model_heads import _HEADS, head_of_family, needs_pooler, takes_lora
+from raflora.cli.setup.init_model import Subject, model_settings
+from raflora.cli.setup.model_heads import _HEADS, head_of_family, needs_pooler, takes_lora
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.model.shapes import head_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raflora.cli.web.doors import Asking, Doors, Verdict
+from raflora.cli.web.access_check import Asking, Doors, Verdict
 
 HERE = Doors(frozenset({"fl.example.org"}))
 TOKEN, GUESSED = "known", "guessed"

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from raflora.cli.errors import Failed
+from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.worker.config import ModelConfig

@@ -11,9 +11,9 @@ from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 from rich.table import Table
 
-from raflora.cli.authority import DEFAULT_FOLDER, AuthorityFolder, hint, open_desk
-from raflora.cli.output import Format, print_screen
-from raflora.cli.words import NOTHING, counted
+from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityFolder, hint, open_desk
+from raflora.cli.support.formatting import NOTHING, counted
+from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import sweep_parts, write_durably
 from raflora.common.text.timestamps import moment
@@ -21,7 +21,7 @@ from raflora.common.transport.channel import addresses_of
 from raflora.coordinator.identity.registry import MAX_WORKERS, Organisation
 
 app = App(name="site", help="Lets organisations with workers in: add, list, revoke, remove.")
-app.command("raflora.cli.removal:remove")
+app.command("raflora.cli.admin.removal:remove")
 
 
 @app.command

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
-from raflora.cli.model_files import Description, NotDescribed, description_of, weights_of
-from raflora.cli.model_heads import (
+from raflora.cli.setup.model_files import Description, NotDescribed, description_of, weights_of
+from raflora.cli.setup.model_heads import (
     ENTITIES,
     PICTURES,
     POOLER,
@@ -20,8 +20,8 @@ from raflora.cli.model_heads import (
     needs_pooler,
     takes_lora,
 )
-from raflora.cli.output import stderr_console
-from raflora.cli.words import named, plain
+from raflora.cli.support.formatting import named, plain
+from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.coordinator.tasks import refusal_of_labels
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig

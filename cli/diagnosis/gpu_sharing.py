@@ -4,7 +4,7 @@ import os
 from time import monotonic
 
 from raflora.cli.diagnosis.checks import Check, ok, warning
-from raflora.cli.words import counted, human_seconds, plain
+from raflora.cli.support.formatting import counted, human_seconds, plain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.gpu_sharing.devices import Device, devices_of
 from raflora.worker.gpu_sharing.queue import Claim

@@ -8,11 +8,11 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.progress import BarColumn, Progress, TextColumn
 
-from raflora.cli.authority import hint
-from raflora.cli.errors import Failed
-from raflora.cli.output import Format, LiveScreen, stderr_console
-from raflora.cli.roles import folder_there, site_settings_of
-from raflora.cli.words import human_seconds, plain
+from raflora.cli.admin.authority import hint
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import human_seconds, plain
+from raflora.cli.support.output import Format, LiveScreen, stderr_console
+from raflora.cli.support.roles import folder_there, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig

@@ -7,11 +7,11 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from raflora.cli.authority import operator_beside
-from raflora.cli.connection import Connection, reach
-from raflora.cli.output import Format, print_json
+from raflora.cli.admin.authority import operator_beside
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.formatting import counted, plain
+from raflora.cli.support.output import Format, print_json
 from raflora.cli.watching.clients import list_clients
-from raflora.cli.words import counted, plain
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 
 

@@ -7,10 +7,10 @@ from cyclopts import Parameter
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data, check_model, check_script
-from raflora.cli.errors import ExitCode
 from raflora.cli.joining.join import Joining, settings_by
-from raflora.cli.roles import settings_of
-from raflora.cli.several_workers import files_of, run_together
+from raflora.cli.support.errors import ExitCode
+from raflora.cli.support.multi_worker import files_of, run_together
+from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.settings import failpoints_plan
 from raflora.common.system.failpoints import arm_as_planned

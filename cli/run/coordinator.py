@@ -12,7 +12,7 @@ import structlog
 from cyclopts import Parameter
 
 from raflora.cli.results.origin import origin_of_published, write_origin
-from raflora.cli.roles import settings_of
+from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotFirst, TooBusy, Unavailable
 from raflora.common.settings import environment_anew, failpoints_plan, take_anew
 from raflora.common.system.durable import sweep_parts

@@ -13,10 +13,10 @@ from cyclopts import Parameter
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raflora.cli.authority import hint
-from raflora.cli.output import Format
-from raflora.cli.roles import folder_there
-from raflora.cli.words import plain
+from raflora.cli.admin.authority import hint
+from raflora.cli.support.formatting import plain
+from raflora.cli.support.output import Format
+from raflora.cli.support.roles import folder_there
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.common.text.formatting import human_bytes

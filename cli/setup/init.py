@@ -13,8 +13,8 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
-from raflora.cli.authority import ACCESS_DAYS, open_desk
-from raflora.cli.init_model import EXAMPLE, UNKNOWN_HEAD, Subject, asked_for, model_settings, narrowest_layer_of
+from raflora.cli.admin.authority import ACCESS_DAYS, open_desk
+from raflora.cli.setup.init_model import EXAMPLE, UNKNOWN_HEAD, Subject, asked_for, model_settings, narrowest_layer_of
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError

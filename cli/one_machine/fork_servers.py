@@ -24,7 +24,7 @@ async def nurseries(logs: Path, *tasks: str) -> AsyncIterator[Nurseries]:
     with tempfile.TemporaryDirectory(prefix="raflora-", ignore_cleanup_errors=True) as folder:  # for this user alone
         async with Children() as children:
             roles = await _begun(
-                children, "raflora.cli.one_machine.nursery", Path(folder, "roles"), logs / "nursery.log"
+                children, "raflora.cli.one_machine.fork_server", Path(folder, "roles"), logs / "nursery.log"
             )
             trainers = trainers_nursery() or await _begun(  # of whoever started us
                 children,

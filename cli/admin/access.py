@@ -11,8 +11,8 @@ from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat
 from rich.table import Table
 
-from raflora.cli.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFolder, open_desk
-from raflora.cli.output import Format, print_screen
+from raflora.cli.admin.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFolder, open_desk
+from raflora.cli.support.output import Format, print_screen
 from raflora.common.auth.identity import Role
 
 app = App(name="access", help="Lets people look on or operate: add, list, revoke.")

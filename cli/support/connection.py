@@ -15,12 +15,12 @@ import grpc.aio
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat
 
-from raflora.cli.errors import NotUnderstood, Refused
-from raflora.cli.serving import serving_address
+from raflora.cli.support.errors import NotUnderstood, Refused
 from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.errors import ConfigError, NotAllowed, RafloraError, Unavailable
 from raflora.common.settings import coordinator_address, identity_folder
 from raflora.common.transport.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback, proxy_for
+from raflora.common.transport.leader_discovery import serving_address
 from raflora.common.transport.wire_errors import meaning_of
 
 # What a server says that does not offer the service, or not to us; no reason of ours stands beside it.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import structlog
 
-from raflora.cli.errors import ExitCode, exit_code_of, sentence_of
+from raflora.cli.support.errors import ExitCode, exit_code_of, sentence_of
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.processes import ended_by_sigterm
 from raflora.common.telemetry.logs import set_up_logs

@@ -9,8 +9,8 @@ from typing import Protocol
 
 from cyclopts.types import UInt32
 
-from raflora.cli.connection import Connection, reach
-from raflora.cli.words import plain
+from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.formatting import plain
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 
 

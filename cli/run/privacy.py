@@ -9,9 +9,9 @@ from cyclopts import Parameter
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raflora.cli.output import Format, open_table, print_screen
-from raflora.cli.roles import folder_there, site_settings_of
-from raflora.cli.words import counted, plain
+from raflora.cli.support.formatting import counted, plain
+from raflora.cli.support.output import Format, open_table, print_screen
+from raflora.cli.support.roles import folder_there, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.formatting import human_bytes

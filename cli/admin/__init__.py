@@ -1,0 +1,1 @@
+"""Commands for operators: access control, round control and backup."""

@@ -1,0 +1,1 @@
+"""Commands that run a coordinator or a worker."""

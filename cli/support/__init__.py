@@ -1,0 +1,1 @@
+"""Flags, output and error handling shared by the commands."""
