@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from raflora.simulation.data.partition import dirichlet_partition, skewed_sample
 
-BASE_FOLDER = Path(__file__).parent / "digits_base"
+BASE_FOLDER = Path(__file__).parents[1] / "digits_base"
 LABELS = tuple(str(digit) for digit in range(10))
 PRETRAIN_EXAMPLES = 500
 TEST_EXAMPLES = 300

@@ -38,7 +38,9 @@ END_SECONDS = 5.0  # that a process gets to end before it is killed
 # records; the longest silences are a model's download and an evaluation on a large test set.
 SILENCE_SECONDS = 1800.0
 # Loaded once, by the server. None of it starts a thread or wakes a GPU, which would not survive a fork.
-_LOADED = tuple(f"raflora.simulation.{name}" for name in ("preload", "play", "prepare", "torch_work"))
+_LOADED = tuple(
+    f"raflora.simulation.{name}" for name in ("executors.preload", "engine.play", "data.prepare", "clients.torch_work")
+)
 
 
 @dataclass(frozen=True)
