@@ -341,6 +341,19 @@ class StateInUse(RafloraError):
     reason = "state_in_use"
 
 
+class Refused(RafloraError):
+    """The other side said no without a reason that this version knows."""
+
+    code = "FAILED_PRECONDITION"
+    reason = "refused"
+
+
+class NotUnderstood(Unavailable):
+    """Something listens at the address, but the two sides do not get to talk."""
+
+    reason = "not_understood"  # of its own, or it would be found by Unavailable's
+
+
 def by_reason(reason: str) -> type[RafloraError]:
     """The class for a reason from the wire; RafloraError for a word this version does not know."""
     found: dict[str, type[RafloraError]] = {}

@@ -304,6 +304,7 @@ RENAMED = {
     "cli.planning.cost": {"Partition": "PlannedPartition", "Site": "PlannedSite"},
     "cli.planning.plan": {"Step": "SiteStep"},
     "cli.planning.probe_screen": {"Report": "ProbeReport"},
+    "cli.watching.status": {"ask": "raflora.common.transport.connection.fetch_status"},
     "common.secure_aggregation.roster": {"Step": "MaskedStep"},
     "common.transport.reachability": {"Step": "ContactStep"},
     "coordinator.aggregation.certificate": {"Certificate": "MergeCertificate"},
@@ -331,6 +332,8 @@ RENAMED = {
 }
 # Current module: the modules that took over some of its names, in lookup order.
 SPLIT = {
+    "cli.support.connection": ("common.transport.connection",),
+    "cli.support.errors": ("common.errors",),
     "common.lora.codec": ("common.lora.tensor_file",),
     "common.settings": ("common.validation",),
     "common.text.formatting": ("common.text.text_files",),

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
 
-from raflora.cli.support.connection import Connection
-from raflora.cli.watching.status import ask
+from raflora.common.transport.connection import Connection, fetch_status
 
 _PHASES = {  # as the wire numbers them
     1: "waiting for the first worker",
@@ -56,7 +55,7 @@ def status(
     """
     connection = Connection(address, None if identity is None else Path(identity), timeout_seconds=timeout_seconds)
     with ThreadPoolExecutor(1) as thread:  # of its own, for a notebook's event loop runs already
-        found = thread.submit(lambda: asyncio.run(ask(connection))).result()
+        found = thread.submit(lambda: asyncio.run(fetch_status(connection))).result()
     return Status(
         federation=found.federation,
         phase=_PHASES.get(found.phase, "unknown"),

@@ -76,6 +76,13 @@ def test_the_page_is_served_by_a_small_process() -> None:
     _hold(rules.start_breaches("cli/web/server.py", PRODUCT, large))
 
 
+def test_the_python_interface_does_not_import_the_command_line() -> None:
+    entry_points = {"raflora/__main__.py", "raflora/agent.py"}
+    interface = [source.path for source in PRODUCT if source.path.startswith("raflora/")]
+    for path in sorted(set(interface) - entry_points):
+        _hold(rules.start_breaches(path, PRODUCT, frozenset({"cli"})))
+
+
 def test_peft_key_names_stand_in_one_file() -> None:
     _hold(rules.peft_key_breaches(PRODUCT))
 

@@ -9,8 +9,9 @@ from typing import Protocol
 
 from cyclopts.types import UInt32
 
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import plain
+from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 
 

@@ -8,10 +8,11 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.admin.authority import operator_beside
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_json
 from raflora.cli.watching.clients import list_clients
+from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 
 

@@ -16,9 +16,10 @@ from typing import Protocol
 from raflora.cli.one_machine.fork_servers import nurseries
 from raflora.cli.one_machine.processes import Child, Children, Nurseries, end, output_of, wait_for
 from raflora.cli.results.origin import RECORD_FILE
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
+from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import CUSTOM
 from raflora.worker.personalization.history import recall

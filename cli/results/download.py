@@ -12,11 +12,12 @@ from pathlib import Path
 import grpc.aio
 from safetensors import SafetensorError, safe_open
 
-from raflora.cli.support.connection import Connection, messages_of, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import AdapterMismatch, InvalidRequest, Unavailable, UnknownBlob
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, name_of_lora_A, name_of_lora_B
+from raflora.common.transport.connection import messages_of, reach
 from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.v1 import status_pb2, status_pb2_grpc
 

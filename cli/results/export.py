@@ -37,7 +37,7 @@ from raflora.cli.results.vllm import (
     unknown_request,
     warnings_for,
 )
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
@@ -45,6 +45,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import ModelConfig, WorkerConfig

@@ -12,6 +12,7 @@ from raflora.common.errors import (
     CorruptTransfer,
     DatabaseAway,
     NothingPublished,
+    NotUnderstood,
     OnStandby,
     RafloraError,
     StaleRound,
@@ -36,23 +37,10 @@ class ExitCode(IntEnum):
     INTERRUPTED = 130  # the shell's convention for Ctrl-C: 128 + SIGINT
 
 
-class Refused(RafloraError):
-    """The other side said no without a reason that this version knows."""
-
-    code = "FAILED_PRECONDITION"
-    reason = "refused"
-
-
 class Failed(RafloraError):
     """The verb could not do its work, and nobody refused anything."""
 
     reason = "failed"
-
-
-class NotUnderstood(Unavailable):
-    """Something listens at the address, but the two sides do not get to talk."""
-
-    reason = "not_understood"  # of its own, or it would be found by Unavailable's
 
 
 _ADVICE: Mapping[type[RafloraError], str] = {

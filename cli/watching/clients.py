@@ -1,10 +1,11 @@
 """`raflora clients`: every client that ever joined."""
 
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
 from raflora.cli.watching.rounds import PAGE_SIZE
 from raflora.cli.watching.screens import clients_table
 from raflora.common.errors import RafloraError
+from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 

@@ -8,9 +8,10 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveFloat
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed, sentence_of
 from raflora.common.errors import ConfigError, RafloraError
+from raflora.common.transport.connection import reach
 from raflora.worker.auth.identity import is_alive
 
 

@@ -1,10 +1,11 @@
 """`raflora rounds`: every finished round."""
 
-from raflora.cli.support.connection import Connection, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
 from raflora.cli.watching.evaluation_screen import evaluations_table
 from raflora.cli.watching.screens import rounds_table
 from raflora.common.errors import RafloraError
+from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 PAGE_SIZE = 100  # the most that the coordinator gives at once

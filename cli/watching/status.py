@@ -11,12 +11,13 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from raflora.cli.support.connection import Connection, messages_of, reach
+from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
 from raflora.cli.watching.screens import round_line, standing_line, status_screen
 from raflora.common.errors import Unavailable
+from raflora.common.transport.connection import fetch_status, messages_of, reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 WATCH_SILENCE_SECONDS = 30.0  # the coordinator speaks at least every ten
@@ -32,19 +33,11 @@ async def status(*, watch: bool = False, format: Format = "table", connection: C
     if watch:
         await watch_status(connection, _view_for(format, stdout_console()))
         return
-    found = await ask(connection)
+    found = await fetch_status(connection)
     if format == "json":
         print_json(found)
     else:
         print_screen(status_screen(found))
-
-
-async def ask(connection: Connection) -> status_pb2.FederationStatus:
-    """How things stand now."""
-    async with reach(connection) as channel:
-        stub = status_pb2_grpc.StatusServiceStub(channel)
-        answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)
-    return answer.status
 
 
 class View(Protocol):
