@@ -28,7 +28,7 @@ from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from benchmarks.worker_round import RoundCost, built_in_training, write_federation, write_site
 from raflora.cli.one_machine.federation import Files, run_federation
-from raflora.cli.one_machine.processes import Nurseries
+from raflora.cli.one_machine.processes import ForkServers
 from raflora.cli.one_machine.screen import LocalScreen
 from raflora.worker.trainer.quiet import silence_libraries
 
@@ -69,7 +69,7 @@ def _turn(folder: Path, who: str, given: argparse.Namespace) -> UsualRound:
     with tempfile.TemporaryDirectory(dir=folder) as place, LocalScreen(Console(quiet=True)) as nobody:
         files = _files(Path(place), who, given)
         # Each by itself, as at a site.
-        story = asyncio.run(run_federation("raflora", files, nobody, loaded=Nurseries()))
+        story = asyncio.run(run_federation("raflora", files, nobody, loaded=ForkServers()))
         timed = files.folder / "seconds"
         own = [float(line) for line in timed.read_text().splitlines()] if timed.exists() else []
     costs = [RoundCost.of(summary) for summary in story.rounds]

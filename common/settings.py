@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict
 
 from raflora.common.errors import ConfigError
 from raflora.common.text.text_files import NoText, read_text
-from raflora.common.validation import understood
+from raflora.common.validation import validate
 
 ENVIRONMENT_PREFIX = "RAFLORA__"
 ADDRESS_VARIABLE = "RAFLORA_COORDINATOR"
@@ -81,7 +81,7 @@ def load_settings(
             raise ConfigError(f"--set {override}: expected KEY=VALUE, for example --set rounds.quorum=3")
         _put(content, key.split("."), text, f"--set {key}", sources)
     try:
-        return understood(model, content, str(path) if path else "settings", sources)
+        return validate(model, content, str(path) if path else "settings", sources)
     except ConfigError:
         if path is None and not sources:
             raise ConfigError("no settings: give --config FILE; `raflora config` lists the keys") from None

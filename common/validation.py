@@ -11,7 +11,7 @@ from raflora.common.errors import ConfigError
 Content = TypeVar("Content", bound=BaseModel)
 
 
-def understood(model: type[Content], content: object, where: str, sources: Mapping[str, str] | None = None) -> Content:
+def validate(model: type[Content], content: object, where: str, sources: Mapping[str, str] | None = None) -> Content:
     """What was read, as its model. Raises ConfigError that names `where`, each wrong key and what was expected."""
     try:
         return model.model_validate(content)

@@ -48,7 +48,7 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class Foundation:
+class CoordinatorContext:
     """A federation's engine, blobs and uploads; its manifest and slices as soon as it is founded."""
 
     def __init__(self, config: CoordinatorConfig, engine: Engine, blobs: FileBlobs) -> None:

@@ -6,7 +6,7 @@ QUIET_SECONDS = 60.0
 MAX_REMEMBERED = 1000
 
 
-class Quiet:
+class LogThrottle:
     """Counts what is said again within a while, for a bounded number of topics."""
 
     def __init__(self, seconds: float = QUIET_SECONDS, most: int = MAX_REMEMBERED) -> None:

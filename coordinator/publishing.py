@@ -15,7 +15,7 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.federation.step import Aggregate, pending
-from raflora.coordinator.initialization import Foundation
+from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.slices import published_form, read_global_adapter
@@ -40,7 +40,7 @@ class Publisher:
 
     def __init__(
         self,
-        foundation: Foundation,
+        foundation: CoordinatorContext,
         on_published: Callable[[PublishedAdapter], None] | None,
         on_best: Callable[[PublishedAdapter], None] | None = None,
     ) -> None:

@@ -25,7 +25,7 @@ from raflora.coordinator.failover.standby import Place
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.initialization import check_settings
-from raflora.coordinator.log_throttle import Quiet
+from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.manifest import Manifest, as_founded
 from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.service import CoordinatorService
@@ -241,7 +241,7 @@ async def _in_object_store(
     blobs = CachedBlobs(folder / "blobs", bucket, owner, digest, place.check if place else lambda: None)
     with suppress(TooBusy):  # then it is done when the store is back
         await asyncio.to_thread(blobs.claim)
-    quiet = Quiet()
+    quiet = LogThrottle()
     while digest:
         try:
             await asyncio.to_thread(blobs.verify, digest)

@@ -44,11 +44,11 @@ from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_founding_size
-from raflora.coordinator.initialization import Foundation, check_base_model, check_spec
+from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.loading import Loading
 from raflora.coordinator.membership.preprocessing_check import Readings
-from raflora.coordinator.membership.rate_limit import Pace
+from raflora.coordinator.membership.rate_limit import RateLimiter
 from raflora.coordinator.membership.removal import Removal
 from raflora.coordinator.membership.revocation import Revocation
 from raflora.coordinator.membership.sessions import Sessions, conflict_of
@@ -135,13 +135,13 @@ class CoordinatorService:
         self.sessions = Sessions()
         self.engine = Engine(config.name, journal, self._carry_out, replayed=replayed)
         self._told: tuple[object, str] | None = None  # the last sentence to the sites of a large cohort, and when
-        self.foundation = Foundation(config, self.engine, blobs)
+        self.foundation = CoordinatorContext(config, self.engine, blobs)
         self.intake = Intake(self.foundation, self.known_member, self.security.organisation_of)
         self.masked = MaskedRounds(self.foundation, self.known_member, self.intake.ledger.check_examples)
         self._publisher = Publisher(self.foundation, on_published, on_best)
         self._revocation = Revocation(self.engine, self.security.gate)
         self.removal = Removal(self.engine, self.security, self._publisher.sweep_if_possible)
-        self._pace = Pace(config.limits.changes)
+        self._pace = RateLimiter(config.limits.changes)
         self._commands = asyncio.TaskGroup()  # an error in one of them is fatal, as in the engine
         self.place: Place | None = None  # among several coordinators
         self.has_rules = asyncio.Event()  # those of the settings count, or the disk has no room to say so

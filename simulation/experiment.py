@@ -13,7 +13,7 @@ from pydantic import Field, model_validator
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
-from raflora.common.validation import understood
+from raflora.common.validation import validate
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
 from raflora.worker.config import Device
 
@@ -300,4 +300,4 @@ class ExperimentConfig(Section):
                 if not isinstance(place, dict):
                     raise ConfigError(f"{whose}: {key}: there is no such section")
             place[last] = value
-        return understood(ExperimentConfig, content, whose)
+        return validate(ExperimentConfig, content, whose)

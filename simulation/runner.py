@@ -21,9 +21,9 @@ from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
 from raflora.simulation.executors.materials import RunPlace, material_of
-from raflora.simulation.executors.pool import Fleet, NodeView
-from raflora.simulation.executors.run_processes import Crew, Encoded, OrderFailed, Prepare, Ready
-from raflora.simulation.executors.run_threads import SpreadCrew
+from raflora.simulation.executors.pool import Backend, NodeView
+from raflora.simulation.executors.run_processes import Encoded, Prepare, ProcessExecutor, Ready, RequestFailed
+from raflora.simulation.executors.run_threads import ThreadExecutor
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results
 from raflora.simulation.schedule import Choice, RunPlan, best_plans, choices_of, first_plans, twin_of, untuned_plans
@@ -84,7 +84,7 @@ class ExperimentOutcome:
 
 
 def run_experiment(
-    experiment: ExperimentConfig, place: RunPlace, jobs: int, audience: Audience, fleet: Fleet | None = None
+    experiment: ExperimentConfig, place: RunPlace, jobs: int, audience: Audience, fleet: Backend | None = None
 ) -> ExperimentOutcome:
     """Carries out all runs that are not done yet, `jobs` at a time; the tables in the folder grow with them.
 
@@ -99,7 +99,7 @@ def run_experiment(
         finished = _finished_before(experiment, plans + unwanted, place)
         plans += tuple(plan for plan in unwanted if plan.key in finished)  # they stay, and spare their twins
         _write_experiment(experiment, place.folder)
-        with Crew(place, jobs) if fleet is None else SpreadCrew(place, fleet, audience) as crew:
+        with ProcessExecutor(place, jobs) if fleet is None else ThreadExecutor(place, fleet, audience) as crew:
             stage = _Work(crew, place, audience, finished)
             try:
                 stage.carry_out(plans)
@@ -153,7 +153,7 @@ def name_of(plan: RunPlan) -> str:
 class _Work:
     """The runs of an experiment as they are done."""
 
-    crew: Crew | SpreadCrew
+    crew: ProcessExecutor | ThreadExecutor
     place: RunPlace
     audience: Audience
     finished: Mapping[RunKey, Results]  # by an earlier call
@@ -195,7 +195,7 @@ class _Work:
                         self.audience.preparing(news.done, news.total)
                     case Ready():
                         return True
-                    case OrderFailed():
+                    case RequestFailed():
                         for plan in plans:
                             self.failures.append((plan, news.sentence))
                         self.audience.failed(plans[0], news.sentence)
@@ -217,7 +217,7 @@ class _Work:
                     case RunRow():
                         playing -= 1
                         self._add(order, news)
-                    case OrderFailed():
+                    case RequestFailed():
                         playing -= 1
                         self.failures.append((order, news.sentence))
                         self.audience.failed(order, news.sentence)

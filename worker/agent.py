@@ -44,11 +44,11 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
-from raflora.worker.context import Means, Terms, record_departure, record_refusal
+from raflora.worker.context import JoinTerms, WorkerContext, record_departure, record_refusal
 from raflora.worker.guard import egress, forms, policy
 from raflora.worker.lease import LeaseLost
 from raflora.worker.messages import Enrolment, RankProfile, Task, Welcome, printable
-from raflora.worker.personalization.scheduler import AtHome
+from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.privacy.disclosure import claim_of, told_examples, told_speed
 from raflora.worker.profiling.measurement import Settled, settle
 from raflora.worker.result_cache import stamp_of
@@ -105,14 +105,14 @@ log = structlog.get_logger()
 class Agent:
     """One worker of one federation."""
 
-    def __init__(self, means: Means) -> None:
+    def __init__(self, means: WorkerContext) -> None:
         self._means = means
         self._federation = ""
         self._said = ""
         self._data_stamp = ""
         self._for_the_operator: RafloraError | None = None  # who can do something about it, and is told its words
         self._ledger = egress.EgressCount(means.config.state_dir)
-        self._home = AtHome(means)
+        self._home = PersonalizationScheduler(means)
 
     async def run(self) -> None:
         """Works until the federation is over.
@@ -194,7 +194,7 @@ class Agent:
                 await record_refusal(self._means, egress.Refusal(error.word, printable(str(error))))
             raise
 
-    async def _join(self, welcome: Welcome, settled: Settled, loaded: Loaded) -> Terms:
+    async def _join(self, welcome: Welcome, settled: Settled, loaded: Loaded) -> JoinTerms:
         config, papers = settled.config, self._means.client.papers
         if welcome.min_organisations and papers is not None and papers.key is not None:
             private_key(papers.key)  # which signs for masked sums: said now if it cannot, and not after a training
@@ -220,7 +220,7 @@ class Agent:
         place = await self._means.contact.insist(lambda: self._means.client.join(enrolment))
         await self._refuse_unless(lambda: forms.check_place(place))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
-        terms = Terms(
+        terms = JoinTerms(
             spec=spec,
             manifest_digest=place.manifest_digest,
             wire_dtype=WireDtype(place.wire_dtype),
@@ -252,7 +252,7 @@ class Agent:
         self._say(place.status_sentence)
         return terms
 
-    async def _serve(self, terms: Terms) -> None:
+    async def _serve(self, terms: JoinTerms) -> None:
         """One task after the other. Raises UnknownClient when the coordinator no longer knows this client."""
         contact, clock = self._means.contact, self._means.clock
         has_script = bool(self._means.config.trainer.script)
@@ -281,7 +281,7 @@ class Agent:
                 self._say(polled.status_sentence)
                 await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - asked_at)))
 
-    async def _do(self, task: Task, terms: Terms) -> bool:
+    async def _do(self, task: Task, terms: JoinTerms) -> bool:
         """Whether the task was done; otherwise it was no longer wanted, or was given back with a reason."""
         try:
             await self._check_budget(task)

@@ -16,7 +16,7 @@ from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.context import Means, Terms, record_departure
+from raflora.worker.context import JoinTerms, WorkerContext, record_departure
 from raflora.worker.guard import egress, forms
 from raflora.worker.guard.policy import check_masks, check_size, check_task, steps_of
 from raflora.worker.lease import Lease
@@ -44,7 +44,7 @@ log = structlog.get_logger()
 class Assignment:
     """One task in the hands of this worker."""
 
-    def __init__(self, means: Means, terms: Terms, task: Task) -> None:
+    def __init__(self, means: WorkerContext, terms: JoinTerms, task: Task) -> None:
         self._means = means
         self._terms = terms
         self._task = task

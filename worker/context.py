@@ -21,7 +21,7 @@ from raflora.worker.transport.retry import Clock, Contact
 
 
 @dataclass(frozen=True)
-class Terms:
+class JoinTerms:
     """On what this client has joined."""
 
     spec: AdapterSpec
@@ -49,7 +49,7 @@ class Terms:
 
 
 @dataclass(frozen=True)
-class Means:
+class WorkerContext:
     """What a worker works with."""
 
     config: WorkerConfig
@@ -76,13 +76,13 @@ class Means:
         return Transfers(self.client, self.config.coordinator.store)
 
 
-async def record_departure(means: Means, departure: egress.Departure) -> None:
+async def record_departure(means: WorkerContext, departure: egress.Departure) -> None:
     """Writes down, durably, what is about to leave."""
     time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
     await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time)
 
 
-async def record_refusal(means: Means, refusal: egress.Refusal) -> None:
+async def record_refusal(means: WorkerContext, refusal: egress.Refusal) -> None:
     """Writes down, durably, what is not done."""
     time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
     await asyncio.to_thread(egress.record_refusal, means.config.state_dir, refusal, time=time)

@@ -17,7 +17,7 @@ from raflora.worker.auth.certificates import identity_in
 from raflora.worker.auth.enrollment import Admission, Keeper, admit, keeper_of
 from raflora.worker.auth.identity import client_id_of, enrol_key_of, holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.context import Means
+from raflora.worker.context import WorkerContext
 from raflora.worker.distributed.accelerate_file import settled
 from raflora.worker.gpu_sharing.turn import Turns
 from raflora.worker.guard.policy_file import with_policy_file
@@ -110,7 +110,7 @@ async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerP
     client = CoordinatorClient(admission.where, who)
     contact = Contact(config.state_dir, clock)
     meter = Meter(tells_loss=config.policy.may_send_metrics)
-    agent = Agent(Means(config, client, trainer, contact, clock, Course(trackers), meter))
+    agent = Agent(WorkerContext(config, client, trainer, contact, clock, Course(trackers), meter))
     try:
         with exposed(config.metrics, lambda: [*meter.read(), *trainer.turns.read()]):
             await _until_terminated(agent, trainer, keeper_of(admission, client, contact, clock))

@@ -18,9 +18,9 @@ from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.pool import Fleet
-from raflora.simulation.executors.process_backend import LocalFleet
-from raflora.simulation.executors.ray_backend import RayFleet
+from raflora.simulation.executors.pool import Backend
+from raflora.simulation.executors.process_backend import ProcessBackend
+from raflora.simulation.executors.ray_backend import RayBackend
 from raflora.simulation.runner import run_experiment
 from raflora.simulation.schedule import first_plans
 
@@ -43,15 +43,15 @@ def main(folder: Path, workers: int, *, on_ray: bool) -> None:
 
 
 @contextmanager
-def _fleet(place: RunPlace, workers: int, *, on_ray: bool) -> Iterator[Fleet | None]:
+def _fleet(place: RunPlace, workers: int, *, on_ray: bool) -> Iterator[Backend | None]:
     """None for one worker without Ray: the run then trains its clients itself, as it does unless it is told else."""
     if not on_ray:
-        yield LocalFleet(place, workers) if workers > 1 else None
+        yield ProcessBackend(place, workers) if workers > 1 else None
         return
     import ray  # noqa: PLC0415
 
     ray.init(num_cpus=workers, include_dashboard=False, object_store_memory=_STORE_BYTES, log_to_driver=False)
-    yield RayFleet("auto", place, with_gpu=False)
+    yield RayBackend("auto", place, with_gpu=False)
 
 
 if __name__ == "__main__":

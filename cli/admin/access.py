@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat
 from rich.table import Table
 
-from raflora.cli.admin.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFolder, open_desk
+from raflora.cli.admin.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFolder, open_authority
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.auth.identity import Role
 
@@ -34,7 +34,7 @@ def add(
 
     It holds a private key: hand it over as you would a password, and keep no copy.
     """
-    open_desk(folder).write_identity(name, Role(role), days, out_folder, again=again)
+    open_authority(folder).write_identity(name, Role(role), days, out_folder, again=again)
     if format == "json":
         print(json.dumps({"name": name, "role": role, "identity": str(out_folder)}, indent=2))
     else:
@@ -44,7 +44,7 @@ def add(
 @app.command(name="list")
 def list_people(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -> None:
     """Lists who may look on and who may operate."""
-    people = open_desk(folder).issuer.registry.people()
+    people = open_authority(folder).issuer.registry.people()
     if format == "json":
         listed = [{"name": p.name, "role": p.role, "is_revoked": p.is_revoked} for p in people]
         print(json.dumps({"people": listed}, indent=2))
@@ -58,5 +58,5 @@ def list_people(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "t
 @app.command
 def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
     """Takes the identity of NAME back; a running coordinator ends their calls."""
-    person = open_desk(folder).issuer.registry.revoke_person(name)
+    person = open_authority(folder).issuer.registry.revoke_person(name)
     print(f"{person.role} {name} is shut out")

@@ -30,7 +30,7 @@ _BEGUN_KEY_FILE = "key.pem.begun"  # until the registry knows it
 
 
 @dataclass(frozen=True)
-class Desk:
+class AuthorityAccess:
     """Where an operator lets others in."""
 
     folder: Path
@@ -80,7 +80,7 @@ class Desk:
         return b""
 
 
-def open_desk(folder: Path) -> Desk:
+def open_authority(folder: Path) -> AuthorityAccess:
     """The authority in this folder or in its subfolder `authority`. Raises ConfigError."""
     inner = folder / "authority"
     if not (folder / AUTHORITY_CERTIFICATE).exists() and (inner / AUTHORITY_CERTIFICATE).exists():
@@ -90,7 +90,7 @@ def open_desk(folder: Path) -> Desk:
         raise ConfigError(f"no authority in {where}; say --folder FOLDER, which `raflora init FOLDER` made")
     authority = load_authority(folder, time.time)
     days: float = IdentityConfig.model_fields["certificate_days"].default
-    return Desk(folder, Issuer(authority, Registry(folder), days * DAY_SECONDS))
+    return AuthorityAccess(folder, Issuer(authority, Registry(folder), days * DAY_SECONDS))
 
 
 def operator_beside(folder: Path) -> Path:

@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 from rich.table import Table
 
-from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityFolder, hint, open_desk
+from raflora.cli.admin.authority import DEFAULT_FOLDER, AuthorityFolder, hint, open_authority
 from raflora.cli.support.formatting import NOTHING, counted
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
@@ -46,7 +46,7 @@ def add(
     """
     if workers > MAX_WORKERS:
         raise ConfigError(f"--workers {workers}: at most {MAX_WORKERS}")
-    desk = open_desk(folder)
+    desk = open_authority(folder)
     known = desk.issuer.registry.site(name)
     is_in = known is not None and not known.is_revoked
     if if_missing and is_in and (out is None or out.exists()):
@@ -73,7 +73,7 @@ def add(
 @app.command(name="list")
 def list_sites(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -> None:
     """Lists the sites: what is left of their tokens, and the workers that came in."""
-    sites = open_desk(folder).issuer.registry.sites()
+    sites = open_authority(folder).issuer.registry.sites()
     if format == "json":
         print(json.dumps({"sites": [_as_json(site) for site in sites]}, indent=2))
         return
@@ -94,7 +94,7 @@ def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
 
     What they have contributed to finished rounds stays. It comes in again with: raflora site add NAME --folder FOLDER.
     """
-    site = open_desk(folder).issuer.registry.revoke_site(name)
+    site = open_authority(folder).issuer.registry.revoke_site(name)
     print(f"site {name} is shut out, with {counted(len(site.keys), 'worker')}")
 
 

@@ -24,7 +24,7 @@ from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.initialization import read_spec
 from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.database import SCHEMA_VERSION, public_name, sqlite_file
-from raflora.coordinator.stores.leader_lock import Seat
+from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.coordinator.stores.lock import LOCK_FILE
 from raflora.coordinator.stores.owner import OWNER_FILE
 
@@ -75,7 +75,7 @@ def _journal(config: CoordinatorConfig) -> Generator[Check, None, bool]:
         if file is not None:
             yield _journal_file(file)
             return False
-        with closing(Seat(url, config.name, "")) as seat:
+        with closing(LeaderLock(url, config.name, "")) as seat:
             found = seat.look()
     except RafloraError as error:
         yield failed("journal", str(error), _START_DATABASE if isinstance(error, Unavailable) else "")

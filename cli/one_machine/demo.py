@@ -19,7 +19,7 @@ from raflora.cli.one_machine.demo_results import Check, results_of, write_result
 from raflora.cli.one_machine.demo_setting import Setting, forget_state, prepare, write_settings
 from raflora.cli.one_machine.federation import Export, Story, run_federation
 from raflora.cli.one_machine.fork_servers import nurseries
-from raflora.cli.one_machine.processes import Nurseries, output_of, until_told_to_end
+from raflora.cli.one_machine.processes import ForkServers, output_of, until_told_to_end
 from raflora.cli.one_machine.screen import LocalScreen, accuracy_table, energies, name_of
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.formatting import human_seconds, percent
@@ -147,7 +147,7 @@ def _comparison(ours: Story, rivals: Story) -> Sequence[str]:
     )
 
 
-async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: Nurseries) -> Check:
+async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: ForkServers) -> Check:
     """Loads the exported folder in a fresh process and compares with what the largest site measured."""
     screen.waiting("loading the exported adapter with PEFT in a fresh process")
     largest = [e for e in story.rounds[-1].evaluations if e.lora_rank == setting.global_rank]

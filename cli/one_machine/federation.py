@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from raflora.cli.one_machine.fork_servers import nurseries
-from raflora.cli.one_machine.processes import Child, Children, Nurseries, end, output_of, wait_for
+from raflora.cli.one_machine.processes import Child, Children, ForkServers, end, output_of, wait_for
 from raflora.cli.results.origin import RECORD_FILE
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
@@ -117,7 +117,7 @@ async def run_federation(
     *,
     export: Export | None = None,
     join_seconds: float = JOIN_SECONDS,
-    loaded: Nurseries | None = None,
+    loaded: ForkServers | None = None,
 ) -> Story:
     """One coordinator and its workers as processes, until the last round is evaluated and all of them are gone.
 

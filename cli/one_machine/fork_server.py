@@ -7,7 +7,7 @@ import socket
 import sys
 
 from raflora.common.settings import quiet_grpc_core, read_at_import
-from raflora.common.system.fork_server import born
+from raflora.common.system.fork_server import serve
 
 
 def main() -> int:
@@ -18,7 +18,7 @@ def main() -> int:
     import raflora.cli.run.worker  # noqa: F401, PLC0415
     from raflora.cli.main import main as command  # noqa: PLC0415
 
-    born(listener, environment)
+    serve(listener, environment)
     return command()
 
 

@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raflora.cli.one_machine.processes import Children, Nurseries
+from raflora.cli.one_machine.processes import Children, ForkServers
 from raflora.common.settings import environment_alone, trainers_nursery
 
 
 @asynccontextmanager
-async def nurseries(logs: Path, *tasks: str) -> AsyncIterator[Nurseries]:
+async def nurseries(logs: Path, *tasks: str) -> AsyncIterator[ForkServers]:
     """Both, while they still import: who asks them waits. They end with this context, and what they forked does too.
 
     Trainers of `tasks` start fastest.
@@ -33,7 +33,7 @@ async def nurseries(logs: Path, *tasks: str) -> AsyncIterator[Nurseries]:
                 logs / "trainer-nursery.log",
                 *tasks,
             )
-            yield Nurseries(roles, trainers)
+            yield ForkServers(roles, trainers)
 
 
 async def _begun(children: Children, module: str, path: Path, log: Path, *tasks: str) -> Path | None:

@@ -57,7 +57,7 @@ class Child:
 
 
 @dataclass(frozen=True)
-class Nurseries:
+class ForkServers:
     """Their sockets; None where there is none."""
 
     roles: Path | None = None
@@ -67,7 +67,7 @@ class Nurseries:
 class Children:
     """Processes that do not outlive this context: asked to end first, killed if they do not."""
 
-    def __init__(self, nurseries: Nurseries = Nurseries()) -> None:
+    def __init__(self, nurseries: ForkServers = ForkServers()) -> None:
         self._nurseries = nurseries
         self._children: list[Child] = []
 

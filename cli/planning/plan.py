@@ -25,7 +25,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.text.text_files import read_text
-from raflora.common.validation import understood
+from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.initialization import read_spec
@@ -161,7 +161,7 @@ def _budget_of(worker: WorkerConfig | None, promised: Promised) -> PrivacyPolicy
         if promised.delta is not None:
             raise ConfigError("--delta belongs to a privacy budget: give --epsilon, too")
         return None if worker is None else worker.policy.privacy
-    return understood(PrivacyPolicy, {"epsilon": promised.epsilon, "delta": promised.delta}, "--epsilon, --delta")
+    return validate(PrivacyPolicy, {"epsilon": promised.epsilon, "delta": promised.delta}, "--epsilon, --delta")
 
 
 def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, worker: WorkerConfig | None) -> StepSetting:

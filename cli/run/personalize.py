@@ -18,7 +18,7 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.on_demand import ask_for_own
-from raflora.worker.personalization.progress import Standing
+from raflora.worker.personalization.progress import PersonalizationProgress
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
 _WAITS = "the worker that runs here makes it whenever its rounds leave it time, else when the federation is over"
@@ -26,7 +26,7 @@ _BAR_WIDTH = 24
 _MINUTE = 60.0
 
 
-async def home(
+async def personalize(
     state: Annotated[Path | None, Parameter(help="A worker's state_dir, if its settings are not at hand.")] = None,
     /,
     *,
@@ -69,14 +69,14 @@ class _Screen(LiveScreen):
         self._progress = Progress(*columns, console=console, transient=True)
         super().__init__(console, self._progress)
         self._bar = self._progress.add_task("loading the model and the data", total=None, left="")
-        self._last = Standing()
+        self._last = PersonalizationProgress()
 
     def wait(self) -> None:
         """Another process does it."""
         hint(_WAITS)
         self._progress.update(self._bar, description="waiting for the worker")
 
-    def show(self, standing: Standing) -> None:
+    def show(self, standing: PersonalizationProgress) -> None:
         """What is new."""
         for answer in standing.answers[len(self._last.answers) :]:
             self._console.print(answer, soft_wrap=not self._console.is_terminal)

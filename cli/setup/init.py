@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
-from raflora.cli.admin.authority import ACCESS_DAYS, open_desk
+from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
 from raflora.cli.setup.init_model import EXAMPLE, UNKNOWN_HEAD, Subject, asked_for, model_settings, narrowest_layer_of
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
@@ -92,7 +92,7 @@ class Updates:
 
     method: Literal["raflora", "core"] = "raflora"
     """core: every site trains the same small matrix for each layer, whatever its GPU (`raflora docs ranks`)."""
-    masked: bool = False
+    masked: Annotated[bool, Parameter(name=("--secure-aggregation", "--masked"))] = False
     """The coordinator shall learn sums of updates alone; for three organisations or more."""
 
 
@@ -129,7 +129,7 @@ def init(
     # Each part appears whole or not at all, so that after a crash --if-missing can go on where it ended.
     if authority not in found:
         _make_authority(authority, federation, ",".join(f"{host}:{port}" for host in hosts))
-    desk = open_desk(authority)
+    desk = open_authority(authority)
     # A finished one that is not here was taken away to be kept elsewhere: a new one would end its life.
     was_taken_away = desk.issuer.registry.person("operator") is not None and not _part_of(operator).exists()
     if operator not in found and not was_taken_away:

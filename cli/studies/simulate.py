@@ -30,7 +30,7 @@ from raflora.common.errors import ConfigError
 
 if TYPE_CHECKING:
     from raflora.simulation.executors.materials import RunPlace
-    from raflora.simulation.executors.pool import Fleet
+    from raflora.simulation.executors.pool import Backend
     from raflora.simulation.experiment import ExperimentConfig
     from raflora.simulation.runner import ExperimentOutcome
 
@@ -140,14 +140,14 @@ def carry_out(
             raise
 
 
-def _fleet(chosen: Chosen, place: "RunPlace", jobs: int | None, ray: str) -> "Fleet | None":
+def _fleet(chosen: Chosen, place: "RunPlace", jobs: int | None, ray: str) -> "Backend | None":
     """Who trains the clients of all runs; None where each run has a process of its own."""
-    from raflora.simulation.executors.process_backend import LocalFleet  # noqa: PLC0415
-    from raflora.simulation.executors.ray_backend import RayFleet  # noqa: PLC0415
+    from raflora.simulation.executors.process_backend import ProcessBackend  # noqa: PLC0415
+    from raflora.simulation.executors.ray_backend import RayBackend  # noqa: PLC0415
 
     if ray:
-        return RayFleet(ray, place, with_gpu=chosen.config.model.device != "cpu", most=jobs)
-    return LocalFleet(place, jobs) if jobs and jobs > number_of_runs(chosen.config) else None
+        return RayBackend(ray, place, with_gpu=chosen.config.model.device != "cpu", most=jobs)
+    return ProcessBackend(place, jobs) if jobs and jobs > number_of_runs(chosen.config) else None
 
 
 def _narrower(folder: Path, experiment: "ExperimentConfig") -> str:

@@ -35,7 +35,7 @@ class Asking:
 
 
 @dataclass(frozen=True)
-class Doors:
+class AccessCheck:
     """What this page answers to."""
 
     names: frozenset[str]  # host names besides addresses and localhost

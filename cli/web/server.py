@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
 
-from raflora.cli.web.access_check import Asking, Doors, Verdict, host_of
+from raflora.cli.web.access_check import AccessCheck, Asking, Verdict, host_of
 from raflora.cli.web.adapters import Adapters, NotExported
 from raflora.cli.web.answers import Answers
 from raflora.cli.web.board import Board
@@ -87,7 +87,9 @@ class PageServer(ThreadingHTTPServer):
         scheme = "https" if settings.certificate else "http"
         host = f"[{settings.host}]" if ":" in settings.host else settings.host
         self.url = settings.url.rstrip("/") or f"{scheme}://{host}:{self.server_address[1]}"
-        self.doors = Doors(frozenset({host_of(self.url)}), secrets.token_urlsafe(24) if settings.needs_login else "")
+        self.doors = AccessCheck(
+            frozenset({host_of(self.url)}), secrets.token_urlsafe(24) if settings.needs_login else ""
+        )
         self._places = threading.BoundedSemaphore(MAX_BROWSERS)
         self._tls = _Papers(Path(settings.certificate), settings.key or None) if settings.certificate else None
 

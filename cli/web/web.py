@@ -115,11 +115,13 @@ def _text(path: Path | None) -> str | None:
 
 def _issued_by(folder: Path, host: str) -> str:
     """A certificate with its key in a file without a name, which the process inherits: the key is on no disk."""
-    from raflora.cli.admin.authority import open_desk  # noqa: PLC0415 - cryptography and SQL, which most pages do without
-    from raflora.coordinator.identity.server_certificates import IssuedPapers  # noqa: PLC0415
+    from raflora.cli.admin.authority import open_authority  # noqa: PLC0415 - cryptography and SQL, which most pages do without
+    from raflora.coordinator.identity.server_certificates import IssuedCertificates  # noqa: PLC0415
 
     names = dict.fromkeys((host, socket.gethostname(), "localhost", "127.0.0.1"))
-    pem = IssuedPapers(open_desk(folder).issuer.authority, [n for n in names if n], CERTIFICATE_DAYS * DAY_SECONDS)()
+    pem = IssuedCertificates(
+        open_authority(folder).issuer.authority, [n for n in names if n], CERTIFICATE_DAYS * DAY_SECONDS
+    )()
     descriptor = os.memfd_create("page", 0)
     os.write(descriptor, (pem.certificate or b"") + (pem.key or b""))
     return f"/proc/self/fd/{descriptor}"

@@ -1,6 +1,6 @@
 """A nursery: a loaded process that forks others, so that what takes seconds to import is imported once for all of them.
 
-`born` is called when everything is imported. It serves for ever, and returns in every child. Whoever wants a child runs
+`serve` is called when everything is imported. It serves for ever, and returns in every child. Whoever wants a child runs
 common/system/fork_client.py, whose arguments, pipes, folder and environment the child has; where no nursery answers, that
 starts the process as usual. For one user on one machine: the socket lies in a folder that nobody else can enter.
 """
@@ -39,7 +39,7 @@ def through(nursery: Path | None, command: Sequence[str]) -> tuple[str, ...]:
     return (sys.executable, "-I", "-S", fork_client.__file__, str(nursery), *command)
 
 
-def born(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
+def serve(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
     """Forks a child for everybody who asks; returns in each of them, with `sys.argv` as `python -m` would have it.
 
     `imported_with` is what `read_at_import` gave before the imports; whose environment differs in it gets no child. The

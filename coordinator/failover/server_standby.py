@@ -21,10 +21,10 @@ from raflora.common.errors import DatabaseAway, NotFirst, OnStandby, TooBusy, Un
 from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.failover.standby import Place
-from raflora.coordinator.log_throttle import Quiet
+from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.leader_lock import Seat, Term
+from raflora.coordinator.stores.leader_lock import LeaderLock, Term
 from raflora.coordinator.stores.lock import StateLock
 from raflora.coordinator.stores.replay import Replayed, replay
 from raflora.coordinator.stores.term_folders import check_shared, clear_left, enter
@@ -63,11 +63,11 @@ class Waiting:
         self.address = ""  # at which it answered while it waited; empty: it did not have to
         self._refusal: Unavailable = _ELSEWHERE  # of everybody who calls meanwhile
         self._waits_since = math.inf  # for somebody else to make room: since the server first answered
-        self._quiet = Quiet()
+        self._quiet = LogThrottle()
         self._config = config
         self._journal = journal
         self._bind = bind
-        self._seat = Seat(config.store.journal, config.name, socket.gethostname())
+        self._seat = LeaderLock(config.store.journal, config.name, socket.gethostname())
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="seat")
 
     @asynccontextmanager

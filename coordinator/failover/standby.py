@@ -14,7 +14,7 @@ import structlog
 from raflora.common.errors import NotFirst, OnStandby, TooBusy, Unavailable
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.leader_lock import Seat, Term
+from raflora.coordinator.stores.leader_lock import LeaderLock, Term
 
 RENEW_SECONDS = 2.0
 _LOOK_SECONDS = 0.5
@@ -26,7 +26,7 @@ log = structlog.get_logger()
 class Place:
     """The first place, renewed by a thread of its own: the event loop may be busy for longer than the server waits."""
 
-    def __init__(self, seat: Seat, journal: SqlJournal, term: Term, *, had_others: bool) -> None:
+    def __init__(self, seat: LeaderLock, journal: SqlJournal, term: Term, *, had_others: bool) -> None:
         self.term = term.number
         self.journal_name = term.journal
         self.others = 0  # who wait for it

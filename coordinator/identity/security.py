@@ -12,7 +12,7 @@ from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.identity.registry import Registry
-from raflora.coordinator.identity.server_certificates import IssuedPapers, Papers, WatchedPapers
+from raflora.coordinator.identity.server_certificates import IssuedCertificates, Papers, WatchedCertificates
 
 _PRIVATE_FOLDER = 0o077  # rights that nobody but the owner may have
 
@@ -57,7 +57,7 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
     registry, seconds = Registry(identity.folder), identity.certificate_days * DAY_SECONDS
     return Security(
         "mutual TLS: every caller shows a certificate of this federation's own authority",
-        IssuedPapers(authority, identity.names, seconds),
+        IssuedCertificates(authority, identity.names, seconds),
         Gate(registry, now),
         Issuer(authority, registry, seconds),
         asks_for_certificates=True,
@@ -67,7 +67,7 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
 def _other_authority(tls: TlsConfig, now: Callable[[], float]) -> Security:
     return Security(
         f"mutual TLS: every caller shows a certificate of the authority in {tls.ca_file}",
-        WatchedPapers(Tls(tls.ca_file, tls.certificate_file, tls.key_file)),
+        WatchedCertificates(Tls(tls.ca_file, tls.certificate_file, tls.key_file)),
         Gate(None, now),
         asks_for_certificates=True,
     )
@@ -86,5 +86,5 @@ def _nobody_is_known(server: ServerConfig) -> Security:
     whom = "everybody on this machine" if is_local else "EVERYBODY WHO REACHES THIS ADDRESS"
     if server.tls is None:
         return Security(f"{warning}in the clear: {whom} may do everything")
-    papers = WatchedPapers(Tls(None, server.tls.certificate_file, server.tls.key_file))
+    papers = WatchedCertificates(Tls(None, server.tls.certificate_file, server.tls.key_file))
     return Security(f"{warning}TLS that asks nobody for a certificate: {whom} may do everything", papers)

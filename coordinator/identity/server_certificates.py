@@ -17,7 +17,7 @@ Papers = Callable[[], Pem]
 _COORDINATOR = Subject(Role.COORDINATOR, "coordinator", "coordinator")
 
 
-class IssuedPapers:
+class IssuedCertificates:
     """A certificate that the coordinator issues to itself, and again when a third of its life is left.
 
     Its key is never on disk and changes with each certificate. Called for every new connection, from gRPC's threads.
@@ -46,7 +46,7 @@ class IssuedPapers:
         return Pem(self._authority.certificate, certificate, key), read_certificate(certificate)
 
 
-class WatchedPapers:
+class WatchedCertificates:
     """The files of [server.tls]: read again when they change; while they are broken the last good ones stay."""
 
     def __init__(self, tls: Tls) -> None:

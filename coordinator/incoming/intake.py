@@ -34,7 +34,7 @@ from raflora.coordinator.federation.state import Client, check_lease_holds
 from raflora.coordinator.incoming.inspectors import Allowance, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
 from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, OpenUpdates
-from raflora.coordinator.initialization import Foundation
+from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.delivery import Delivery
 from raflora.coordinator.stores.uploads import Arrival, Upload
@@ -70,7 +70,7 @@ class Intake:
 
     def __init__(
         self,
-        foundation: Foundation,
+        foundation: CoordinatorContext,
         known_member: Callable[[str, str], Awaitable[Client]],
         organisation_of: Callable[[str], str] = str,  # without certificates a client is its own organisation
         inspectors: Inspectors | None = None,

@@ -9,7 +9,7 @@ from raflora.coordinator.federation.rounds import Assignment
 from raflora.coordinator.incoming.inspection import Inspection
 from raflora.coordinator.incoming.inspectors import Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger, partition_bounds
-from raflora.coordinator.initialization import Foundation
+from raflora.coordinator.initialization import CoordinatorContext
 
 
 class ExpectedUpdates(Protocol):
@@ -27,7 +27,7 @@ class ExpectedUpdates(Protocol):
 class MaskedUpdates:
     """See Updates. Any bytes may be masked changes."""
 
-    def __init__(self, foundation: Foundation) -> None:
+    def __init__(self, foundation: CoordinatorContext) -> None:
         self._foundation = foundation
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
@@ -47,7 +47,7 @@ class MaskedUpdates:
 class OpenUpdates:
     """See Updates. A process of its own looks at every number."""
 
-    def __init__(self, foundation: Foundation, ledger: UploadLedger, inspectors: Inspectors) -> None:
+    def __init__(self, foundation: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> None:
         self._foundation = foundation
         self._ledger = ledger
         self._inspectors = inspectors

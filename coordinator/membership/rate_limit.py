@@ -19,7 +19,7 @@ class _Balance:
     round: int
 
 
-class Pace:
+class RateLimiter:
     """What each caller has left. A published round gives everything back, so that fast rounds are never slowed."""
 
     def __init__(self, burst: int = BURST, seconds_per_record: float = SECONDS_PER_RECORD) -> None:

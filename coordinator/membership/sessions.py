@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from raflora.common.errors import IdentityConflict
-from raflora.coordinator.log_throttle import Quiet
+from raflora.coordinator.log_throttle import LogThrottle
 
 REMEMBERED_SESSIONS = 8  # of one client that have ended; an even older one would count as new
 ALARM_SECONDS = 3600.0  # of the federation's clock: so long the status tells of the last conflict
@@ -34,7 +34,7 @@ class Sessions:
 
     def __init__(self) -> None:
         self._by_client: dict[str, _Spokesman] = {}
-        self._quiet = Quiet()
+        self._quiet = LogThrottle()
 
     def hear(self, client_id: str, session: str, now: float) -> None:
         """A call came from this session of a member. Raises IdentityConflict if there is a newer one.

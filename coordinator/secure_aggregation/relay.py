@@ -22,7 +22,7 @@ from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outc
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.state import Client
 from raflora.coordinator.identity.caller import present_caller
-from raflora.coordinator.initialization import Foundation
+from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.secure_aggregation.roster import arrived_of, attempt_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore
 
@@ -52,7 +52,7 @@ class MaskedRounds:
 
     def __init__(
         self,
-        foundation: Foundation,
+        foundation: CoordinatorContext,
         known_member: Callable[[str, str], Awaitable[Client]],
         check_examples: Callable[[str, int], None],
     ) -> None:

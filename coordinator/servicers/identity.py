@@ -12,8 +12,8 @@ from raflora.common.errors import NotAuthenticated
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.identity.caller import present_caller
 from raflora.coordinator.identity.issuer import Issuer
-from raflora.coordinator.log_throttle import Quiet
-from raflora.coordinator.membership.rate_limit import Pace
+from raflora.coordinator.log_throttle import LogThrottle
+from raflora.coordinator.membership.rate_limit import RateLimiter
 from raflora.v1 import identity_pb2 as pb
 from raflora.v1 import identity_pb2_grpc
 
@@ -28,8 +28,8 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
         """`clock` counts seconds, for how often somebody may renew."""
         self._issuer = issuer
         self._clock = clock
-        self._pace = Pace()
-        self._quiet = Quiet()
+        self._pace = RateLimiter()
+        self._quiet = LogThrottle()
 
     async def Enrol(self, request: pb.EnrolRequest, context: _Context) -> pb.EnrolResponse:
         """A worker's first certificate. To its end even if the caller hangs up: it comes again with the same key."""

@@ -26,7 +26,7 @@ from raflora.common.system.durable import shortage_of
 from raflora.common.text.formatting import plain
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
 from raflora.coordinator.identity.caller import shown_subject
-from raflora.coordinator.log_throttle import Quiet
+from raflora.coordinator.log_throttle import LogThrottle
 
 log = structlog.get_logger()
 MAX_MESSAGE_CHARS = 600  # at most 12 bytes each as gRPC escapes them: under its 8 KiB of trailers
@@ -38,7 +38,7 @@ _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Refuse: TypeAlias = Callable[[_Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
 
 
-_quiet = Quiet()
+_quiet = LogThrottle()
 refusals: Counter[str] = Counter()  # by reason, since this process started; the reasons are those of common/errors.py
 
 

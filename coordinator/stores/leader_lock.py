@@ -55,7 +55,7 @@ class Term:
 
 
 @dataclass(frozen=True)
-class Outlook:
+class LeaderStatus:
     """What a coordinator that starts now would find."""
 
     schema: int  # of the journal's tables; an older one is brought forward by the start; 0: it makes them
@@ -65,7 +65,7 @@ class Outlook:
     is_here: bool  # whether one of all these runs on this machine
 
 
-class Seat:
+class LeaderLock:
     """One coordinator's claim. Its methods wait for the server, so call them from one thread."""
 
     def __init__(self, url: str, federation: str, holder: str) -> None:
@@ -131,7 +131,7 @@ class Seat:
             row = connection.execute(query).one_or_none()
         return None if row is None else (row.term, row.holder, row.folder)
 
-    def look(self) -> Outlook:
+    def look(self) -> LeaderStatus:
         """Only reads. Raises what the start would raise."""
         holder = sql.select(SEATS.c.holder).where(SEATS.c.federation == self._federation)
         with self._named(), self._terms.connect() as connection:
@@ -140,7 +140,7 @@ class Seat:
             has_seats = sql.inspect(connection).has_table(SEATS.name)
             last = (connection.execute(holder).scalar() if has_seats else None) or ""
             is_here = any(connection.execute(_CLAIMS_HERE, self._halves).one())
-            return Outlook(schema, last, claims.held > 0, claims.waiting, is_here)
+            return LeaderStatus(schema, last, claims.held > 0, claims.waiting, is_here)
 
     def move(self, term: int, folder: str) -> None:
         """Notes where the first one keeps its files from now on. Raises NotFirst."""
@@ -206,7 +206,7 @@ class Seat:
 
 def folder_of(url: str, federation: str) -> str:
     """Where the first coordinator keeps its files, below the state folder; empty: in it. Raises Unavailable."""
-    with closing(Seat(url, federation, "")) as seat:
+    with closing(LeaderLock(url, federation, "")) as seat:
         return (seat.first() or (0, "", ""))[2]
 
 

@@ -13,7 +13,7 @@ from raflora.coordinator.stores.blobs import Trace, trace_of
 from raflora.coordinator.stores.disk import Disk
 
 
-class Desk:
+class UploadSlot:
     """One client's folder and its only stream. The caller of every method holds the lock."""
 
     def __init__(self, folder: Path, streams: threading.BoundedSemaphore, disk: Disk) -> None:

@@ -29,7 +29,7 @@ from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
 from raflora.coordinator.stores.disk import Disk
-from raflora.coordinator.stores.upload_slot import Desk, remove, remove_if_empty
+from raflora.coordinator.stores.upload_slot import UploadSlot, remove, remove_if_empty
 
 _FILE_NAME = re.compile(r"(?P<digest>[0-9a-f]{64})(\.(?P<size_bytes>[0-9]{1,18})\.part)?")
 
@@ -40,7 +40,7 @@ class Upload:
     Every other method raises UploadTakenOver once a newer stream of the same client has begun.
     """
 
-    def __init__(self, desk: Desk, part: PartFile, expected: Expected) -> None:
+    def __init__(self, desk: UploadSlot, part: PartFile, expected: Expected) -> None:
         self._desk = desk
         self._part = part
         self._expected = expected
@@ -144,7 +144,7 @@ class UploadSpool:
         self._blobs = blobs
         self._streams = threading.BoundedSemaphore(max_open)
         self._lock = threading.Lock()  # guards the dict below; never held while waiting for the disk
-        self._desks: dict[str, Desk] = {}
+        self._desks: dict[str, UploadSlot] = {}
         root.mkdir(parents=True, exist_ok=True)
         for folder in root.iterdir():
             remove(path for path in folder.iterdir() if not _FILE_NAME.fullmatch(path.name))
@@ -268,13 +268,13 @@ class UploadSpool:
                     if folder.name in ended or (desk.part is None and not expects(desk.client_id)):
                         desk.forget_all()
 
-    def _desk_of(self, client_id: str) -> Desk:
+    def _desk_of(self, client_id: str) -> UploadSlot:
         return self._desk_named(_folder_name(client_id), client_id)
 
-    def _desk_named(self, name: str, client_id: str = "") -> Desk:
+    def _desk_named(self, name: str, client_id: str = "") -> UploadSlot:
         with self._lock:
             if name not in self._desks:
-                self._desks[name] = Desk(self._root / name, self._streams, self._disk)
+                self._desks[name] = UploadSlot(self._root / name, self._streams, self._disk)
             self._desks[name].client_id = client_id or self._desks[name].client_id
             return self._desks[name]
 

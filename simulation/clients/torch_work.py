@@ -28,7 +28,7 @@ from raflora.simulation.clients.local_work import (
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
-from raflora.worker.trainer.dp.training import train_privately
+from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -182,7 +182,7 @@ def _training_of(task: LocalTask, last: LastTrainer) -> Callable[..., WorkOutcom
     if task.privacy is None:
         return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last)
     # A run can be repeated; a site's own noise never can.
-    return partial(train_privately, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
+    return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
 
 
 def _pruning_of(task: LocalTask) -> Pruning | None:

@@ -18,7 +18,7 @@ from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, Standing
 from raflora.simulation.results import GainRow, RunKey
 from raflora.worker.personalization.initialization import from_both
-from raflora.worker.personalization.recipe import Leg, leg_at_home
+from raflora.worker.personalization.recipe import Stage, leg_at_home
 from raflora.worker.personalization.selection import Outcomes, choose, difference, share
 
 
@@ -96,7 +96,7 @@ def _steps(plan: TrainingPlan, client: SimulatedClient) -> int:
     )
 
 
-def _trained(over: Over, client: SimulatedClient, begun: Received, leg: Leg) -> Received:
+def _trained(over: Over, client: SimulatedClient, begun: Received, leg: Stage) -> Received:
     """What it has after this training. Raises WorkDiverged."""
     manifest = over.setup.manifest
     task = LocalTask(

@@ -27,13 +27,13 @@ NOBODY_SECONDS = 600.0  # that orders wait for the first trainer, or for another
 END_SECONDS = 10.0  # that a thread gets to see that its trainer has ended
 
 
-class TrainerGone(RafloraError):
+class TrainerLost(RafloraError):
     """A trainer answers no more."""
 
     reason = "trainer_gone"
 
 
-class TrainerUnlike(TrainerGone):
+class TrainerMismatch(TrainerLost):
     """A trainer would compute something else than the others."""
 
 
@@ -47,7 +47,7 @@ class Device:
     node: str = field(compare=False)  # the machine, as people call it
 
 
-class FarTrainer(Protocol):
+class RemoteTrainer(Protocol):
     """A trainer's near end."""
 
     def ask(self, order: Order, encoded: Told = lambda *_: None) -> Any:
@@ -59,7 +59,7 @@ class FarTrainer(Protocol):
         ...
 
 
-class Fleet(Protocol):
+class Backend(Protocol):
     """Where trainers come from."""
 
     @property
@@ -75,7 +75,7 @@ class Fleet(Protocol):
         """What may soon end this process, and what to do then; empty: nothing."""
         ...
 
-    def start(self, device: Device) -> FarTrainer:
+    def start(self, device: Device) -> RemoteTrainer:
         """A new trainer there, which may still have to load itself."""
         ...
 
@@ -101,7 +101,7 @@ class _Seat:
     """A trainer on its device, with what it has loaded."""
 
     device: Device
-    trainer: FarTrainer
+    trainer: RemoteTrainer
     material: str = ""
     rank: int = 0
     base: BaseChange | None = None  # None: whatever it was before
@@ -121,7 +121,7 @@ class NodeView:
 class Pool:
     """All trainers of a fleet."""
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: Backend) -> None:
         self._fleet = fleet
         self._jobs: deque[Job] = deque()
         self._changed = threading.Condition()
@@ -149,7 +149,7 @@ class Pool:
         """Its answer will be there; an error that the order came to is raised there. An urgent job is the next one."""
         with self._changed:
             if self._is_closed:
-                raise TrainerGone("the trainers were sent home")
+                raise TrainerLost("the trainers were sent home")
             (self._jobs.appendleft if is_urgent else self._jobs.append)(job)
             self._changed.notify()
         return job.answer
@@ -188,7 +188,7 @@ class Pool:
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
-        error = TrainerGone("the trainers were sent home")
+        error = TrainerLost("the trainers were sent home")
         for seat in self._seats_now():
             if (job := seat.job) is not None:
                 _answer(job, error)
@@ -215,18 +215,18 @@ class Pool:
         try:
             version = seat.trainer.ask(Hello())
             if version != software_version():
-                raise TrainerGone(f"has raflora {version}, and this machine {software_version()}")
+                raise TrainerLost(f"has raflora {version}, and this machine {software_version()}")
             seat.is_ready = True
             while (job := self._next(seat)) is not None:
                 try:
                     answer = _asked(seat, job, self._known)
-                except TrainerGone:
+                except TrainerLost:
                     raise
                 except Exception as error:  # what cannot be sent at all must not cost the trainer
                     answer = OrderRefused(sentence_of(error))
                 seat.job = None
                 _answer(job, answer)
-        except TrainerGone as error:
+        except TrainerLost as error:
             self._gone(seat, error)
         finally:
             seat.trainer.end()
@@ -241,13 +241,13 @@ class Pool:
             seat.job = None if self._is_closed else self._jobs.popleft()
             return seat.job
 
-    def _gone(self, seat: _Seat, error: TrainerGone) -> None:
+    def _gone(self, seat: _Seat, error: TrainerLost) -> None:
         """Gives what it was doing to another; a device that is of no use is left alone after a while."""
         if self._is_closed:
             return
         job, complaint = seat.job, f"{seat.device.node}: {error}"
         self.complaints.put(complaint)
-        if isinstance(error, TrainerUnlike) or not seat.is_ready:
+        if isinstance(error, TrainerMismatch) or not seat.is_ready:
             self._false_starts[seat.device] += MAX_FALSE_STARTS if seat.is_ready else 1
             self._complaint = complaint
         elif job is not None:
@@ -271,7 +271,7 @@ def _asked(seat: _Seat, job: Job, known: dict[str, Loaded]) -> Any:
             return loaded
         first = known.setdefault(load.material, loaded)
         if (loaded.contents, loaded.base_model_digest) != (first.contents, first.base_model_digest):
-            raise TrainerUnlike(
+            raise TrainerMismatch(
                 "has another base model than the first trainer, other data or other versions of libraries"
             )
         seat.material, seat.rank, seat.base = load.material, load.rank, None
@@ -285,7 +285,7 @@ def _asked(seat: _Seat, job: Job, known: dict[str, Loaded]) -> Any:
     return seat.trainer.ask(job.order)
 
 
-def _loaded(trainer: FarTrainer, load: Load, encoded: Told) -> Any:
+def _loaded(trainer: RemoteTrainer, load: Load, encoded: Told) -> Any:
     """Loaded or an error, after the trainer was sent the files that it lacks."""
     loaded = trainer.ask(load, encoded)
     if not isinstance(loaded, Missing):

@@ -7,15 +7,15 @@ from typing import Any
 from raflora.common.system.processes import how_it_ended
 from raflora.simulation.data.feature_files import Told
 from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.pool import Device, TrainerGone
-from raflora.simulation.executors.run_processes import SILENCE_SECONDS, CrewProcess, Encoded, start_process
+from raflora.simulation.executors.pool import Device, TrainerLost
+from raflora.simulation.executors.run_processes import SILENCE_SECONDS, Encoded, RunProcess, start_process
 from raflora.simulation.executors.trainer import Order, Trainer
 
 HERE = "this machine"
 _END_SECONDS = 5.0  # that a killed process gets to be gone
 
 
-class LocalFleet:
+class ProcessBackend:
     """See Fleet: so many processes, forked as those that play whole runs."""
 
     is_far = False
@@ -45,7 +45,7 @@ class LocalFleet:
 class LocalTrainer:
     """See FarTrainer."""
 
-    def __init__(self, member: CrewProcess) -> None:
+    def __init__(self, member: RunProcess) -> None:
         self._member = member
 
     def ask(self, order: Order, encoded: Told = lambda *_: None) -> Any:
@@ -61,8 +61,8 @@ class LocalTrainer:
         except (EOFError, OSError):
             process.join(_END_SECONDS)
             ended = how_it_ended(process.exitcode or 0)
-            raise TrainerGone(f"its process {ended}; see {self._member.log}") from None
-        raise TrainerGone(f"its process said nothing for {SILENCE_SECONDS:.0f} s; see {self._member.log}")
+            raise TrainerLost(f"its process {ended}; see {self._member.log}") from None
+        raise TrainerLost(f"its process said nothing for {SILENCE_SECONDS:.0f} s; see {self._member.log}")
 
     def end(self) -> None:
         """See FarTrainer."""

@@ -12,14 +12,14 @@ from typing import Any
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.simulation.data.feature_files import Told
 from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.pool import Device, TrainerGone
+from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.run_processes import SILENCE_SECONDS
 from raflora.simulation.executors.trainer import Hello, Load, Order, Trainer
 
 REACH_SECONDS = 10.0  # that a cluster's address gets to answer; Ray itself would try for minutes
 
 
-class RayFleet:
+class RayBackend:
     """See Fleet. A node that joins the cluster later is found, too."""
 
     is_far = True
@@ -91,12 +91,12 @@ class RayTrainer:
         try:
             return self._ray.get(self._actor.carry_out.remote(order), timeout=limit)
         except GetTimeoutError:
-            raise TrainerGone(f"its process said nothing for {SILENCE_SECONDS:.0f} s") from None
+            raise TrainerLost(f"its process said nothing for {SILENCE_SECONDS:.0f} s") from None
         except ActorUnavailableError:
-            raise TrainerGone("its process or its node does not answer any more") from None
+            raise TrainerLost("its process or its node does not answer any more") from None
         except RayError as error:  # Trainer answers errors of its own as values: these are about process and node
             lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-            raise TrainerGone(lines[-1] if lines else type(error).__name__) from None
+            raise TrainerLost(lines[-1] if lines else type(error).__name__) from None
 
     def end(self) -> None:
         """See FarTrainer."""

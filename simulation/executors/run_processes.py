@@ -50,7 +50,7 @@ class Prepare:
     experiment: ExperimentConfig
 
 
-Order: TypeAlias = Prepare | RunPlan
+Request: TypeAlias = Prepare | RunPlan
 
 
 @dataclass(frozen=True)
@@ -67,13 +67,13 @@ class Ready:
 
 
 @dataclass(frozen=True)
-class OrderFailed:
+class RequestFailed:
     """Told by a process, or found because it said nothing more: its order could not be carried out."""
 
     sentence: str
 
 
-News: TypeAlias = Encoded | RunProgress | Ready | RunRow | OrderFailed
+Event: TypeAlias = Encoded | RunProgress | Ready | RunRow | RequestFailed
 
 
 class Performer(Protocol):
@@ -87,16 +87,16 @@ class Performer(Protocol):
 
 
 @dataclass(eq=False)
-class CrewProcess:
+class RunProcess:
     """One process and what it is doing."""
 
     process: BaseProcess
     connection: Connection
     log: Path
-    order: Order | None = None
+    order: Request | None = None
     heard: float = 0.0  # when it last said something, or was given its order, on the monotonic clock
 
-    def give(self, order: Order) -> None:
+    def give(self, order: Request) -> None:
         """The next thing to do; the last one must be done."""
         assert self.order is None, "one order at a time"  # noqa: S101
         self.order, self.heard = order, time.monotonic()
@@ -105,13 +105,13 @@ class CrewProcess:
 
 
 @dataclass
-class Crew:
+class ProcessExecutor:
     """Up to `size` processes. Use as a context: at its end none is left."""
 
     place: RunPlace
     size: int
     silence_seconds: float = SILENCE_SECONDS
-    members: list[CrewProcess] = field(default_factory=list)
+    members: list[RunProcess] = field(default_factory=list)
     started: int = 0  # processes in all: each has a log of its own, also one that replaces another
 
     def __enter__(self) -> Self:
@@ -126,7 +126,7 @@ class Crew:
             _end(member)
         self.members = []
 
-    def idle(self) -> CrewProcess | None:
+    def idle(self) -> RunProcess | None:
         """A process without an order, a new one if there may be more; None if all are busy."""
         for member in self.members:
             if member.order is None:
@@ -137,7 +137,7 @@ class Crew:
             return self.members[-1]
         return None
 
-    def news(self) -> Iterator[tuple[Order, News]]:
+    def news(self) -> Iterator[tuple[Request, Event]]:
         """What was said since the last call, with the order it is about; waits a moment for the first.
 
         A process that has died, or has been silent for too long, has failed at its order and is gone.
@@ -149,25 +149,25 @@ class Crew:
             assert order is not None, "only those with an order are listened to"  # noqa: S101
             member.heard = time.monotonic()
             try:
-                said: News = member.connection.recv()
+                said: Event = member.connection.recv()
             except (EOFError, OSError):
                 self._part_with(member)
-                said = OrderFailed(f"its process {how_it_ended(member.process.exitcode or 0)}; see {member.log}")
+                said = RequestFailed(f"its process {how_it_ended(member.process.exitcode or 0)}; see {member.log}")
             if not isinstance(said, Encoded | RunProgress):
                 member.order = None
             yield order, said
         yield from self._silent()
 
-    def _silent(self) -> Iterator[tuple[Order, News]]:
+    def _silent(self) -> Iterator[tuple[Request, Event]]:
         for member in list(self.members):
             silence = time.monotonic() - member.heard
             if member.order is not None and silence > self.silence_seconds and not member.connection.poll():
                 member.process.kill()
                 self._part_with(member)
                 sentence = f"its process said nothing for {silence:.0f} s and was ended; see {member.log}"
-                yield member.order, OrderFailed(sentence)
+                yield member.order, RequestFailed(sentence)
 
-    def _part_with(self, member: CrewProcess) -> None:
+    def _part_with(self, member: RunProcess) -> None:
         self.members.remove(member)
         _end(member)
 
@@ -186,7 +186,7 @@ def sees_gpu() -> bool:
     return answer.returncode == 0
 
 
-def start_process(place: RunPlace, number: int, performer: "type[Performer]") -> CrewProcess:
+def start_process(place: RunPlace, number: int, performer: "type[Performer]") -> RunProcess:
     """A new process that carries out what it is sent. Call it in the main thread."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([*_LOADED])
@@ -202,10 +202,10 @@ def start_process(place: RunPlace, number: int, performer: "type[Performer]") ->
     finally:
         signal.signal(signal.SIGINT, before)
     there.close()
-    return CrewProcess(process, here, log)
+    return RunProcess(process, here, log)
 
 
-def _end(member: CrewProcess) -> None:
+def _end(member: RunProcess) -> None:
     member.connection.close()
     member.process.join(END_SECONDS)
     if member.process.is_alive():
@@ -234,7 +234,7 @@ class _RunPerformer:
         self._place = place
         self._materials = Materials(place, self._encoded)
 
-    def carry_out(self, order: Order) -> News:
+    def carry_out(self, order: Request) -> Event:
         """Whatever goes wrong is the order's end, not the process's."""
         try:
             if isinstance(order, Prepare):
@@ -246,7 +246,7 @@ class _RunPerformer:
         except Exception as error:  # one run's defect must not cost the others
             traceback.print_exc(file=sys.stderr)
             sys.stderr.flush()
-            return OrderFailed(sentence_of(error))
+            return RequestFailed(sentence_of(error))
 
     def _play(self, plan: RunPlan) -> RunRow:
         prepared, work = self._materials.prepared(plan.experiment), self._materials.work(plan.experiment)

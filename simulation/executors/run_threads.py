@@ -18,8 +18,16 @@ from raflora.simulation.data.feature_files import Told
 from raflora.simulation.engine.run import Material, play_on
 from raflora.simulation.executors.inputs import Input, inputs_of
 from raflora.simulation.executors.materials import RunPlace, material_of, sentence_of
-from raflora.simulation.executors.pool import Fleet, Job, NodeView, Pool
-from raflora.simulation.executors.run_processes import LISTEN_SECONDS, Encoded, News, Order, OrderFailed, Prepare, Ready
+from raflora.simulation.executors.pool import Backend, Job, NodeView, Pool
+from raflora.simulation.executors.run_processes import (
+    LISTEN_SECONDS,
+    Encoded,
+    Event,
+    Prepare,
+    Ready,
+    Request,
+    RequestFailed,
+)
 from raflora.simulation.executors.trainer import Load, Loaded
 from raflora.simulation.executors.work import SpreadWork
 from raflora.simulation.results import RunRow
@@ -30,7 +38,7 @@ TELL_SECONDS = 0.25  # between two reports of who trains: a round of small clien
 END_SECONDS = 30.0  # that the threads of runs get to finish the step that they are in
 
 
-class Onlooker(Protocol):
+class Observer(Protocol):
     """Who is told who trains."""
 
     def staffed(self, nodes: Mapping[str, NodeView]) -> None:
@@ -43,13 +51,13 @@ class Onlooker(Protocol):
 
 
 @dataclass(eq=False)
-class Player:
+class RunThread:
     """A thread that plays one run at a time, or has model and data made ready."""
 
-    crew: "SpreadCrew"
-    order: Order | None = None
+    crew: "ThreadExecutor"
+    order: Request | None = None
 
-    def give(self, order: Order) -> None:
+    def give(self, order: Request) -> None:
         """The next thing to do; the last one must be done."""
         assert self.order is None, "one order at a time"  # noqa: S101
         self.order = order
@@ -57,18 +65,18 @@ class Player:
 
 
 @dataclass
-class SpreadCrew:
+class ThreadExecutor:
     """As many runs at a time as there are trainers. Use as a context: at its end none is left."""
 
     place: RunPlace
-    fleet: Fleet
-    onlooker: Onlooker
-    members: list[Player] = field(default_factory=list)
+    fleet: Backend
+    onlooker: Observer
+    members: list[RunThread] = field(default_factory=list)
 
     def __enter__(self) -> Self:
         # Bits can depend on the number of threads, and each run has a thread already.
         self._one_thread = threadpoolctl.threadpool_limits(1)
-        self._news: queue.SimpleQueue[tuple[Player, Order, News]] = queue.SimpleQueue()
+        self._news: queue.SimpleQueue[tuple[RunThread, Request, Event]] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._loaded: dict[str, tuple[tuple[Input, ...], Loaded]] = {}  # by material
         self._pool = Pool(self.fleet)
@@ -84,28 +92,28 @@ class SpreadCrew:
             thread.join(END_SECONDS)
         self._one_thread.restore_original_limits()
 
-    def idle(self) -> Player | None:
+    def idle(self) -> RunThread | None:
         """Who can take an order; None if there are as many as can be served."""
         for member in self.members:
             if member.order is None:
                 return member
         if len(self.members) < self._size:
-            self.members.append(Player(self))
+            self.members.append(RunThread(self))
             return self.members[-1]
         return None
 
-    def news(self) -> Iterator[tuple[Order, News]]:
+    def news(self) -> Iterator[tuple[Request, Event]]:
         """What was said since the last call, with the order it is about; waits a moment for the first."""
         self._look()
         try:
             member, order, said = self._news.get(timeout=LISTEN_SECONDS)
         except queue.Empty:
             return
-        if isinstance(said, Ready | RunRow | OrderFailed):
+        if isinstance(said, Ready | RunRow | RequestFailed):
             member.order = None
         yield order, said
 
-    def begin(self, player: Player, order: Order) -> None:
+    def begin(self, player: RunThread, order: Request) -> None:
         """Carries an order out in a thread of its own."""
         thread = threading.Thread(target=self._carry_out, args=(player, order), daemon=True, name="run")
         self._threads = [each for each in self._threads if each.is_alive()] + [thread]
@@ -123,21 +131,21 @@ class SpreadCrew:
         while not self._pool.complaints.empty():
             self.onlooker.warned(f"{self._pool.complaints.get()}; others take over")
 
-    def _carry_out(self, player: Player, order: Order) -> None:
+    def _carry_out(self, player: RunThread, order: Request) -> None:
         try:
-            said: News = self._prepared(player, order) if isinstance(order, Prepare) else self._played(player, order)
+            said: Event = self._prepared(player, order) if isinstance(order, Prepare) else self._played(player, order)
         except Exception as error:  # one run's defect must not cost the others
-            said = OrderFailed(sentence_of(error))
+            said = RequestFailed(sentence_of(error))
         self._news.put((player, order, said))
 
-    def _prepared(self, player: Player, order: Prepare) -> Ready:
+    def _prepared(self, player: RunThread, order: Prepare) -> Ready:
         inputs = inputs_of(order.experiment, self.place.experiment_folder) if self.fleet.is_far else ()
         load = Load(order.experiment, inputs)
         encoded: Told = lambda done, total: self._news.put((player, order, Encoded(done, total)))  # noqa: E731
         self._loaded[load.material] = inputs, self._pool.submit(Job(load, load, encoded=encoded)).result()
         return Ready()
 
-    def _played(self, player: Player, plan: RunPlan) -> RunRow:
+    def _played(self, player: RunThread, plan: RunPlan) -> RunRow:
         inputs, loaded = self._loaded[material_of(plan.experiment)]
         load = Load(plan.experiment, inputs)
         material = Material(

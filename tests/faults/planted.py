@@ -29,7 +29,7 @@ from raflora.coordinator.federation.requests import Outcome, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, OpenRound
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.incoming.intake import Intake
-from raflora.coordinator.initialization import Foundation
+from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.publishing import Publisher
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
@@ -132,12 +132,12 @@ def _does_not_check_the_lease() -> None:
 
 
 def _sweeps_what_an_open_round_needs() -> None:
-    def needed(self: Foundation) -> set[str]:
+    def needed(self: CoordinatorContext) -> set[str]:
         opened = self.engine.state.open
         needed_by_right: set[str] = right(self)
         return needed_by_right - {c.update.digest for c in (opened.contributions if opened else ())}
 
-    right = _put(Foundation, "_needed", needed)
+    right = _put(CoordinatorContext, "_needed", needed)
 
 
 def _saves_snapshots_under_a_wrong_sequence() -> None:

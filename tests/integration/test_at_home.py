@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from tiny_models import SIDES, save_vit, side_images
 from transformers import ViTForImageClassification
 
-from raflora.cli.run.personalize import home as raflora_home
+from raflora.cli.run.personalize import personalize as raflora_home
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig

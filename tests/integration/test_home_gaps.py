@@ -21,15 +21,15 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
-from raflora.worker.context import Means, Terms
+from raflora.worker.context import JoinTerms, WorkerContext
 from raflora.worker.messages import Polled
 from raflora.worker.personalization import history
-from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.on_demand import ask_for_own
-from raflora.worker.personalization.progress import Course, Standing
-from raflora.worker.personalization.recipe import Leg, leg_at_home, rest_of
-from raflora.worker.personalization.resumable_run import Form, Walk
-from raflora.worker.personalization.scheduler import AtHome
+from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter
+from raflora.worker.personalization.recipe import Stage, leg_at_home, rest_of
+from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
+from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.run import work
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Load, ModelOrder
@@ -97,8 +97,8 @@ async def test_answers_come_on_the_way_and_who_looks_sees_how_far_it_is(tmp_path
     assert last.startswith("On your 40 held-out records: alone 50.0 %")
 
     (config.state_dir / "home" / "gain.json").unlink()
-    seen: list[Standing] = []
-    course = Course(config.state_dir, seconds_per_step=1.0)
+    seen: list[PersonalizationProgress] = []
+    course = ProgressReporter(config.state_dir, seconds_per_step=1.0)
     course.begin("training alone", [10])
     with holding(config.state_dir):  # as the worker does that makes it
         asking = asyncio.create_task(ask_for_own(config.state_dir, on_standing=seen.append))
@@ -107,14 +107,14 @@ async def test_answers_come_on_the_way_and_who_looks_sees_how_far_it_is(tmp_path
         history.answer(config.state_dir)
         with pytest.raises(ConfigError, match="as its log says"):
             await asking
-    assert seen[0] == Standing("training alone", 0, 10, seconds_left=10.0)
+    assert seen[0] == PersonalizationProgress("training alone", 0, 10, seconds_left=10.0)
 
 
 # ---------------------------------------------------------------- in the gaps of rounds
 
 
 @asynccontextmanager
-async def bench(folder: Path, *mishaps: str) -> AsyncIterator[Bench]:
+async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationContext]:
     """A site that has trained two rounds, and its trainer."""
     config = worker_config("127.0.0.1:0", folder, "ada")  # nobody is called
     order = ModelOrder("sequence-classification", (), (), (), RANK, 7)
@@ -124,23 +124,23 @@ async def bench(folder: Path, *mishaps: str) -> AsyncIterator[Bench]:
         loaded = await trainer.load(load)
         (folder / "mishaps").write_text("".join(f"{one}\n" for one in mishaps))
         known = history.Past(history.Federation(load, "f" * 64, "float32", RANK), {1: PLAN, 2: PLAN})
-        yield Bench(config, trainer, loaded, known)
+        yield PersonalizationContext(config, trainer, loaded, known)
     finally:
         await trainer.stop()
 
 
-def second_hangs(site: Bench) -> bool:
+def second_hangs(site: PersonalizationContext) -> bool:
     """Whether the first round is trained alone, and the second one has taken its mishap."""
     folder = site.work / f"alone-{RANK}"
     return (folder / "1-0.safetensors").exists() and not (site.config.state_dir.parent / "mishaps").read_text()
 
 
-async def trained_two_rounds(site: Bench, config: WorkerConfig) -> AtHome:
+async def trained_two_rounds(site: PersonalizationContext, config: WorkerConfig) -> PersonalizationScheduler:
     """The agent's side of it, in a federation that goes on."""
     client = CoordinatorClient(config.coordinator, Credentials("ada", "key", "0"))
-    means = Means(config, client, site.trainer, Contact(config.state_dir, Clock()), InstantClock().clock)
-    at_home = AtHome(means)
-    terms = Terms(tiny_trainer.SPEC, MANIFEST_DIGEST, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK)
+    means = WorkerContext(config, client, site.trainer, Contact(config.state_dir, Clock()), InstantClock().clock)
+    at_home = PersonalizationScheduler(means)
+    terms = JoinTerms(tiny_trainer.SPEC, MANIFEST_DIGEST, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK)
     await at_home.joined(terms, site.loaded)
     for number in (1, 2):
         history.note(config.state_dir, replace(task_of(train()), round=number), steps=2)
@@ -207,13 +207,13 @@ async def test_what_is_trained_alone_goes_on_where_a_task_broke_it_off(tmp_path:
 async def test_steps_that_were_kept_are_not_made_again(tmp_path: Path) -> None:
     async with bench(tmp_path) as site:
         folder = tmp_path / "walk"
-        walk = Walk(folder, Form(RANK, 1.0), site.trainer)
+        walk = ResumableRun(folder, AdapterShape(RANK, 1.0), site.trainer)
         walk.begin(SLICE)
         (folder / "0-0.safetensors").rename(folder / "0-7.safetensors")  # as a stop at step 7 leaves it
         (folder / "made.9").write_bytes(b"of a life that was killed")
-        await walk.go([Leg(PLAN)])
+        await walk.go([Stage(PLAN)])
         assert [path.name for path in folder.iterdir()] == ["1-0.safetensors"]
-    assert rest_of(Leg(PLAN), 7).plan.local_steps == 3
+    assert rest_of(Stage(PLAN), 7).plan.local_steps == 3
 
 
 def test_a_rate_that_sinks_goes_on_sinking_after_a_stop() -> None:

@@ -17,7 +17,7 @@ SECONDS = 60
 ROOT = Path(__file__).parents[2]
 NURSERY = """
 import os, signal, socket, sys, time
-from raflora.common.system.fork_server import born
+from raflora.common.system.fork_server import serve
 from raflora.common.settings import read_at_import
 environment = read_at_import()
 LOADED = os.getpid()

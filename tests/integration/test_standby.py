@@ -39,7 +39,7 @@ from raflora.common.errors import DatabaseAway, NotFirst, RafloraError, TooBusy,
 from raflora.common.settings import ANEW_VARIABLE
 from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.leader_lock import Seat
+from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Outcome
 from raflora.worker.transport.retry import Clock, Contact
@@ -311,7 +311,7 @@ async def test_who_loses_the_database_while_taking_over_is_to_begin_anew(
 def test_a_lost_database_is_told_in_a_sentence_and_not_by_its_library(
     postgres: str, database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    journal, seat = SqlJournal(database), Seat(database, "digits", "a")
+    journal, seat = SqlJournal(database), LeaderLock(database, "digits", "a")
     place = seat.take(1.0)
     assert place is not None
     journal.serve_in(place.number)
@@ -339,7 +339,7 @@ def run(url: str, statement: str) -> None:
 
 
 def test_who_is_not_the_first_any_more_writes_nothing(database: str) -> None:
-    journals, seats = [SqlJournal(database) for _ in range(2)], [Seat(database, "digits", name) for name in "ab"]
+    journals, seats = [SqlJournal(database) for _ in range(2)], [LeaderLock(database, "digits", name) for name in "ab"]
     old, new = journals
     first = seats[0].take(1.0)
     assert first is not None

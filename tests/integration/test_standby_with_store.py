@@ -13,7 +13,7 @@ from postgres import needs_postgres
 from raflora.common.errors import NotFirst
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores.bucket import Bucket, new_copy
-from raflora.coordinator.stores.leader_lock import Seat
+from raflora.coordinator.stores.leader_lock import LeaderLock
 
 URL = f"s3://{BUCKET}/digits"
 END_FIRST_PLACE = (
@@ -29,7 +29,7 @@ async def test_who_loses_the_place_while_it_starts_deletes_no_update_of_its_succ
     config = config_of(tmp_path, store__journal=database, store__blobs=URL, rounds__min_clients=2)
     (update,), terms = new_copy("ab" * 32, 1), []
     server = sql.create_engine(database, isolation_level="AUTOCOMMIT", poolclass=sql.NullPool)
-    with object_store() as shelf, closing(Seat(database, config.name, "successor")) as successor:
+    with object_store() as shelf, closing(LeaderLock(database, config.name, "successor")) as successor:
 
         def take_over_before_the_listing(method: str, path: str) -> str:
             if (method, path.strip("/")) == ("GET", BUCKET) and not terms:

@@ -29,7 +29,7 @@ from transformers import Dinov2ForImageClassification, ViTForImageClassification
 
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.dp.training import train_privately
+from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.keeping import keep_frozen
 from raflora.worker.trainer.measuring.generation import Writer, generate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model
@@ -152,7 +152,7 @@ def test_a_site_with_a_privacy_budget_trains_on_what_was_kept(tmp_path: Path, ta
     privacy = Privacy(noise=1.0, clip=1.0, sampling_rate=0.9, steps=2)
     how: dict[str, Any] = {"privacy": privacy, "collator": collator, "memory_batch": None, "report": lambda *_: None}
     before = [lora_B.clone() for _, lora_B in live_factors(given.model)]
-    train_privately(given.model, examples, PLAN, **how)
+    train_with_dp_sgd(given.model, examples, PLAN, **how)
     after = [lora_B for _, lora_B in live_factors(given.model)]
     assert not any(torch.equal(one, other) for one, other in zip(before, after, strict=True))
 

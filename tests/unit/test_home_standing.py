@@ -20,28 +20,28 @@ from raflora.worker.personalization.export import Made, _card
 from raflora.worker.personalization.history import WORK, Federation, Past, begin, hand
 from raflora.worker.personalization.messages import gain_sentence
 from raflora.worker.personalization.pipeline import Gain
-from raflora.worker.personalization.progress import Course, Standing, standing_in
+from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter, standing_in
 from raflora.worker.personalization.selection import Adapter, Outcomes
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 
 def test_the_steps_of_a_part_are_counted_over_its_legs(tmp_path: Path) -> None:
     (tmp_path / WORK).mkdir()
-    course = Course(tmp_path, seconds_per_step=2.0)
-    assert standing_in(tmp_path) == Standing()
+    course = ProgressReporter(tmp_path, seconds_per_step=2.0)
+    assert standing_in(tmp_path) == PersonalizationProgress()
     course.begin("training alone", [10, 10, 5], leg=1)
-    assert standing_in(tmp_path) == Standing("training alone", 10, 25, seconds_left=30.0)
+    assert standing_in(tmp_path) == PersonalizationProgress("training alone", 10, 25, seconds_left=30.0)
     course.answer("Provisional")
     course.at(3, 0)
-    assert standing_in(tmp_path) == Standing("training alone", 25, 25, 0.0, ("Provisional",))
+    assert standing_in(tmp_path) == PersonalizationProgress("training alone", 25, 25, 0.0, ("Provisional",))
     course.end()
-    assert standing_in(tmp_path) == Standing()
+    assert standing_in(tmp_path) == PersonalizationProgress()
 
 
 def test_without_a_terminal_each_part_and_each_answer_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:
-    alone = Standing("training alone", 0, 240, seconds_left=380.0, answers=("First answer",))
+    alone = PersonalizationProgress("training alone", 0, 240, seconds_left=380.0, answers=("First answer",))
     with _Screen() as screen:
-        for standing in (Standing(), alone, replace(alone, step=80), Standing(), alone):
+        for standing in (PersonalizationProgress(), alone, replace(alone, step=80), PersonalizationProgress(), alone):
             screen.show(standing)
     said = capsys.readouterr()
     line = "... training alone: step 0 of 240, about 6 min 20 s left"

@@ -17,8 +17,8 @@ from raflora.coordinator.identity.access import authorise
 from raflora.coordinator.identity.caller import Caller, own_client_id, own_enrol_key, present_caller, set_present_caller
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.identity.security import security_of
-from raflora.coordinator.identity.server_certificates import IssuedPapers, WatchedPapers
-from raflora.coordinator.log_throttle import Quiet
+from raflora.coordinator.identity.server_certificates import IssuedCertificates, WatchedCertificates
+from raflora.coordinator.log_throttle import LogThrottle
 
 STATUS = "/raflora.v1.StatusService/GetStatus"
 ADA = Subject(Role.WORKER, "clinic-a.gpu1", "clinic-a")
@@ -149,7 +149,7 @@ async def test_the_certificate_decides_in_whose_name_a_worker_speaks(tmp_path: P
 
 def test_the_coordinators_certificate_is_new_when_a_third_is_left(tmp_path: Path) -> None:
     clock = WallClock()
-    papers = IssuedPapers(Identities(tmp_path / "authority", clock).authority, ("localhost",), 3000.0)
+    papers = IssuedCertificates(Identities(tmp_path / "authority", clock).authority, ("localhost",), 3000.0)
     first = papers()
     assert papers() is first
     clock.at += 3001.0 - 3600.0 / 3  # certificates are backdated by 600 seconds
@@ -163,7 +163,7 @@ def test_files_are_read_again_when_they_change_and_kept_when_they_break(tmp_path
     identities = Identities(tmp_path / "authority")
     files = written(tmp_path, identities)
     tls = Tls(identities.folder / "ca.pem", Path(files["certificate_file"]), Path(files["key_file"]))
-    papers = WatchedPapers(tls)
+    papers = WatchedCertificates(tls)
     first = papers()
     written(tmp_path, identities)
     second = papers()
@@ -193,7 +193,7 @@ def test_a_coordinator_does_not_start_with_files_that_do_not_fit(tmp_path: Path)
 
 
 def test_who_knocks_all_day_makes_one_line_a_minute() -> None:
-    quiet = Quiet(60.0, most=2)
+    quiet = LogThrottle(60.0, most=2)
     assert [quiet.unsaid("eve", at) for at in (0.0, 1.0, 59.0, 61.0)] == [0, -1, -1, 2]
     assert quiet.unsaid("bob", 61.0) == 0
     assert quiet.unsaid("cem", 61.0) == 0  # eve's line makes room

@@ -5,18 +5,18 @@ from structlog.testing import capture_logs
 
 from raflora.common.errors import IdentityConflict, QuotaExceeded
 from raflora.coordinator.membership import rate_limit as module
-from raflora.coordinator.membership.rate_limit import BURST, SECONDS_PER_RECORD, Pace
+from raflora.coordinator.membership.rate_limit import BURST, SECONDS_PER_RECORD, RateLimiter
 from raflora.coordinator.membership.sessions import Sessions
 
 
-def spend(pace: Pace, count: int, now: float = 0.0, round: int = 0) -> None:
+def spend(pace: RateLimiter, count: int, now: float = 0.0, round: int = 0) -> None:
     for _ in range(count):
         pace.check("eve", now, round)
         pace.spend("eve", now, round)
 
 
 def test_a_burst_passes_and_then_one_in_a_while() -> None:
-    pace = Pace()
+    pace = RateLimiter()
     spend(pace, BURST)
     with pytest.raises(QuotaExceeded, match="try again in 10 s"):
         pace.check("eve", 0.0)
@@ -27,7 +27,7 @@ def test_a_burst_passes_and_then_one_in_a_while() -> None:
 
 
 def test_a_long_silence_saves_up_no_more_than_the_burst() -> None:
-    pace = Pace()
+    pace = RateLimiter()
     spend(pace, BURST)
     spend(pace, BURST, 1e9)
     with pytest.raises(QuotaExceeded):
@@ -35,7 +35,7 @@ def test_a_long_silence_saves_up_no_more_than_the_burst() -> None:
 
 
 def test_a_published_round_gives_everything_back() -> None:
-    pace = Pace()
+    pace = RateLimiter()
     for round in range(1000):  # a thousand rounds in one moment, with as much as a round can need
         spend(pace, BURST, 0.0, round)
     with pytest.raises(QuotaExceeded):
@@ -43,7 +43,7 @@ def test_a_published_round_gives_everything_back() -> None:
 
 
 def test_what_was_asked_in_one_moment_is_paid_back() -> None:
-    pace = Pace(burst=1, seconds_per_record=1.0)
+    pace = RateLimiter(burst=1, seconds_per_record=1.0)
     for _ in range(3):
         pace.spend("eve", 0.0)  # all three were checked before the first was counted
     with pytest.raises(QuotaExceeded):
@@ -53,7 +53,7 @@ def test_what_was_asked_in_one_moment_is_paid_back() -> None:
 
 def test_it_remembers_a_bounded_number_of_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_CALLERS", 2)
-    pace = Pace(burst=1)
+    pace = RateLimiter(burst=1)
     for who in ("ada", "bob", "cem"):
         pace.spend(who, 0.0)
     pace.check("ada", 0.0)

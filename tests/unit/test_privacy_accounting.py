@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from raflora.common.errors import InvalidRequest
-from raflora.worker.privacy.accounting import LEAST_NOISE, Steps, epsilon_of, noise_for
+from raflora.worker.privacy.accounting import LEAST_NOISE, Steps, compute_epsilon, noise_for
 
 ROUNDS = [Steps(3.0 + 0.1 * number, 32 / (400 + 7 * number), 12 + number) for number in range(5)]
 
@@ -52,7 +52,7 @@ def gaussian_delta(epsilon: float, mean: float) -> float:
 
 @pytest.mark.parametrize(("noise", "count", "delta"), [(5.0, 20, 1e-5), (0.7, 1, 1e-6), (40.0, 1000, 1e-7)])
 def test_whole_batches_cost_what_one_gaussian_costs(noise: float, count: int, delta: float) -> None:
-    found = epsilon_of([Steps(noise, 1.0, count)], delta)
+    found = compute_epsilon([Steps(noise, 1.0, count)], delta)
     mean = math.sqrt(count) / noise
     assert gaussian_delta(found, mean) <= delta  # never below the truth
     assert gaussian_delta(found * 0.998, mean) > delta  # and hardly above
@@ -74,11 +74,11 @@ def test_whole_batches_cost_what_one_gaussian_costs(noise: float, count: int, de
 def test_sampled_batches_cost_what_a_known_accountant_says(
     steps: tuple[Steps, ...], delta: float, expected: float
 ) -> None:
-    assert epsilon_of(steps, delta) == pytest.approx(expected, rel=1e-3)
+    assert compute_epsilon(steps, delta) == pytest.approx(expected, rel=1e-3)
 
 
 def test_nothing_costs_nothing_and_every_step_costs() -> None:
-    costs = [epsilon_of([Steps(2.0, 0.1, count)] if count else [], 1e-5) for count in (0, 1, 2, 20)]
+    costs = [compute_epsilon([Steps(2.0, 0.1, count)] if count else [], 1e-5) for count in (0, 1, 2, 20)]
     assert costs[0] == 0
     assert costs == sorted(set(costs))
 
@@ -97,17 +97,17 @@ def test_the_noise_that_is_chosen_is_the_least_that_fits_beside_what_is_spent(
 ) -> None:
     noise = noise_for(epsilon, 1e-4, spent=spent, planned=planned)
     for factor, fits in ((1.0, True), (0.995, False)):
-        cost = epsilon_of([*spent, *(Steps(noise * factor, rate, count) for rate, count in planned)], 1e-4)
+        cost = compute_epsilon([*spent, *(Steps(noise * factor, rate, count) for rate, count in planned)], 1e-4)
         assert (cost <= epsilon) is fits
 
 
 @pytest.mark.parametrize("steps", [ROUNDS, ROUNDS[:1], [Steps(0.9, 0.02, 200), Steps(6.0, 1.0, 3)]])
 def test_few_points_say_what_the_whole_grid_says(steps: list[Steps]) -> None:
-    assert epsilon_of(steps, 1e-5) == pytest.approx(dense_epsilon(steps, 1e-5), rel=3e-3)
+    assert compute_epsilon(steps, 1e-5) == pytest.approx(dense_epsilon(steps, 1e-5), rel=3e-3)
 
 
 def test_an_epsilon_beyond_what_a_float_can_raise_e_to_is_told_all_the_same() -> None:
-    found, mean = epsilon_of([Steps(0.5, 1.0, 292)], 1e-6), math.sqrt(292) / 0.5
+    found, mean = compute_epsilon([Steps(0.5, 1.0, 292)], 1e-6), math.sqrt(292) / 0.5
     distance = found / mean - mean / 2
     assert 0.5 * math.erfc(distance / math.sqrt(2)) * mean / (distance + mean) == pytest.approx(1e-6, rel=0.05)
 
@@ -125,4 +125,4 @@ def test_what_is_no_training_is_refused() -> None:
         with pytest.raises(InvalidRequest, match="privacy"):
             Steps(noise, rate, count)
     with pytest.raises(InvalidRequest, match="delta"):
-        epsilon_of([], 0.0)
+        compute_epsilon([], 0.0)

@@ -15,7 +15,7 @@ from raflora.worker.guard import egress
 from raflora.worker.guard.policy import PolicyRefused, stricter
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import Blob, Progress, Task, TaskKind
-from raflora.worker.privacy.accounting import epsilon_of
+from raflora.worker.privacy.accounting import compute_epsilon
 from raflora.worker.privacy.disclosure import claim_of, told_examples, told_metrics, told_progress, told_speed
 from raflora.worker.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
 from raflora.worker.privacy.report import report_on
@@ -57,7 +57,7 @@ def test_a_round_that_is_trained_again_is_another_round(tmp_path: Path) -> None:
     trained(tmp_path, 1, 1, 2, 3)
     costs = [training.cost for training in trainings_in(tmp_path)]
     assert len(costs) == 4
-    assert epsilon_of(costs, 1e-4) <= 8.0
+    assert compute_epsilon(costs, 1e-4) <= 8.0
     assert costs[-1].noise > costs[0].noise
 
 

@@ -30,10 +30,10 @@ from torch import nn
 
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.privacy.accounting import Steps, epsilon_of
+from raflora.worker.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.trainer.dp.dp_sgd import normal
 from raflora.worker.trainer.dp.per_sample_gradients import ExampleGradient, NotPrivate, example_gradients
-from raflora.worker.trainer.dp.training import Work, train_privately, training_for
+from raflora.worker.trainer.dp.training import Work, train_with_dp_sgd, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import Example, LocalData, load_data
 from raflora.worker.trainer.tasks.task import Collator
@@ -61,7 +61,7 @@ class Site:
         **plan: Any,
     ) -> Adapter:
         write_adapter(self.model, self.start(), scaling=0.1)
-        train_privately(
+        train_with_dp_sgd(
             self.model,
             self.examples,
             dataclasses.replace(PLAN, **plan),
@@ -223,7 +223,7 @@ def test_the_same_order_is_never_trained_twice_alike(site: Site) -> None:
     for _ in range(2):
         write_adapter(site.model, site.start(), scaling=0.1)
         privacy = Privacy(1.0, 1.0, 0.5, 1)
-        train_privately(
+        train_with_dp_sgd(
             site.model,
             site.examples,
             PLAN,
@@ -326,7 +326,7 @@ def measured_epsilon(site: Site, noise: float, delta: float, runs: int = 80) -> 
     for seed in range(2 * runs):
         has_it = seed % 2 == 0
         write_adapter(site.model, site.start(), scaling=0.1)
-        train_privately(
+        train_with_dp_sgd(
             site.model,
             (canary, *others) if has_it else others,
             PLAN,
@@ -357,6 +357,6 @@ def most_likely(hits: int, runs: int) -> float:
 @pytest.mark.search
 @pytest.mark.slow
 def test_a_planted_record_is_found_no_better_than_epsilon_allows(site: Site) -> None:
-    claimed = epsilon_of([Steps(1.0, 1.0, 1)], delta=0.01)
+    claimed = compute_epsilon([Steps(1.0, 1.0, 1)], delta=0.01)
     assert measured_epsilon(site, noise=1.0, delta=0.01) < claimed
     assert measured_epsilon(site, noise=0.05, delta=0.01) > claimed, "with too little noise it is found"

@@ -12,7 +12,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.executors.materials import RunPlace, material_of
-from raflora.simulation.executors.run_processes import Crew, OrderFailed, Prepare
+from raflora.simulation.executors.run_processes import Prepare, ProcessExecutor, RequestFailed
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.runner import name_of, read_outcome, run_experiment
@@ -49,7 +49,7 @@ def place(folder: Path) -> RunPlace:
 
 
 def test_a_process_that_dies_costs_its_order_and_is_replaced(tmp_path: Path) -> None:
-    with Crew(place(tmp_path), size=1) as crew:
+    with ProcessExecutor(place(tmp_path), size=1) as crew:
         member = crew.idle()
         assert member is not None
         member.process.kill()
@@ -61,7 +61,7 @@ def test_a_process_that_dies_costs_its_order_and_is_replaced(tmp_path: Path) -> 
         assert found == [
             (
                 order,
-                OrderFailed(
+                RequestFailed(
                     f"its process was ended by signal SIGKILL (often the system, short of memory); see {member.log}"
                 ),
             )
@@ -72,14 +72,14 @@ def test_a_process_that_dies_costs_its_order_and_is_replaced(tmp_path: Path) -> 
 
 
 def test_no_process_is_left_behind(tmp_path: Path) -> None:
-    with Crew(place(tmp_path), size=1) as crew:
+    with ProcessExecutor(place(tmp_path), size=1) as crew:
         member = crew.idle()
         assert member is not None
     assert not member.process.is_alive()
 
 
 def test_a_busy_crew_takes_nobody_on(tmp_path: Path) -> None:
-    with Crew(place(tmp_path), size=1) as crew:
+    with ProcessExecutor(place(tmp_path), size=1) as crew:
         member = crew.idle()
         assert member is not None
         member.process.kill()  # whatever becomes of its order, nobody else gets one meanwhile
@@ -88,7 +88,7 @@ def test_a_busy_crew_takes_nobody_on(tmp_path: Path) -> None:
 
 
 def test_a_process_that_says_nothing_is_ended(tmp_path: Path) -> None:
-    with Crew(place(tmp_path), size=1, silence_seconds=0.0) as crew:
+    with ProcessExecutor(place(tmp_path), size=1, silence_seconds=0.0) as crew:
         member = crew.idle()
         assert member is not None
         assert member.process.pid is not None
@@ -97,14 +97,14 @@ def test_a_process_that_says_nothing_is_ended(tmp_path: Path) -> None:
         member.give(order)
         ((about, news),) = crew.news()
         assert about == order
-        assert isinstance(news, OrderFailed)
+        assert isinstance(news, RequestFailed)
         assert "said nothing for" in news.sentence
         assert not member.process.is_alive()
         assert crew.members == []
 
 
 def test_every_process_has_a_log_of_its_own_also_one_that_replaces_another(tmp_path: Path) -> None:
-    with Crew(place(tmp_path), size=2) as crew:
+    with ProcessExecutor(place(tmp_path), size=2) as crew:
         first, second = crew.idle(), None
         assert first is not None
         first.give(Prepare(EXPERIMENT))

@@ -18,7 +18,7 @@ from raflora.common.errors import ConfigError
 from raflora.simulation.data.digits import BASE_FOLDER
 from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare
 from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.process_backend import LocalFleet
+from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.runner import run_experiment
 from raflora.worker.config import DataConfig
 from raflora.worker.trainer.model.adapter import load_model, read_adapter
@@ -93,7 +93,7 @@ def test_the_screen_tells_of_texts_that_another_process_encodes_for_all(folder: 
     place, said = RunPlace(folder, folder / "results", folder / "cache"), io.StringIO()
     one_run = experiment_of().model_copy(update={"seeds": (0,)})
     with SimulationScreen(Console(file=said)) as screen:
-        outcome = run_experiment(one_run, place, 1, screen, LocalFleet(place, 1))
+        outcome = run_experiment(one_run, place, 1, screen, ProcessBackend(place, 1))
     assert outcome.failures == ()
     assert f"encoding records, {len(TRAIN) + len(TEST)} of {len(TRAIN) + len(TEST)}" in said.getvalue()
 

@@ -16,7 +16,7 @@ from raflora.simulation.data.contents import Contents
 from raflora.simulation.data.feature_files import Told
 from raflora.simulation.engine.run import RunProgress, play_on
 from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FALSE_STARTS, Device, Job, NodeView, Pool, TrainerGone
+from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FALSE_STARTS, Device, Job, NodeView, Pool, TrainerLost
 from raflora.simulation.executors.trainer import Load, Loaded, Order, Run, Trainer
 from raflora.simulation.executors.work import SpreadWork
 from raflora.simulation.results import RunRow, read_results
@@ -41,7 +41,7 @@ class PointsTrainer(Trainer):
     def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
         self._left -= 1
         if self._left == 0:
-            raise TrainerGone("its process was ended")
+            raise TrainerLost("its process was ended")
         self.carried_out.append(order)
         return self.carry_out(order)
 
@@ -176,7 +176,7 @@ def test_who_interrupts_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
                 return super().ask(order)
             at_work.set()
             ended.wait()
-            raise TrainerGone("its process was ended")
+            raise TrainerLost("its process was ended")
 
         def end(self) -> None:
             ended.set()

@@ -17,7 +17,7 @@ from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated
 from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.process_backend import LocalFleet
+from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.executors.trainer import Load
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.config import DataConfig, ModelConfig
@@ -92,7 +92,7 @@ def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: 
             "arms": [{"name": "ours"}],
         }
     )
-    fleet = LocalFleet(RunPlace(tmp_path, tmp_path / "results", tmp_path / "cache"), 1)
+    fleet = ProcessBackend(RunPlace(tmp_path, tmp_path / "results", tmp_path / "cache"), 1)
     training = TrainingConfig(
         learning_rate=1e-2, local_epochs=2.0, batch_size=5, weight_decay=0.1, warmup_steps=2, lora_dropout=0.2
     )

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
 from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, first_of
-from raflora.worker.gpu_sharing.turn import Turns, Wish
+from raflora.worker.gpu_sharing.turn import DeviceRequest, Turns
 
 
 def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: float = 10.0) -> Claim:
@@ -73,10 +73,10 @@ async def test_a_device_that_was_given_back_is_free_until_somebody_else_has_it(t
         """There is no trainer."""
 
     ada, bob = turns_of("ada"), turns_of("bob")
-    async with ada.one(Wish("train"), lambda *_: None, nothing_to_free):
+    async with ada.acquire(DeviceRequest("train"), lambda *_: None, nothing_to_free):
         assert ada.is_free
     ada.give_back()
     assert ada.is_free
-    async with bob.one(Wish("train"), lambda *_: None, nothing_to_free):
+    async with bob.acquire(DeviceRequest("train"), lambda *_: None, nothing_to_free):
         assert not ada.is_free
     bob.give_back()

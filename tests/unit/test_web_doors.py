@@ -2,11 +2,11 @@
 
 import pytest
 
-from raflora.cli.web.access_check import Asking, Doors, Verdict
+from raflora.cli.web.access_check import AccessCheck, Asking, Verdict
 
-HERE = Doors(frozenset({"fl.example.org"}))
+HERE = AccessCheck(frozenset({"fl.example.org"}))
 TOKEN, GUESSED = "known", "guessed"
-GUARDED = Doors(frozenset({"fl.example.org"}), TOKEN)
+GUARDED = AccessCheck(frozenset({"fl.example.org"}), TOKEN)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1:7071", "localhost:80", "[::1]:7071", "192.0.2.7", "fl.example.org:7071"])

@@ -15,7 +15,7 @@ from pydantic import BeforeValidator, ConfigDict, Field, model_validator
 
 from raflora.common.errors import ConfigError
 from raflora.common.text.text_files import read_text
-from raflora.common.validation import understood
+from raflora.common.validation import validate
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.distributed.deepspeed_file import asked_of_deepspeed, sections_of
 from raflora.worker.distributed.sharing import Asked, FullyShard, Said, Wrap
@@ -116,7 +116,7 @@ def asked_of(launch: LaunchConfig) -> Asked:
     path = launch.accelerate_config
     if path is None:
         return Asked(FullyShard() if launch.shard_base else None, launch.processes)
-    file = understood(_File, _read(path, _yaml, "accelerate"), f"launch.accelerate_config: {path}")
+    file = validate(_File, _read(path, _yaml, "accelerate"), f"launch.accelerate_config: {path}")
     if file.distributed_type is None:
         _refuse(
             path,
@@ -185,7 +185,7 @@ def _of_deepspeed(path: Path, file: _File) -> Asked:
 
 
 def _of_fsdp(path: Path, file: _File) -> Asked:
-    fsdp = understood(_Fsdp, file.fsdp_config.others, f"launch.accelerate_config: {path}")
+    fsdp = validate(_Fsdp, file.fsdp_config.others, f"launch.accelerate_config: {path}")
     machines = file.num_machines if fsdp.strategy.startswith("HYBRID") else 1
     if (file.num_processes or machines) % machines:
         both = f"num_processes {file.num_processes} on num_machines {machines}"

@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Wish:
+class DeviceRequest:
     """What a device is wanted for."""
 
     kind: str  # of work: how long the last one took says how long the next one will
@@ -65,7 +65,9 @@ class Turns:
         return not any(queue.holder() or queue.waiting() for queue in queues)
 
     @asynccontextmanager
-    async def one(self, wish: Wish, on_wait: OnWait, free: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+    async def acquire(
+        self, wish: DeviceRequest, on_wait: OnWait, free: Callable[[], Awaitable[None]]
+    ) -> AsyncIterator[None]:
         """The devices for one piece of work, as soon as it is this worker's turn.
 
         `free` empties their memory. It is called at the end of the work, or later, as soon as somebody else waits.
@@ -83,6 +85,8 @@ class Turns:
                 elif self._tickets and self._giving_way is None:
                     self._giving_way = asyncio.create_task(self._give_way(free))
 
+    one = acquire  # the name in release 0.3.0
+
     def read(self) -> list[Reading]:
         """Who has the devices, for the site's own Prometheus; asked from another thread."""
         return readings_of(self._devices, _name_of(self._config)) if self._devices and self._config else []
@@ -98,7 +102,7 @@ class Turns:
         if giving_way is not None and giving_way is not asyncio.current_task():
             giving_way.cancel()
 
-    async def _take(self, wish: Wish, on_wait: OnWait) -> None:
+    async def _take(self, wish: DeviceRequest, on_wait: OnWait) -> None:
         if self._tickets or self._config is None:
             return
         if self._devices is None:

@@ -12,8 +12,8 @@ from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy import steps_of
 from raflora.worker.personalization.history import WORK, Past
-from raflora.worker.personalization.recipe import Leg, leg_at_home, rounds_at_home
-from raflora.worker.personalization.resumable_run import DTYPE, Form, OnStep, Walk, no_matter
+from raflora.worker.personalization.recipe import Stage, leg_at_home, rounds_at_home
+from raflora.worker.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, no_matter
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Loaded, RemainderFile
 from raflora.worker.transport.downloads import REMAINDERS, SLICES, file_of
@@ -22,7 +22,7 @@ _MANY_STEPS = 1e9  # of a plan that does not say how many
 
 
 @dataclass(frozen=True)
-class Bench:
+class PersonalizationContext:
     """What a site trains with."""
 
     config: WorkerConfig
@@ -65,12 +65,12 @@ class Bench:
         )
 
     @property
-    def legs_alone(self) -> Sequence[Leg]:
+    def legs_alone(self) -> Sequence[Stage]:
         """The federation's rounds, for who trains the same without it."""
-        return [Leg(plan, round=number) for number, plan in sorted(self.past.plans.items())]
+        return [Stage(plan, round=number) for number, plan in sorted(self.past.plans.items())]
 
     @property
-    def last_legs(self) -> Sequence[Leg]:
+    def last_legs(self) -> Sequence[Stage]:
         """The last steps, at home; own code trains in rounds only."""
         if self.past.is_of_own_code:
             return rounds_at_home(self.past.plans)
@@ -86,11 +86,11 @@ class Bench:
         spec = core_spec(self.spec, lora_rank) if self.trains_core else self.spec
         return decode(path.read_bytes(), Layout(spec, lora_rank, WireDtype(DTYPE)), "this site's adapter")
 
-    def alone(self, lora_rank: int, scaling: float) -> Form:
+    def alone(self, lora_rank: int, scaling: float) -> AdapterShape:
         """How an adapter looks that is made without the federation."""
-        return Form(lora_rank, scaling, trains_core=self.trains_core)
+        return AdapterShape(lora_rank, scaling, trains_core=self.trains_core)
 
-    def steps_in(self, legs: Sequence[Leg]) -> Sequence[int]:
+    def steps_in(self, legs: Sequence[Stage]) -> Sequence[int]:
         """How long each is."""
         return [max(1, round(min(steps_of(leg.plan, self.loaded.num_examples), _MANY_STEPS))) for leg in legs]
 
@@ -99,9 +99,9 @@ class Bench:
         """As fast as the rounds were."""
         return sum(self.past.seconds.values()) / max(1, sum(self.steps_in(self.legs_alone)))
 
-    def alone_on_its_way(self, lora_rank: int, scaling: float) -> Walk:
+    def alone_on_its_way(self, lora_rank: int, scaling: float) -> ResumableRun:
         """The adapter that this site makes by itself."""
-        return Walk(self.work / f"alone-{lora_rank}", self.alone(lora_rank, scaling), self.trainer)
+        return ResumableRun(self.work / f"alone-{lora_rank}", self.alone(lora_rank, scaling), self.trainer)
 
     async def train_alone(
         self, lora_rank: int, scaling: float, *, num_rounds: int | None = None, on_step: OnStep = no_matter

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.resumable_run import DTYPE
 from raflora.worker.personalization.selection import FEW_RECORDS, Outcomes
 from raflora.worker.personalization.selection import Adapter as Kept
@@ -25,7 +25,7 @@ _NO_MEASURE = (
 class Judge:
     """Remembers how each adapter did last."""
 
-    def __init__(self, bench: Bench, handed: Evaluate) -> None:
+    def __init__(self, bench: PersonalizationContext, handed: Evaluate) -> None:
         self._bench = bench
         self._handed = handed
         self._found: dict[Kept, Evaluated] = {}

@@ -11,11 +11,11 @@ from raflora.worker.auth.identity import holding, is_held
 from raflora.worker.config import DataConfig
 from raflora.worker.gpu_sharing.turn import Turns
 from raflora.worker.personalization import history
-from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.history import held_out, with_test_of
 from raflora.worker.personalization.messages import OWN_CODE
 from raflora.worker.personalization.pipeline import Gain, last_gain, made_of, make_own, told_with
-from raflora.worker.personalization.progress import Standing, standing_in
+from raflora.worker.personalization.progress import PersonalizationProgress, standing_in
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import End
 
@@ -25,7 +25,7 @@ _LOOK_SECONDS = 0.5
 async def ask_for_own(
     state_dir: Path,
     on_wait: Callable[[], None] = lambda: None,
-    on_standing: Callable[[Standing], None] = lambda _: None,
+    on_standing: Callable[[PersonalizationProgress], None] = lambda _: None,
     data: DataConfig | None = None,
 ) -> Gain:
     """What the site gained, once `state_dir/home` is there. `on_wait`: the worker that runs there makes it.
@@ -64,7 +64,9 @@ async def ask_for_own(
     return gain if data is None else told_with(gain, data, known.spared) or gain
 
 
-async def _watched(making: Coroutine[Any, Any, Gain], state_dir: Path, on_standing: Callable[[Standing], None]) -> Gain:
+async def _watched(
+    making: Coroutine[Any, Any, Gain], state_dir: Path, on_standing: Callable[[PersonalizationProgress], None]
+) -> Gain:
     work = asyncio.create_task(making)
     try:
         while not work.done():
@@ -99,7 +101,7 @@ async def _here(state_dir: Path, known: history.Past, asked: DataConfig | None) 
     limit_seconds, turns = config.policy.max_task_seconds, Turns(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
-        bench = Bench(config, trainer, await trainer.load(load), known)
+        bench = PersonalizationContext(config, trainer, await trainer.load(load), known)
         gain = await make_own(bench, bench.newest)
         await trainer.conclude(End(result=bench.newest))  # a script of the site's own goes on to its end
         return gain

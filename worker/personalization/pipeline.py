@@ -18,12 +18,12 @@ from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
-from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.evaluation import Judge
 from raflora.worker.personalization.export import HOME, Made, whole, write_home
 from raflora.worker.personalization.history import Past, held_out
 from raflora.worker.personalization.messages import first_sentence, gain_sentence
-from raflora.worker.personalization.progress import Course
+from raflora.worker.personalization.progress import ProgressReporter
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.personalization.selection import Outcomes, choose, share
 from raflora.worker.personalization.training import Making
@@ -54,7 +54,7 @@ class Gain:
     records: str = ""  # which ones, as `held_out` names them
 
 
-async def make_own(bench: Bench, handed: Evaluate) -> Gain:
+async def make_own(bench: PersonalizationContext, handed: Evaluate) -> Gain:
     """Writes `state_dir/home` on top of this adapter of the federation. Raises TaskFailed, TrainerDied and the like.
 
     What was made of the very same adapter is not made again, but judged anew where the settings name other records.
@@ -67,7 +67,7 @@ async def make_own(bench: Bench, handed: Evaluate) -> Gain:
     together = ending / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
-    judge, course = Judge(bench, handed), Course(bench.config.state_dir, bench.seconds_per_step)
+    judge, course = Judge(bench, handed), ProgressReporter(bench.config.state_dir, bench.seconds_per_step)
     making = Making(bench, handed, ending, judge, course)
     try:
         paths = await making.made_before(together) or await _make(making, together, received)
@@ -132,7 +132,7 @@ def _gain(outcomes: Outcomes) -> Gain:
     )
 
 
-def _read(bench: Bench, handed: Evaluate) -> tuple[Adapter, Remainder]:
+def _read(bench: PersonalizationContext, handed: Evaluate) -> tuple[Adapter, Remainder]:
     """What the federation handed out, as this site trains it: the part of its rank, and the frozen rest."""
     rank = handed.lora_rank
     spec = core_spec(bench.spec, rank) if handed.trains_core else bench.spec
@@ -146,7 +146,7 @@ def _read(bench: Bench, handed: Evaluate) -> tuple[Adapter, Remainder]:
     return adapter, decode_remainder(Path(handed.remainder.path).read_bytes(), rest, "the federation's remainder")
 
 
-def _write(bench: Bench, handed: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:
+def _write(bench: PersonalizationContext, handed: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:
     """The folder with what is kept."""
     adapter, scaling = bench.adapter_in(paths[gain.kept], handed.lora_rank), handed.scaling
     if bench.trains_core:

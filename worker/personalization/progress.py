@@ -20,7 +20,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Standing:
+class PersonalizationProgress:
     """What is known by now."""
 
     doing: str = ""  # the part of the work that is under way
@@ -30,14 +30,14 @@ class Standing:
     answers: tuple[str, ...] = ()  # provisional ones, the newest last
 
 
-class Course:
+class ProgressReporter:
     """Tells how far it is: in the file, and in the log."""
 
     def __init__(self, state_dir: Path, seconds_per_step: float) -> None:
         """The pace is what was measured before; each part then measures its own."""
         self._file = state_dir / WORK / _FILE
         self._usual = seconds_per_step
-        self._now = Standing()
+        self._now = PersonalizationProgress()
         self._legs: Sequence[int] = ()
         self._began = (0, 0.0)  # step and time
         self._written = self._logged = 0.0
@@ -73,7 +73,7 @@ class Course:
         """There is nothing under way any more."""
         self._file.unlink(missing_ok=True)
 
-    def _show(self, standing: Standing) -> None:
+    def _show(self, standing: PersonalizationProgress) -> None:
         self._now, self._written = standing, time.monotonic()
         with suppress(OSError):  # nobody's work fails because nobody can look on
             part = self._file.with_suffix(".part")
@@ -81,10 +81,10 @@ class Course:
             os.replace(part, self._file)
 
 
-def standing_in(state_dir: Path) -> Standing:
+def standing_in(state_dir: Path) -> PersonalizationProgress:
     """The newest; an empty one while nothing is under way."""
     try:
         content = json.loads((state_dir / WORK / _FILE).read_bytes())
-        return Standing(**{**content, "answers": tuple(content["answers"])})
+        return PersonalizationProgress(**{**content, "answers": tuple(content["answers"])})
     except (OSError, ValueError, KeyError, TypeError):
-        return Standing()
+        return PersonalizationProgress()

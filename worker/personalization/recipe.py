@@ -10,7 +10,7 @@ WARM_UP = 0.1  # of the steps at home
 
 
 @dataclass(frozen=True)
-class Leg:
+class Stage:
     """A stretch of training with one optimizer."""
 
     plan: TrainingPlan  # with its number of steps
@@ -18,7 +18,7 @@ class Leg:
     round: int = 0  # of the federation, whose plan it repeats
 
 
-def leg_at_home(rounds: Sequence[TrainingPlan]) -> Leg:
+def leg_at_home(rounds: Sequence[TrainingPlan]) -> Stage:
     """The last steps, on this site's records alone, after these rounds.
 
     The coordinator has lowered the rate towards the end, which suits many sites' mean and is too slow for one site: it
@@ -27,22 +27,22 @@ def leg_at_home(rounds: Sequence[TrainingPlan]) -> Leg:
     steps = sum(plan.local_steps for plan in rounds[-ROUNDS_AT_HOME:])
     rate = max(plan.learning_rate for plan in rounds)
     plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
-    return Leg(plan, decays=True)
+    return Stage(plan, decays=True)
 
 
-def rounds_at_home(rounds: Mapping[int, TrainingPlan]) -> Sequence[Leg]:
+def rounds_at_home(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
     """The same for a site's own code, which knows nothing but rounds: the rate sinks from one to the next."""
     last = sorted(rounds)[-ROUNDS_AT_HOME:]
     rate = max(plan.learning_rate for plan in rounds.values())
     shares = [1 - (place + 0.5) / len(last) for place in range(len(last))]
     return [
         # With another seed, so that it sees other examples than it saw in that round.
-        Leg(replace(rounds[number], learning_rate=rate * share, seed=rounds[number].seed ^ 1), round=number)
+        Stage(replace(rounds[number], learning_rate=rate * share, seed=rounds[number].seed ^ 1), round=number)
         for number, share in zip(last, shares, strict=True)
     ]
 
 
-def rest_of(leg: Leg, steps_done: int) -> Leg:
+def rest_of(leg: Stage, steps_done: int) -> Stage:
     """What is left of a stretch that was broken off; a rate that decays goes on from where it was."""
     if not steps_done:
         return leg

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.common.system.durable import rename_durably, write_durably
-from raflora.worker.personalization.recipe import Leg, rest_of
+from raflora.worker.personalization.recipe import Stage, rest_of
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import RemainderFile, Train
 
@@ -24,7 +24,7 @@ def no_matter(leg: int, steps: int) -> None:
 
 
 @dataclass(frozen=True)
-class Form:
+class AdapterShape:
     """What of an adapter its file does not say."""
 
     lora_rank: int
@@ -40,10 +40,10 @@ class _Place:
     path: Path
 
 
-class Walk:
+class ResumableRun:
     """One adapter on its way."""
 
-    def __init__(self, folder: Path, form: Form, trainer: TrainerProcess) -> None:
+    def __init__(self, folder: Path, form: AdapterShape, trainer: TrainerProcess) -> None:
         """`folder` is absolute, and holds nothing else."""
         self._folder = folder
         self._form = form
@@ -64,7 +64,7 @@ class Walk:
         """From this adapter."""
         write_durably(self._file(0, 0), content)
 
-    async def go(self, legs: Sequence[Leg], on_step: OnStep = no_matter) -> Path:
+    async def go(self, legs: Sequence[Stage], on_step: OnStep = no_matter) -> Path:
         """The adapter after these legs, of which the first ones may lie behind it. Raises TaskFailed, TrainerDied."""
         place = self._place()
         if place is None:
@@ -75,7 +75,7 @@ class Walk:
         on_step(place.leg, 0)
         return place.path
 
-    async def _train(self, place: _Place, leg: Leg, on_step: OnStep) -> _Place:
+    async def _train(self, place: _Place, leg: Stage, on_step: OnStep) -> _Place:
         made = self._folder / "made"
         for left_over in self._folder.glob("made*"):  # by a life that was killed
             left_over.unlink()

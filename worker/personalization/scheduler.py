@@ -11,12 +11,12 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.worker.context import Means, Terms, record_departure
+from raflora.worker.context import JoinTerms, WorkerContext, record_departure
 from raflora.worker.gpu_sharing.turn import LOOK_SECONDS
 from raflora.worker.guard.egress import Departure
 from raflora.worker.messages import Polled, Result
 from raflora.worker.personalization import history
-from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.messages import ASK_LATER, OWN_CODE
 from raflora.worker.personalization.pipeline import Gain, make_own
@@ -30,13 +30,13 @@ _FETCH_SECONDS = 300.0  # for the last adapter: a coordinator may end with its f
 log = structlog.get_logger()
 
 
-class AtHome:
+class PersonalizationScheduler:
     """One site's, in one federation."""
 
-    def __init__(self, means: Means) -> None:
+    def __init__(self, means: WorkerContext) -> None:
         self._means = means
         self._loaded: Loaded | None = None
-        self._terms: Terms | None = None
+        self._terms: JoinTerms | None = None
         self._fills_gaps = False
         self._filling: asyncio.Task[None] | None = None
         config = means.config
@@ -44,7 +44,7 @@ class AtHome:
         self._is_own_code = bool(config.trainer.script)
         self._starts_script = self._is_own_code and not isinstance(means.trainer, JoinedScript)
 
-    async def joined(self, terms: Terms, loaded: Loaded) -> None:
+    async def joined(self, terms: JoinTerms, loaded: Loaded) -> None:
         """From now on it is known what is trained, and written down: somebody may ask later."""
         order = self._means.trainer.order
         if self._means.config.evaluator or order is None:
@@ -148,7 +148,7 @@ class AtHome:
             self._fills_gaps = False
             history.answer(state_dir)
 
-    async def _answer(self, bench: Bench) -> None:
+    async def _answer(self, bench: PersonalizationContext) -> None:
         gain = await make_own(bench, bench.newest)
         log.info(gain.sentence, kept=gain.kept.value, folder=str(self._means.config.state_dir / HOME))
         history.answer(self._means.config.state_dir)
@@ -167,9 +167,9 @@ class AtHome:
             work.cancel()
             await asyncio.gather(work, return_exceptions=True)
 
-    async def _bench(self, loaded: Loaded) -> Bench | None:
+    async def _bench(self, loaded: Loaded) -> PersonalizationContext | None:
         """None if this site has trained nothing."""
         known = await asyncio.to_thread(history.recall, self._means.config.state_dir)
         if known is None or not known.plans:
             return None
-        return Bench(self._means.config, self._means.trainer, loaded, known)
+        return PersonalizationContext(self._means.config, self._means.trainer, loaded, known)

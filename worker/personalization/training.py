@@ -11,14 +11,14 @@ from pathlib import Path
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encode
-from raflora.worker.personalization.context import Bench
+from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.evaluation import Judge
 from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.initialization import from_both
 from raflora.worker.personalization.messages import first_sentence, gain_sentence, sentence_so_far
-from raflora.worker.personalization.progress import Course
+from raflora.worker.personalization.progress import ProgressReporter
 from raflora.worker.personalization.recipe import ROUNDS_AT_HOME
-from raflora.worker.personalization.resumable_run import Form, Walk
+from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate
 
@@ -27,11 +27,11 @@ from raflora.worker.trainer_protocol import Evaluate
 class Making:
     """One of them, on top of what the federation handed out."""
 
-    bench: Bench
+    bench: PersonalizationContext
     handed: Evaluate
     ending: Path  # the folder of this work
     judge: Judge
-    course: Course
+    course: ProgressReporter
 
     async def made_before(self, together: Path) -> Mapping[Kept, Path]:
         """All three, judged without training; empty if one of them is not there any more."""
@@ -92,17 +92,19 @@ class Making:
             await asyncio.to_thread(walk.begin, begun)
         return await walk.go(self.bench.last_legs, self.course.at)
 
-    def _on_top(self, name: str) -> Walk:
-        return Walk(self.ending / name, replace(self._form, remainder=self.handed.remainder), self.bench.trainer)
+    def _on_top(self, name: str) -> ResumableRun:
+        return ResumableRun(
+            self.ending / name, replace(self._form, remainder=self.handed.remainder), self.bench.trainer
+        )
 
     @property
-    def _form(self) -> Form:
+    def _form(self) -> AdapterShape:
         return self.bench.alone(self.handed.lora_rank, self.handed.scaling)
 
     @property
-    def _alone(self) -> Walk:
+    def _alone(self) -> ResumableRun:
         """Its last steps, once it is where the federation is."""
-        return Walk(self.ending / "alone", self._form, self.bench.trainer)
+        return ResumableRun(self.ending / "alone", self._form, self.bench.trainer)
 
     @property
     def _last_steps(self) -> Sequence[int]:

@@ -47,7 +47,7 @@ class Steps:
             raise InvalidRequest(f"privacy: {self}; noise above 0, a rate above 0 and up to 1, and a step are expected")
 
 
-def epsilon_of(steps: Sequence[Steps], delta: float) -> float:
+def compute_epsilon(steps: Sequence[Steps], delta: float) -> float:
     """The epsilon of all these steps together, at this delta; 0 for none."""
     if not LEAST_DELTA <= delta < 1:
         raise InvalidRequest(f"privacy: delta {delta:g}; {LEAST_DELTA:g} up to 1 is expected")

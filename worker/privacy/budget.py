@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard.policy import PolicyRefused, steps_of
 from raflora.worker.messages import Task
-from raflora.worker.privacy.accounting import Steps, epsilon_of, noise_for
+from raflora.worker.privacy.accounting import Steps, compute_epsilon, noise_for
 from raflora.worker.trainer_protocol import Privacy
 
 MOST_ROUNDS = 100_000  # that are planned for, whatever is announced
@@ -30,7 +30,7 @@ def delta_of(policy: PrivacyPolicy, num_examples: int) -> float:
 
 def spent_by(costs: Sequence[Steps], delta: float) -> Spent:
     """What these trainings have cost together."""
-    return Spent(epsilon_of(costs, delta), delta)
+    return Spent(compute_epsilon(costs, delta), delta)
 
 
 def privacy_for(policy: PrivacyPolicy, task: Task, num_examples: int, costs: Sequence[Steps]) -> Privacy:
@@ -65,10 +65,10 @@ def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps)
     rate, count = planned.sampling_rate, planned.count
     if costs and costs[-1].sampling_rate == rate:
         last = costs[-1].noise
-        if _WELL_USED * epsilon <= epsilon_of([*costs, Steps(last, rate, count)], delta) <= epsilon:
+        if _WELL_USED * epsilon <= compute_epsilon([*costs, Steps(last, rate, count)], delta) <= epsilon:
             return last
     noise = noise_for(epsilon, delta, spent=costs, planned=[(rate, count)])
     if costs and not math.isinf(noise):
-        is_worthless = epsilon_of([Steps(noise / _WORTHLESS, rate, count)], delta) <= epsilon
+        is_worthless = compute_epsilon([Steps(noise / _WORTHLESS, rate, count)], delta) <= epsilon
         return math.inf if is_worthless else noise
     return noise

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard import egress
-from raflora.worker.privacy.accounting import epsilon_of
+from raflora.worker.privacy.accounting import compute_epsilon
 from raflora.worker.privacy.ledger import Training, trainings_in
 
 
@@ -45,7 +45,7 @@ def report_on(state_dir: Path, policy: PrivacyPolicy | None) -> PrivacyReport:
     last = trainings[-1] if trainings else None
     budget = policy.epsilon if policy else last.epsilon if last else 0.0
     delta = (policy.delta if policy else None) or (last.delta if last else 0.0)
-    spent = epsilon_of([training.cost for training in trainings], delta) if trainings else 0.0
+    spent = compute_epsilon([training.cost for training in trainings], delta) if trainings else 0.0
     return PrivacyReport(budget, delta, spent, trainings, left, _not_covered(left, policy))
 
 

@@ -14,7 +14,7 @@ from raflora.common.errors import AdapterMismatch, ConfigError, RafloraError
 from raflora.common.lora.codec import Layout
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.worker.config import CUSTOM, WorkerConfig
-from raflora.worker.context import Means, Terms
+from raflora.worker.context import JoinTerms, WorkerContext
 from raflora.worker.guard import forms
 from raflora.worker.messages import Result
 from raflora.worker.supervision.process import Running
@@ -83,7 +83,7 @@ def check_code(config: WorkerConfig, task: str) -> None:
         )
 
 
-async def hand_over(means: Means, terms: Terms, result: Result | None) -> None:
+async def hand_over(means: WorkerContext, terms: JoinTerms, result: Result | None) -> None:
     """Gives the site's script the last adapter, and lets it end."""
     ending = End()
     try:
@@ -94,7 +94,7 @@ async def hand_over(means: Means, terms: Terms, result: Result | None) -> None:
     await means.trainer.conclude(ending)
 
 
-async def fetch_result(means: Means, terms: Terms, result: Result) -> Evaluate:
+async def fetch_result(means: WorkerContext, terms: JoinTerms, result: Result) -> Evaluate:
     """The last adapter on this disk, as an order names it. Raises AdapterMismatch for what cannot be it."""
     forms.check_result(result)
     most = terms.global_rank if terms.trains_core else terms.max_rank

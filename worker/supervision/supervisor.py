@@ -16,7 +16,7 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.worker.config import LaunchConfig, ScriptConfig
-from raflora.worker.gpu_sharing.turn import LOAD, OnWait, Turns, Wish
+from raflora.worker.gpu_sharing.turn import LOAD, DeviceRequest, OnWait, Turns
 from raflora.worker.supervision.process import (
     DEFAULT_COMMAND,
     Running,
@@ -105,7 +105,7 @@ class TrainerProcess:
     async def turn(self, kind: str, seconds_left: float = 0.0, on_wait: OnWait = _alone) -> AsyncIterator[None]:
         """The device for a piece of work of that kind, as soon as it is this worker's turn; its deadline counts."""
         federation = self._order.federation if self._order else ""
-        async with self.turns.one(Wish(kind, federation, seconds_left), on_wait, self.stop):
+        async with self.turns.acquire(DeviceRequest(kind, federation, seconds_left), on_wait, self.stop):
             yield
 
     async def train(self, request: Train, on_progress: OnProgress) -> Trained:

@@ -12,7 +12,7 @@ import socket
 import sys
 
 from raflora.common.settings import read_at_import, share_cores
-from raflora.common.system.fork_server import born
+from raflora.common.system.fork_server import serve
 from raflora.worker.config import CUSTOM
 from raflora.worker.trainer.hub_code import refuse_hub_code
 
@@ -35,7 +35,7 @@ def main() -> None:
 
     for name in set(sys.argv[2:]) - {CUSTOM}:
         task_named(name)  # imports what that task alone needs
-    born(listener, environment)
+    serve(listener, environment)
     np.random.seed()  # libraries' own draws differ between processes, as Python's do after a fork
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 

@@ -14,7 +14,7 @@ from transformers import Trainer
 
 from raflora.worker.trainer.custom.one_by_one import OneByOne
 from raflora.worker.trainer.custom.planned import changed
-from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, shares_of
+from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
 
@@ -103,7 +103,7 @@ class _Steps:
         losses = torch.zeros((), device=self._trainer.args.device)
         for number in chosen:
             gradients, loss = self._records.gradients(model, number)
-            share = shares_of(torch.nn.utils.get_total_norm(gradients.values()), privacy.clip)
+            share = clip_factors(torch.nn.utils.get_total_norm(gradients.values()), privacy.clip)
             for parameter, gradient in gradients.items():
                 counts = share.to(gradient.device)
                 sums[parameter] += torch.where(counts > 0, counts * gradient, 0.0)

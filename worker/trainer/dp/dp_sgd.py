@@ -42,7 +42,7 @@ class Mechanism:
             parameter.grad = (noised / (self.privacy.sampling_rate * self.num_examples)).to(parameter)
 
 
-def shares_of(norms: torch.Tensor, clip: float) -> torch.Tensor:
+def clip_factors(norms: torch.Tensor, clip: float) -> torch.Tensor:
     """How much of each gradient counts, by its norm: none is longer than the clip then."""
     # An example without a finite gradient says nothing, and must not spoil the others.
     return torch.where(norms.isfinite(), (clip / norms.clamp_min(1e-12)).clamp_max(1.0), 0.0)

@@ -19,7 +19,7 @@ from transformers import get_constant_schedule_with_warmup
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import ALONE, Group
-from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, shares_of
+from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import (
     ExampleGradients,
     Gradients,
@@ -47,10 +47,10 @@ def training_for(privacy: Privacy | None, data: LocalData) -> Callable[..., Work
             "policy.privacy: an example must be one whole record, or one record changes more than one gradient; set "
             "data.packing = false, and cut texts that are longer than data.max_length"
         )
-    return partial(train_privately, privacy=privacy)
+    return partial(train_with_dp_sgd, privacy=privacy)
 
 
-def train_privately(
+def train_with_dp_sgd(
     model: AdaptedModel,
     examples: Sequence[Example],
     plan: TrainingPlan,
@@ -140,7 +140,7 @@ class Work:
         """Adds the examples' clipped gradients; the sum of their losses."""
         self._model.live.train()
         found, loss = self._gradients(examples)
-        shares = shares_of(self._norms_of(found, len(examples)), clip)
+        shares = clip_factors(self._norms_of(found, len(examples)), clip)
         for parameter, gradients in found.items():
             sums[parameter] += gradients.total(shares)
         return loss

@@ -20,7 +20,7 @@ from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.dp.training import LEAST_TRIED, train_privately
+from raflora.worker.trainer.dp.training import LEAST_TRIED, train_with_dp_sgd
 from raflora.worker.trainer.fitting import free_memory
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.tasks.data import Example
@@ -107,7 +107,7 @@ def _train(bench: Bench, run: DryRun, report: Report) -> int:
     examples = max(LEAST_TRIED, run.micro_batch)
     # At a rate of 1 every example is in every batch.
     privacy = Privacy(noise=1.0, clip=bench.clip, sampling_rate=1.0, steps=run.steps)
-    train_privately(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **how)
+    train_with_dp_sgd(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **how)
     return examples
 
 
