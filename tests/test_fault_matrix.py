@@ -1,4 +1,4 @@
-"""The table of faults in docs/reliability.md holds: every row has a test that exists, or a reason why there is none."""
+"""Every row of the fault table in docs/explanation/reliability.md names existing tests, or says why it has none."""
 
 import ast
 import re
@@ -9,7 +9,7 @@ import pytest
 from faults.matrix import HELD_BY
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE = ROOT / "docs" / "reliability.md"
+PAGE = ROOT / "docs" / "explanation" / "reliability.md"
 FAULTS = 30  # rows; one that is dropped must be dropped here too
 _TEST = re.compile(r"(tests/[\w/]+\.py)::(\w+)")
 _NOT_TESTED = re.compile(r"not tested: \S.{10,}")
@@ -25,7 +25,7 @@ def faults_of(text: str) -> list[str]:
         elif cells[0] == "Fault":
             is_matrix = True
         elif is_matrix and not cells[0].startswith("---"):
-            assert cells[1], f"{cells[0]}: what is promised?"
+            assert cells[1], f"{cells[0]}: the behavior is missing"
             found.append(cells[0])
     return found
 
