@@ -1,22 +1,24 @@
-"""Every measurement by its folder or file; each is a command, `python -m benchmarks.NAME`, and says what it does.
+"""Benchmarks and load tests. Run one with `python -m benchmarks.NAME`; its docstring describes the setup.
 
-    aggregation/       merging: speed, error, memory, beside other ways            make bench
-    transfer/          uploads and downloads, beside bare TCP                      make bench
-    rounds/            rounds without training, beside Flower's                    make bench
-    rivals/            merging with what others install                            make bench, bench-rivals
-    clients/           simulated clients a second, beside Flower and pfl-research
-    load/              many and large clients, growth, a soak                      make load, load-growth, soak
-    worker_step.py     a training step, beside a bare PEFT loop                    make bench-worker
-    worker_round.py    what of a round is not training                             make bench-round
-    own_round.py       a round of a site's own Trainer, beside `raflora worker`
-    whole_adapter.py   what the whole adapter costs beside slices
-    core.py            what a core for every site costs beside the whole adapter
-    frozen_part.py     a client's step with the frozen layers run once for each record
-    masked_sums.py     what masks cost
-    broken_site.py     what clipping does to honest sites, and to a broken one
-    theorem/           theorem 4.4 of the paper, measured                          make theorem
-    *_picture.py       pictures of the docs, from results                          make picture
+    aggregation/       speed, error and memory of aggregation                        make bench
+    transfer/          uploads and downloads, compared with raw TCP                  make bench
+    rounds/            round latency without training, compared with Flower          make bench
+    rivals/            aggregation in Flower, NVIDIA FLARE and chorus                make bench, bench-rivals
+    clients/           simulation throughput, compared with Flower and pfl-research
+    load/              load tests, scalability and a soak test                       make load, load-growth, soak
+    store_line.py      rounds with PostgreSQL, an object store and a slow link
+    worker_step.py     a training step, compared with a bare PEFT loop               make bench-worker
+    worker_round.py    the overhead of a round beyond training                       make bench-round
+    own_round.py       a custom training script, compared with `raflora worker`
+    whole_adapter.py   the cost of the full adapter download
+    core.py            the cost of the core matrix
+    frozen_part.py     the speedup from caching the activations of frozen layers
+    masked_sums.py     the cost of secure aggregation
+    broken_site.py     the effect of update clipping on honest and faulty sites
+    theorem/           a numerical check of the paper's Theorem 4.4                  make theorem
+    *_picture.py       plots for the documentation                                   make picture
+    page_tables.py     the layout of the generated tables on the performance page
 
-What several of them need is in common/: `stand_in.py` (workers without a model), `processes.py` (coordinators and other
-programs), `turns.py` (contenders in turn), `usage.py` (memory, handles, CPU) and `report.py` (tables, JSON, CSV).
+Shared code is in common/: `stand_in.py` (workers without a model), `processes.py` (coordinators and other
+subprocesses), `turns.py` (interleaved timing), `usage.py` (memory, file descriptors, CPU) and `report.py` (output).
 """

@@ -1,14 +1,15 @@
-"""Everything that `make bench` measures, in one go: `python -m benchmarks [--only PART[:CASE]]`.
+"""Run the benchmarks of `make bench`: `python -m benchmarks [--only PART[:CASE]]`.
 
-    aggregation   one module and whole rounds, against a dense SVD, stacked QR and the floor of the machine
-    transfer      uploads and downloads, against bare TCP
-    rounds        rounds of two workers against Flower's, of a hundred, and a thousand workers that wait
-    rivals        our aggregation beside what NVIDIA FLARE, chorus-fl and Flower install
+    aggregation   one module and whole rounds, compared with a dense SVD, stacked QR and the hardware's lower bound
+    transfer      uploads and downloads, compared with raw TCP
+    rounds        rounds of two workers compared with Flower, rounds of 100 workers, and 1,000 idle workers
+    rivals        raFLoRA's aggregation compared with that of NVIDIA FLARE, chorus-fl and Flower
 
-Contenders take turns; a figure is the median of at least five turns, between the lowest and the highest, but for the
-memory of a merge, many uploads at once, workers that wait and bytes on the wire: those are run once. Nothing
-here passes or fails: what is below its bar, what could not be measured and what is worse than recorded is named.
-`benchmarks/__init__.py` lists the measurements apart.
+The compared implementations run alternately. Each figure is the median of at least five repetitions, with the lowest
+and highest value. Aggregation memory, concurrent uploads, idle workers and transferred bytes are measured once.
+
+The command never fails because of a result. It lists the figures that miss their target, could not be measured or are
+worse than the recorded baseline. `benchmarks/__init__.py` lists the other benchmarks.
 """
 
 import argparse
@@ -21,39 +22,39 @@ from typing import TypeAlias
 from rich.console import Console
 from threadpoolctl import threadpool_limits
 
-from benchmarks import recorded, report_picture
+from benchmarks import recorded
 from benchmarks.common.machine import setting
 from benchmarks.common.processes import set_up
-from benchmarks.common.report import BenchReport, Figure, Say, csv_of, json_of, markdown_of, tell, with_tables
+from benchmarks.common.report import DOCS, BenchReport, Figure, Say, csv_of, json_of, tell, write_part
 from benchmarks.common.turns import MIN_REPETITIONS
+from benchmarks.page_tables import markdown_of
 
 PARTS = ("aggregation", "transfer", "rounds", "rivals")
 Cases: TypeAlias = Mapping[str, Callable[[Say, int], list[Figure]]]
-_DOCS = Path(__file__).parent.parent / "docs"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures, tells, writes; the exit status is 0 whatever was measured."""
+    """Run the benchmarks, print the report and write the files. The exit status is 0 whatever the results are."""
     parser = _parser()
     given = parser.parse_args(arguments)
     if given.docs and given.only and given.only[1]:
-        parser.error("--docs writes the tables of whole parts; leave the case out")
+        parser.error("--docs needs all cases of a part; remove the case from --only")
     set_up()
     report = measure(given.only, given.repetitions)
     tell(report, given.format)
     given.out.parent.mkdir(parents=True, exist_ok=True)
     given.out.write_text(json_of(report) + "\n", encoding="utf-8")
     if given.docs:
-        write_docs(report, _DOCS)
+        write_docs(report, DOCS)
     if given.record:
         recorded.write(report.figures, report.setting)
     return 0
 
 
 def measure(only: tuple[str, str | None] | None, repetitions: int) -> BenchReport:
-    """The parts one after the other, or the one that was asked for."""
+    """Run all parts in order, or only the selected part or case."""
     before, figures = setting(), list[Figure]()
-    # One thread of BLAS for both sides: a ratio of two threads' work says little on a machine that does other things.
+    # Both sides get one BLAS thread, because multi-threaded timings are unreliable on a busy machine.
     with Console(stderr=True).status("") as status, threadpool_limits(limits=1):
         for part in PARTS if only is None else (only[0],):
             for name, measure_case in cases_of(part).items():
@@ -63,7 +64,7 @@ def measure(only: tuple[str, str | None] | None, repetitions: int) -> BenchRepor
 
 
 def part_and_case(text: str) -> tuple[str, str | None]:
-    """What --only names."""
+    """Parse the value of --only."""
     part, _, case = text.partition(":")
     if part not in PARTS:
         raise argparse.ArgumentTypeError(f"{part!r} is no part; there are {', '.join(PARTS)}")
@@ -73,24 +74,15 @@ def part_and_case(text: str) -> tuple[str, str | None]:
 
 
 def cases_of(part: str) -> Cases:
-    """By name; each is told whom to tell what it does, and how many turns count."""
+    """Return a part's cases by name. Each case takes a progress callback and the number of repetitions."""
     cases: Cases = import_module(f"benchmarks.{part}.cases").CASES
     return cases
 
 
 def write_docs(report: BenchReport, docs: Path) -> None:
-    """Of the parts that were measured: the tables of docs/performance.md, their pictures, and all figures as CSV."""
-    page = docs / "performance.md"
-    (docs / "performance").mkdir(exist_ok=True)
-    tables = {}
-    for part, figures in report.parts.items():
-        picture = f"images/bench-{part}.png"
-        table = markdown_of(report, part)
-        if report_picture.draw(figures, docs / picture):
-            table += f"\n\n![{part}: every figure against its bar]({picture})"
-        tables[part] = table
-        (docs / "performance" / f"{part}.csv").write_text(csv_of(report, part), encoding="utf-8")
-    page.write_text(with_tables(page.read_text(encoding="utf-8"), tables), encoding="utf-8")
+    """Update the performance page and the CSV file of every measured part."""
+    for part in report.parts:
+        write_part(docs, part, markdown=markdown_of(report, part), csv_content=csv_of(report, part))
 
 
 def _repetitions(text: str) -> int:
@@ -103,14 +95,16 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--only", type=part_and_case, metavar="PART[:CASE]", help="one part, or one case of it")
-    parser.add_argument("--repetitions", type=_repetitions, default=MIN_REPETITIONS, help="measured turns of each (5)")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="on standard output (text)")
+    parser.add_argument("--only", type=part_and_case, metavar="PART[:CASE]", help="run one part, or one case of it")
     parser.add_argument(
-        "--out", type=Path, default=Path("runs/bench.json"), help="where the JSON goes (runs/bench.json)"
+        "--repetitions", type=_repetitions, default=MIN_REPETITIONS, help="measured runs per case (default: 5)"
     )
-    parser.add_argument("--docs", action="store_true", help="also write docs/performance.md and its pictures")
-    parser.add_argument("--record", action="store_true", help="also record the figures: later runs compare with them")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default: text)")
+    parser.add_argument(
+        "--out", type=Path, default=Path("runs/bench.json"), help="path of the JSON report (default: runs/bench.json)"
+    )
+    parser.add_argument("--docs", action="store_true", help="also update the performance page and its CSV files")
+    parser.add_argument("--record", action="store_true", help="also record the results as the baseline for later runs")
     return parser
 
 

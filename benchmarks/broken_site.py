@@ -1,7 +1,8 @@
-"""What clipping does to honest sites and to a broken one: python -m benchmarks.broken_site digits
+"""Measure how update clipping affects honest sites and a faulty one: `python -m benchmarks.broken_site digits`.
 
-Plays the experiments that are named, one run each, with the settings that `raflora init` writes: with honest clients,
-and with one that sends a thousand times its change, clipped and not. `--set` changes a key, as of `raflora simulate`.
+Each named experiment runs with honest clients only, and with one client that multiplies its change by 1,000, with and
+without clipping. The runs use raFLoRA with the full adapter, `sqrt-share` and the `max_change` that `raflora init`
+writes. `--set` overrides a setting, as in `raflora simulate`.
 """
 
 import argparse
@@ -36,7 +37,7 @@ _ARM = Arm(name="clipped", method="raflora", shrinkage="sqrt-share", download="w
 
 
 class BrokenWork:
-    """All clients' training, one of which sends far more than it has learnt."""
+    """A wrapper around the clients' training that multiplies one client's change by FACTOR."""
 
     def __init__(self, work: TorchWork) -> None:
         self.spec, self.base_model_digest = work.spec, work.base_model_digest
@@ -44,7 +45,7 @@ class BrokenWork:
         self._work = work
 
     def train(self, task: LocalTask) -> LocalUpdate:
-        """See LocalWork."""
+        """Train one client, and scale its change if it is the faulty one."""
         trained = self._work.train(task)
         if task.client.client_id != BROKEN:
             return trained
@@ -59,19 +60,19 @@ class BrokenWork:
 
 @dataclass(frozen=True)
 class Played:
-    """One run."""
+    """The outcome of one run."""
 
     status: str
     accuracy: float  # at the global rank, after the last round
-    clipped: tuple[str, ...]  # a name for each round in which that client was
-    furthest: float  # change of an update, as a multiple of what is usual
+    clipped: tuple[str, ...]  # the clipped clients, with one entry per client and round
+    furthest: float  # the largest change of an update, as a multiple of the median
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and prints."""
+    """Run the experiments and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("experiments", nargs="+")
-    parser.add_argument("--data", type=Path, help="where relative data paths begin; else RAFLORA_DATA says it")
+    parser.add_argument("--data", type=Path, help="base folder of relative data paths (default: RAFLORA_DATA)")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     given = parser.parse_args(arguments)
     set_up()
@@ -83,7 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             files = Files(chosen.folder, Path("runs/cache").absolute(), Path(folder) / "base")
             prepared = prepare(experiment, files, lambda *_: None)
             rows += _rows(name, experiment, prepared, Path(folder))
-    print_table(("experiment", "clients", "accuracy", "furthest update", "clipped"), rows)
+    print_table(("experiment", "clients", "accuracy", "largest change", "clipped"), rows)
     return 0
 
 

@@ -1,9 +1,9 @@
-"""Draws what became of the energy of each rank partition, round by round: `raflora demo`'s results as a picture.
+"""Plot the energy of each rank partition over the rounds, from the results of `raflora demo`.
 
 `python -m benchmarks.collapse_picture runs/demo/results.json docs/images/energy.png`
 
-One panel a federation, stacked shares that fill it; the kind of picture follows from the name (png, svg). It carries
-its own background, so that it reads the same on a light and on a dark page.
+Each federation gets one panel of stacked shares. The file extension (png, svg) selects the format. The plot has an
+opaque background, so that it is readable on light and dark pages.
 """
 
 import argparse
@@ -24,17 +24,17 @@ TITLES = {
     "raflora": "raFLoRA: average over the sites that train a rank",
     "flexlora": "FlexLoRA: average over all sites",
 }
-# Viridis from its dark end: even steps of lightness, told apart without colour vision, too.
+# Viridis from its dark end: the even steps in lightness are distinguishable without color vision.
 LOWEST_SHADE, HIGHEST_SHADE = 0.12, 0.95
 WIDTH_INCHES, HEIGHT_INCHES = 9.0, 3.9
 DOTS_PER_INCH = 160
 LEAST_SHARE_WITH_A_NAME = 0.03
-MANY_ROUNDS = 9  # so many ticks do not fit
+MANY_ROUNDS = 9  # from this many rounds on, one tick per round does not fit
 
 
 @dataclass(frozen=True)
 class Panel:
-    """One federation's shares."""
+    """The energy shares of one federation."""
 
     title: str
     names: tuple[str, ...]  # of the partitions, lowest ranks first
@@ -43,10 +43,10 @@ class Panel:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Reads the results, draws, says where."""
+    """Read the results, save the plot and print its path."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.collapse_picture")
     parser.add_argument("results", type=Path, help="results.json of `raflora demo`")
-    parser.add_argument("picture", type=Path, help="the picture to write, .png or .svg")
+    parser.add_argument("picture", type=Path, help="the plot to write, .png or .svg")
     given = parser.parse_args(arguments)
     results = json.loads(given.results.read_text(encoding="utf-8"))
     given.picture.parent.mkdir(parents=True, exist_ok=True)
@@ -57,7 +57,7 @@ def main(arguments: Sequence[str]) -> None:
 
 
 def panel_of(federation: dict[str, Any]) -> Panel:
-    """What one federation's panel shows."""
+    """Extract the data of one federation's panel."""
     rounds = federation["rounds"]
     partitions = rounds[0]["partitions"]
     return Panel(
@@ -71,7 +71,7 @@ def panel_of(federation: dict[str, Any]) -> Panel:
 
 
 def draw(panels: Sequence[Panel], caption: str, path: Path) -> None:
-    """All panels side by side, on one scale."""
+    """Draw all panels side by side with a shared scale."""
     figure, axes = new_figure(WIDTH_INCHES, HEIGHT_INCHES, columns=len(panels))
     for axis, panel in zip(axes, panels, strict=True):
         _draw_panel(axis, panel)
@@ -95,7 +95,7 @@ def _draw_panel(axis: Any, panel: Panel) -> None:
 
 
 def _name_partitions(axis: Any, panel: Panel) -> None:
-    """Each partition's ranks and its last share beside the right edge; what is thinner than a line goes unnamed."""
+    """Label each partition with its ranks and final share, unless it is thinner than a line of text."""
     below = 0.0
     for name, shares in zip(panel.names, panel.shares, strict=True):
         last = shares[-1]

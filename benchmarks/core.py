@@ -1,15 +1,16 @@
-"""What a core for every site costs beside the whole adapter as a site of rank 8 has it: python -m benchmarks.core
+"""Measure the cost of the core matrix relative to the full adapter: `python -m benchmarks.core`.
 
-The whole adapter is one of rank 64: a site trains its ranks, and computes with the others, frozen and coarse. A core of
-128 or 256 is trained by all sites alike, alone or beside such slices. For layers of 768 and of 3072:
+The baseline is a rank-8 site with a full adapter of rank 64: it trains its slice and uses the quantized remainder
+frozen. It is compared with core-only training (size 128 or 256) and with a core matrix in addition to the slice (size
+64 or 128), for layer widths of 768 and 3072:
 
-step      a training step on the CPU, on a few layers of that width
-memory    the most that the process has resident in such a step
-bytes     of all sites, down and up, in bfloat16: ranks 4, 8, 16, 32 and 64 for 20, 8, 4, 4 and 4 of them
-merge     a coordinator's, of the updates of eight sites
+step      a training step on the CPU, with a few layers of that width
+memory    the peak resident memory during that step
+bytes     download and upload in bfloat16, for 20, 8, 4, 4 and 4 sites of ranks 4, 8, 16, 32 and 64
+merge     the coordinator's aggregation of eight updates
 
-Times are CPU seconds, which a busy machine changes least. Contenders take turns; a ratio is the median of the turns',
-with the lowest and the highest. Bytes are exact.
+Times are CPU seconds, which are least affected by other load. The variants run alternately, and each ratio is the
+median over the repetitions, with the lowest and highest value. Byte counts are exact.
 """
 
 import argparse
@@ -53,21 +54,21 @@ from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 
 WIDTHS = (768, 3072)
-GLOBAL_RANK, SITE_RANK = 64, 8  # of the whole adapter, and of the site whose step is measured
+GLOBAL_RANK, SITE_RANK = 64, 8  # ranks of the full adapter and of the measured site
 CENSUS = {4: 20, 8: 8, 16: 4, 32: 4, 64: 4}  # sites by rank
-ROUND = (4, 4, 4, 4, 8, 16, 32, 64)  # the ranks of those who take part in one
+ROUND = (4, 4, 4, 4, 8, 16, 32, 64)  # the ranks of one round's cohort
 LAYERS = 24
 
 
 @dataclass(frozen=True)
 class Core:
-    """What sites train beside the slices of a whole adapter, or in their place."""
+    """A core matrix that sites train in addition to their rank slices, or instead of them."""
 
-    rank: int  # 0: slices alone
+    rank: int  # 0: no core matrix
     is_beside: bool = False
 
     def __str__(self) -> str:
-        """For the table."""
+        """Return the label for the table."""
         return f"{self.rank} {'beside slices' if self.is_beside else 'alone'}"
 
 
@@ -76,7 +77,7 @@ CORES = (Core(128), Core(256), Core(64, is_beside=True), Core(128, is_beside=Tru
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and prints."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--widths", type=int, nargs="+", default=WIDTHS)
@@ -100,12 +101,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
                     f"{cpu_ratio(merges[core], merges[SLICES]):.2f}",
                 )
             )
-    print_table(("layers of", "core", "step", "memory", "bytes", "merge"), rows, title="over the whole adapter's")
+    print_table(
+        ("width", "core matrix", "step", "memory", "bytes", "merge"), rows, title="relative to the full adapter"
+    )
     return 0
 
 
 def step_costs(width: int, turns: int) -> dict[Core, list[StepCost]]:
-    """Of a site of SITE_RANK."""
+    """Measure a training step of each variant at a site of SITE_RANK."""
     with tempfile.TemporaryDirectory() as folder:
         path = models.save_model(Path(folder), f"wide-{width}", "cpu", torch.float32)
         config = WorkerConfig(
@@ -133,7 +136,7 @@ def step_costs(width: int, turns: int) -> dict[Core, list[StepCost]]:
 
 
 def traffic(width: int, core: Core) -> int:
-    """What all sites download and upload in a round."""
+    """Count the bytes that all sites download and upload in a round."""
     manifest, total = manifest_of(width, core), 0
     for own, count in CENSUS.items():
         rank = core.rank if manifest.trains_core else own
@@ -143,7 +146,7 @@ def traffic(width: int, core: Core) -> int:
 
 
 def merge_turns(width: int, turns: int) -> dict[Core, list[Turn]]:
-    """Likewise."""
+    """Time the aggregation of each variant."""
     with tempfile.TemporaryDirectory() as folder, make_pool(0) as pool:
         blobs = FileBlobs(Path(folder))
 
@@ -158,7 +161,7 @@ def merge_turns(width: int, turns: int) -> dict[Core, list[Turn]]:
 
 
 def uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
-    """A round whose sites have all sent what they trained."""
+    """Build a round in which all sites have uploaded their updates."""
     rng, rank = np.random.default_rng(0), manifest.adapter.global_rank
     first = manifest.first_adapter() if manifest.trains_core else learnt_adapter(manifest.spec, rank)
 
@@ -181,14 +184,14 @@ def uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
 
 
 def manifest_of(width: int, core: Core) -> Manifest:
-    """Of a federation that trains such cores, or hands out the whole adapter."""
+    """Build the manifest of a federation with this core matrix, or with only the full adapter."""
     is_alone = core.rank > 0 and not core.is_beside
     adapter = {"target_modules": ("layer",), "global_rank": core.rank or GLOBAL_RANK, "wire_dtype": "bfloat16"}
     config = CoordinatorConfig(
         model=BaseModelConfig(base_model="bench", task="causal-lm"),
         adapter=AdapterConfig.model_validate({**adapter, "download": "whole", "core": core.is_beside}),
         rounds=RoundsConfig(num_rounds=1),
-        # Slices are merged as `raflora init` sets it up.
+        # Slices are aggregated with the settings of `raflora init`.
         aggregation=AggregationConfig(method="core")
         if is_alone
         else AggregationConfig(method="raflora", shrinkage="sqrt-share"),

@@ -1,8 +1,8 @@
-"""What it saves to run the frozen layers once for each record: python -m benchmarks.frozen_part
+"""Measure the speedup from running the frozen layers only once per record: `python -m benchmarks.frozen_part`.
 
-A client's steps on pictures of 98 x 98 with a model of DINOv2-small's shape (random weights: nothing is downloaded) and
-LoRA on query and value of its last layers, beside a new head. Both ways take turns on one thread, with the training
-code of a worker; a ratio is that of CPU time, the median of the turns' with the lowest and the highest.
+A client trains on 98 x 98 images with a model of DINOv2-small's shape (random weights, so nothing is downloaded), LoRA
+on the query and value projections of the last layers, and a new head. Both variants run alternately on one thread with
+the worker's training code. Each ratio is the median CPU time ratio, with the lowest and highest value.
 """
 
 import argparse
@@ -46,7 +46,7 @@ PLAN = TrainingPlan(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and prints."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--turns", type=int, default=MIN_REPETITIONS)
     given = parser.parse_args(arguments)
@@ -59,12 +59,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             whole, kept = _turns(Path(folder), trained, given.turns)
             medians = (f"{1e3 * statistics.median(seconds) / PLAN.local_steps:.0f}" for seconds in (whole, kept))
             rows.append((f"{trained} of {LAYERS}", *medians, f"{Median.of_ratios(whole, kept):.1f}"))
-    print_table(("layers with LoRA", "a step, ms", "with the frozen part kept, ms", "times as fast"), rows)
+    print_table(("layers with LoRA", "step, ms", "step with keep_frozen, ms", "speedup"), rows)
     return 0
 
 
 def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[float]]:
-    """Seconds of a client's steps: of the whole model, and of what is above the kept part."""
+    """Time a client's steps with the whole model, and with only the layers above the cached activations."""
     layers = range(LAYERS - trained, LAYERS)
     order = ModelOrder(
         task="image-classification",
@@ -82,7 +82,7 @@ def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[fl
         kept.update(zip(numbers, run_frozen(model, _collate([examples[n] for n in numbers])), strict=True))
     numbered = [{**example, RECORD: number} for number, example in enumerate(examples)]
     gc.collect()
-    gc.freeze()  # as a worker does, for the Trainer collects garbage after every round
+    gc.freeze()  # as in a worker, because the Trainer collects garbage after every round
     taken = take_turns(
         {
             "whole": partial(_seconds, model, examples, _collate),
@@ -94,7 +94,7 @@ def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[fl
 
 
 def _seconds(model: AdaptedModel, examples: Sequence[Example], collator: Collator) -> float:
-    """Of CPU: one thread computes, and others may keep the machine busy."""
+    """Return the CPU seconds, which do not depend on other load on the machine."""
     started = time.process_time()
     train(model, examples, PLAN, collator=collator, memory_batch=None, report=lambda *_: None)
     return time.process_time() - started

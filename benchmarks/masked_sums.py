@@ -1,7 +1,8 @@
-"""What masks cost: `python -m benchmarks.masked_sums`.
+"""Measure the cost of secure aggregation: `python -m benchmarks.masked_sums`.
 
-The vector of one site and the unmasking of the sum, for 50 million numbers and ten sites, on one core; and a round of
-ten workers with small updates, masked beside open, without any training. Turns alternate; medians of five.
+The first part times the masking of one site's vector and the unmasking of the sum, for 50 million parameters and ten
+sites on one CPU core. The second part times a round of ten workers with small updates and no training, with and
+without secure aggregation. The variants run alternately, and each figure is the median of five repetitions.
 """
 
 import tempfile
@@ -33,7 +34,7 @@ _ATTEMPT = Attempt("0" * 64, 1, 1)
 
 @dataclass(frozen=True)
 class _LargeSum:
-    """One large sum, as far as it has to be prepared."""
+    """The prepared inputs for masking and unmasking one large sum."""
 
     roster: Roster
     kept: Secrets  # of the site that is measured
@@ -42,7 +43,7 @@ class _LargeSum:
 
 
 def main() -> None:
-    """Prints the figures."""
+    """Run the benchmark and print the results."""
     set_up()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
         folder = Path(name)
@@ -55,20 +56,20 @@ def main() -> None:
         turns = take_turns(work, TURNS, warm_ups=0)
     mask, unmask = (Median.of(turn.cpu_seconds for turn in turns[name]) for name in work)
     numbers = RANK * sum(m.out_features + m.in_features for m in LARGE.modules)
-    print(f"{numbers / 1e6:.0f} million numbers, {SITES} sites, one core:")
-    print(f"  a site's vector                  {mask:.2f} s   (bar: 2 s)")
-    print(f"  the sum, one site lost           {unmask:.2f} s   (bar: 3 s)")
+    print(f"{numbers / 1e6:.0f} million parameters, {SITES} sites, one CPU core:")
+    print(f"  masking at a site                {mask:.2f} s   (target: 2 s)")
+    print(f"  unmasking, one site dropped      {unmask:.2f} s   (target: 3 s)")
     with tempfile.TemporaryDirectory() as name, ExitStack() as running:
         kinds = {"masked": RoundKind(SITES, is_masked=True, num_rounds=3), "open": RoundKind(SITES, num_rounds=3)}
         rounds = {kind: running.enter_context(our_rounds(Path(name, kind), kinds[kind])).turn for kind in kinds}
         turns = take_turns(rounds, TURNS)
     masked, opened = (Median.of(1000 * turn.wall_seconds for turn in turns[kind]) for kind in kinds)
     print(f"a round of {SITES} sites with small updates, without training:")
-    print(f"  masked {masked:.0f} ms, open {opened:.0f} ms: {wall_ratio(*turns.values()):.1f} times   (bar: 2)")
+    print(f"  secure {masked:.0f} ms, plain {opened:.0f} ms: {wall_ratio(*turns.values()):.1f} times   (target: 2)")
 
 
 def _prepared(folder: Path) -> _LargeSum:
-    """All sites send the same vector: what it holds costs nothing."""
+    """Prepare a sum in which all sites send the same vector, because the cost does not depend on the values."""
     names = [f"site-{number}" for number in range(SITES)]
     kept = {name: Secrets.new(_ATTEMPT, name, "") for name in names}
     members = tuple(

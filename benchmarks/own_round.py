@@ -1,11 +1,11 @@
-"""A round of a site's own Trainer (`raflora.federate`) beside the same round of `raflora worker`.
+"""Compare a round of a custom training script (`raflora.federate`) with the same round of `raflora worker`.
 
-    python -m benchmarks.own_round                                    a small model on the CPU, some minutes
+    python -m benchmarks.own_round                                    a small model on the CPU, a few minutes
 
-The same language model, texts, rank and steps, in real processes over loopback: a coordinator and one worker, which
-trains by itself or starts a script. Both take turns. A turn is a federation of some rounds, of which the first is left
-out: in it every trainer does for the first time what later rounds repeat. A round lasts from its opening to the
-published adapter; the training itself is the Trainer's `train()`.
+Both variants use the same language model, texts, rank and steps. A coordinator and one worker run as real processes
+over loopback, and the worker either uses the built-in trainer or starts the script. The variants run alternately. Each
+repetition is a federation of several rounds, of which the first is excluded as a warm-up. A round lasts from its
+opening until the adapter is published. The training time is that of `Trainer.train()`.
 """
 
 import argparse
@@ -38,14 +38,14 @@ TASKS = {WORKER: "causal-lm", OWN: "custom"}
 
 @dataclass(frozen=True)
 class UsualRound:
-    """Medians of one federation's rounds."""
+    """The median times over one federation's rounds."""
 
     round_seconds: float
     training_seconds: float
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and prints."""
+    """Run the benchmark and print the results."""
     given = _parser().parse_args(arguments)
     silence_libraries()
     with tempfile.TemporaryDirectory() as name, Console(stderr=True).status("") as status:
@@ -93,7 +93,7 @@ def _files(folder: Path, who: str, given: argparse.Namespace) -> Files:
 def _parser() -> argparse.ArgumentParser:
     parser = models.parser(__doc__, steps=10, batch=8, tokens=64)
     parser.add_argument("--rank", type=int, default=16)
-    parser.add_argument("--rounds", type=int, default=6, help="of each turn; the first is left out")
+    parser.add_argument("--rounds", type=int, default=6, help="rounds per repetition; the first is a warm-up")
     parser.add_argument("--turns", type=int, default=MIN_REPETITIONS)
     return parser
 

@@ -1,6 +1,6 @@
-"""What a site with a Trainer of its own runs in own_round: python own_trainer.py FOLDER
+"""The custom training script that `own_round` runs: `python own_trainer.py FOLDER`.
 
-In the folder settings.json says what to train; the script writes there into `seconds` how long each training took.
+The script reads FOLDER/settings.json and writes the duration of each training call to FOLDER/seconds.
 """
 
 import json
@@ -16,12 +16,12 @@ import raflora
 
 
 class Timed(Trainer):
-    """The plain one."""
+    """A standard Trainer that records how long `train()` takes."""
 
     seconds: Path
 
     def train(self, *how: Any, **more: Any) -> Any:
-        """As ever."""
+        """Train and record the duration."""
         started = time.perf_counter()
         result = super().train(*how, **more)
         with self.seconds.open("a", encoding="utf-8") as lines:
@@ -30,8 +30,8 @@ class Timed(Trainer):
 
 
 def main(folder: str) -> None:
-    """Takes part until the federation is over."""
-    torch.set_num_threads(1)  # as the built-in task's settings say
+    """Take part in the federation until it finishes."""
+    torch.set_num_threads(1)  # the same as in the built-in trainer's settings
     given = json.loads(Path(folder, "settings.json").read_text(encoding="utf-8"))
     tokenizer = AutoTokenizer.from_pretrained(given["model"])
     texts = [json.loads(line)["text"] for line in Path(given["texts"]).read_text(encoding="utf-8").splitlines()]
@@ -49,7 +49,7 @@ def main(folder: str) -> None:
         train_dataset=[{"input_ids": row, "labels": row} for row in rows],
     )
     trainer.seconds = Path(folder, "seconds")
-    raflora.federate(trainer, "unused")  # the worker that started this has the settings
+    raflora.federate(trainer, "unused")  # the parent worker provides the settings
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Draws how much of the gain in accuracy a privacy budget leaves, by records of a site: expected, and as measured.
+"""Plot the estimated and measured share of the accuracy gain that remains with DP-SGD, by records per site.
 
 `python -m benchmarks.private_picture docs/images/private.png`
 
-Lines are what `raflora plan --epsilon` expects of 10 rounds of 10 steps of 256; dots are the federations of that kind
-in docs/results/private.csv and private-settings.csv.
+The lines are the estimates of `raflora plan --epsilon` for 10 rounds of 10 steps with a batch size of 256. The dots are
+the matching federations in docs/results/private.csv and private-settings.csv.
 """
 
 import sys
@@ -24,7 +24,7 @@ RECORDS = np.geomspace(100, 30_000, 60).astype(int).tolist()
 
 
 def main(path: str) -> None:
-    """Draws, says where."""
+    """Save the plot and print its path."""
     figure, (axis,) = new_figure(8.0, 4.2)
     for sites, style in zip(SITES, styles_for([str(sites) for sites in SITES], []).values(), strict=True):
         for epsilon, dashes in EPSILONS.items():
@@ -46,15 +46,15 @@ def main(path: str) -> None:
     axis.set_ylim(0.0, 1.0)
     axis.xaxis.set_major_formatter("{x:,.0f}")
     axis.yaxis.set_major_formatter(PercentFormatter(1.0))
-    axis.set_xlabel("records of each site")
-    axis.set_title("Of the accuracy that training gains, a privacy budget leaves", fontsize=11, loc="left")
+    axis.set_xlabel("Records per site")
+    axis.set_title("Share of the accuracy gain that remains with differential privacy", fontsize=11, loc="left")
     axis.legend(frameon=False, labelcolor=INK, fontsize=8.5, loc="lower right")
     figure.savefig(path, dpi=160, facecolor=PAPER)
     print(path)
 
 
 def measured() -> Iterator[BudgetCost]:
-    """All of them, with LoRA factors."""
+    """Yield all measured federations that trained LoRA factors."""
     yield from costs_in(RESULTS / "private.csv", "raflora")
     for row in rows_in(RESULTS / "private-settings.csv"):
         sites, batch, steps, rank = (int(row[key]) for key in ("sites", "batch_size", "local_steps", "lora_rank"))

@@ -1,7 +1,7 @@
-"""The last figures that were recorded, and what became worse since. It tells; it never decides.
+"""The recorded baseline of `make bench`, and the detection of regressions. A regression is reported but never fails.
 
-A ratio moves with the machine, and by chance: a change counts once the median has left the recorded spread and is more
-than TOLERANCE away from the recorded median.
+Ratios vary between machines and runs. A change counts only if the median is outside the recorded range and differs from
+the recorded median by more than TOLERANCE.
 """
 
 import json
@@ -18,7 +18,7 @@ Recorded = Mapping[str, Median]  # by part and name
 
 
 def worse(figures: Iterable[Figure], recorded: Recorded) -> list[str]:
-    """The figures that are worse than recorded, in words. Those that were never recorded are not worse."""
+    """Describe each figure that is worse than the baseline. Figures without a baseline are skipped."""
     said = []
     for figure in figures:
         before = recorded.get(_key(figure))
@@ -28,7 +28,7 @@ def worse(figures: Iterable[Figure], recorded: Recorded) -> list[str]:
 
 
 def read(path: Path = RECORDED) -> Recorded:
-    """What was recorded; nothing if nothing was."""
+    """Read the baseline, which is empty if the file does not exist."""
     if not path.exists():
         return {}
     content = json.loads(path.read_text(encoding="utf-8"))
@@ -36,7 +36,7 @@ def read(path: Path = RECORDED) -> Recorded:
 
 
 def write(figures: Iterable[Figure], setting: Mapping[str, object], path: Path = RECORDED) -> None:
-    """Records these figures, and with each part when and where it was measured last; other parts stay as they are."""
+    """Record these figures with the date and machine of their part. Other parts keep their baseline."""
     measured = [figure for figure in figures if figure.is_measured]
     known = {**read(path), **{_key(figure): figure.value for figure in measured}}
     plain = {key: vars(value) for key, value in sorted(known.items())}
@@ -46,7 +46,7 @@ def write(figures: Iterable[Figure], setting: Mapping[str, object], path: Path =
 
 
 def settings_of(path: Path = RECORDED) -> dict[str, dict[str, object]]:
-    """By part, when, where and with what it was recorded last."""
+    """Return the date, machine and versions of each part's baseline."""
     if not path.exists():
         return {}
     return dict(json.loads(path.read_text(encoding="utf-8"))["settings"])
@@ -57,7 +57,7 @@ def _key(figure: Figure) -> str:
 
 
 def _is_worse(figure: Figure, before: Median) -> bool:
-    """As its goal has it; without a goal a ratio should be large, and of anything else nobody knows."""
+    """Compare in the direction of the goal. Without a goal, higher is better for ratios and other units are skipped."""
     if figure.goal is None and figure.unit != "x":
         return False
     now = figure.value.median

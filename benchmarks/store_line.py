@@ -1,8 +1,8 @@
-"""What a round costs a coordinator with PostgreSQL and a store, and without: python -m benchmarks.store_line URL
+"""Measure a round with and without PostgreSQL and an object store: `python -m benchmarks.store_line URL`.
 
-URL is s3://BUCKET/PREFIX with nothing below it, before and after, in a store that the environment names as for a
-coordinator (docs/operations.md); it must speak HTTP. Time, memory and bytes are those of a coordinator process in the
-last round, until the last client has its next task. Updates are made up, nobody trains.
+URL is s3://BUCKET/PREFIX. The prefix must be empty, and the benchmark empties it again. The environment names the
+store as for a coordinator (docs/how-to/object-store.md), and the store must use plain HTTP. Time, memory and traffic
+are those of the coordinator process in the last round, until every client has its next task. Updates are synthetic.
 """
 
 import argparse
@@ -39,7 +39,7 @@ _COLUMNS: Mapping[str, Callable[[RoundCost], str]] = {
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measures and prints."""
+    """Run the benchmark and print the results."""
     parser = _parser()
     given = parser.parse_args(arguments)
     if min(*given.clients, given.modules, given.rounds) < 1 or not given.line > 0:
@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         (_ARMS[arm], f"{clients:,}", *(cell(cost) for cell in _COLUMNS.values()))
         for (clients, arm), cost in costs.items()
     ]
-    print_table(("a coordinator with", "clients", *_COLUMNS), rows)
+    print_table(("storage", "clients", *_COLUMNS), rows)
     print(f"updates of {update_bytes / 1e6:.1f} MB; {in_words(where)}")
 
 
@@ -76,13 +76,28 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("url")
-    parser.add_argument("--clients", type=int, nargs="+", default=[10], help="each takes three of `ulimit -Hn` (10)")
-    parser.add_argument("--modules", type=int, default=25, help="adapted layers, 0.1 MB of an update each (25)")
-    parser.add_argument("--rounds", type=int, default=2, help="the last one counts (2)")
-    parser.add_argument("--line", type=float, default=math.inf, help="the coordinator's Mbit/s each way (no bound)")
-    parser.add_argument("--journal", default="", help="PostgreSQL, for all but `disk`; what is written stays there")
-    parser.add_argument("--only", nargs="+", choices=tuple(_ARMS), help="direct: sites use the store")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="on standard output (text)")
+    parser.add_argument(
+        "--clients",
+        type=int,
+        nargs="+",
+        default=[10],
+        help="numbers of clients; each client needs three file descriptors (default: 10)",
+    )
+    parser.add_argument("--modules", type=int, default=25, help="adapted layers, 0.1 MB each (default: 25)")
+    parser.add_argument("--rounds", type=int, default=2, help="rounds; only the last is measured (default: 2)")
+    parser.add_argument(
+        "--line",
+        type=float,
+        default=math.inf,
+        help="the coordinator's bandwidth in Mbit/s each way (default: unlimited)",
+    )
+    parser.add_argument(
+        "--journal", default="", help="PostgreSQL URL for all arms except `disk`; the journals are not deleted"
+    )
+    parser.add_argument(
+        "--only", nargs="+", choices=tuple(_ARMS), help="arms to run; in `direct`, sites use the object store directly"
+    )
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default: text)")
     return parser
 
 
@@ -95,7 +110,7 @@ def _federation(given: argparse.Namespace, clients: int, arm: str) -> Federation
 
 
 def _measured(federation: Federation, arm: str, bucket: Bucket) -> RoundCost:
-    """Leaves the prefix empty, whatever happens."""
+    """Measure one federation, and empty the prefix even if the measurement fails."""
     what = f"{federation.clients:,} clients, {_ARMS[arm]}"
     try:
         with _SAYS.status(what) as status, tempfile.TemporaryDirectory(prefix="raflora-line-") as folder:

@@ -1,7 +1,7 @@
-"""One federation of `store_line`: a coordinator process whose whole traffic is relayed, and clients that play rounds.
+"""One federation of `store_line`: a coordinator process whose traffic passes through relays, and simulated clients.
 
-The clients do what workers do but train: they keep a lease by heartbeats and repeat a call that was not answered. None
-sends before all have fetched, for in a real round the training lies between.
+The clients behave like workers except that they do not train. They renew their leases with heartbeats and retry
+unanswered calls. No client uploads before all have downloaded, because training separates the two in a real round.
 """
 
 import asyncio
@@ -35,19 +35,19 @@ from raflora.worker.transport.uploads import Upload, send
 
 RANK, SIDE = 16, 768
 ENDPOINT = "AWS_ENDPOINT_URL"
-_SITE = b"User-Agent: Python-urllib"  # a worker at the store, and not the coordinator
-_HEARTBEAT_SECONDS = 10.0  # what a coordinator asks for, unless leases are very short
+_SITE = b"User-Agent: Python-urllib"  # identifies a worker's requests to the object store
+_HEARTBEAT_SECONDS = 10.0  # the coordinator's interval, unless leases are very short
 _POSTGRES_PORT = 5432
 _LOOK_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
 class Federation:
-    """What is played."""
+    """The parameters of the measured federation."""
 
     clients: int
     modules: int
-    num_rounds: int  # the last one counts
+    num_rounds: int  # only the last is measured
     journal: str = ""  # as the settings of `store`
     blobs: str = ""
     is_direct: bool = False  # sites use the store
@@ -55,25 +55,25 @@ class Federation:
 
     @property
     def update_bytes(self) -> int:
-        """Of each client's update, and of the slice."""
+        """The size of each client's update, which is also the size of its slice."""
         return Layout(layers_of(self.modules, SIDE), RANK).size_bytes
 
 
 @dataclass(frozen=True)
 class RoundCost:
-    """From the moment when every client holds its task until every one holds the next; all of the coordinator."""
+    """The coordinator's cost from the moment every client has its task until every client has the next one."""
 
     seconds: float
-    fetching_seconds: float  # of them, until every client has its slice
+    fetching_seconds: float  # time until every client has its slice
     cpu_seconds: float  # with its helper processes
     peak_mib: float  # without them
     in_bytes: int  # from sites, store and database
     out_bytes: int
-    repeated_calls: int  # that a client had to make again
+    repeated_calls: int  # calls that clients had to retry
 
 
 class _Contact(Contact):
-    """Counts the calls that were not answered."""
+    """A counter of unanswered calls."""
 
     losses = 0
 
@@ -90,7 +90,7 @@ class _Site:
 
 
 class _Round:
-    """Of so many sites, of which AT_ONCE move bytes at one time."""
+    """One round of all sites, of which at most AT_ONCE transfer data at the same time."""
 
     def __init__(self, clients: int, tell: Callable[[str], None]) -> None:
         self._places, self._have_fetched = asyncio.Semaphore(AT_ONCE), asyncio.Barrier(clients)
@@ -99,7 +99,7 @@ class _Round:
         self.fetching_seconds = 0.0
 
     async def play(self, sites: Sequence[_Site], tasks: Sequence[Task], payloads: Sequence[Payload]) -> list[Task]:
-        """The next tasks; the failure of one site ends the others."""
+        """Run the round and return the next tasks. If one site fails, the others are canceled."""
         async with asyncio.TaskGroup() as group:
             playing = [group.create_task(self._play(*each)) for each in zip(sites, tasks, payloads, strict=True)]
         return [one.result() for one in playing]
@@ -125,7 +125,7 @@ class _Round:
 
 
 async def measure(folder: Path, federation: Federation, tell: Callable[[str], None]) -> RoundCost:
-    """In an empty folder; what it leaves in store and database stays there."""
+    """Measure the federation in an empty folder. Its data in the object store and the database is not deleted."""
     inward, outward = Way(federation.line_bytes_per_second), Way(federation.line_bytes_per_second)
     async with AsyncExitStack() as stack:
 
@@ -134,7 +134,7 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
 
         endpoint = os.environ[ENDPOINT]
         stack.callback(os.environ.update, {ENDPOINT: endpoint})
-        # The coordinator's, which signs addresses for it.
+        # The coordinator's endpoint, which also appears in presigned URLs.
         os.environ[ENDPOINT] = origin = f"http://{await way_to(endpoint.removeprefix('http://').rstrip('/'))}"
         store: dict[str, Any] = {"keep_rounds": 1, "blobs": federation.blobs}
         if federation.journal:
@@ -142,10 +142,10 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
             host, _, port = (await way_to(f"{url.host}:{url.port or _POSTGRES_PORT}")).rpartition(":")
             store["journal"] = url.set(host=host, port=int(port)).render_as_string(hide_password=False)
         settings: dict[str, Any] = settings_of(RANK, federation.clients, num_rounds=federation.num_rounds + 1)
-        # A name of its own, for a database keeps the federations of earlier measurements.
+        # The name is unique, because the database keeps the federations of earlier measurements.
         coordinator = Coordinator(folder / "coordinator", settings | {"name": f"line-{uuid4().hex}", "store": store})
         stack.push(coordinator)
-        await asyncio.to_thread(coordinator.start)  # the relays that it needs are ours
+        await asyncio.to_thread(coordinator.start)  # its relays run in this event loop
         watching = await stack.enter_async_context(asyncio.TaskGroup())
         stack.callback(watching.create_task(_watch(coordinator)).cancel)
         address = await stack.enter_async_context(relayed(coordinator.address, there=inward, back=outward))
@@ -172,14 +172,14 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
 
 
 async def _watch(coordinator: Coordinator) -> None:
-    """Ends the measurement with the coordinator, for which its clients would wait for ever."""
+    """Abort the measurement if the coordinator exits, because the clients would wait forever."""
     while True:
         coordinator.check_running()
         await asyncio.sleep(_LOOK_SECONDS)
 
 
 def _updates(folder: Path, federation: Federation, number: int) -> list[Payload]:
-    """Of all clients for a round."""
+    """Create all clients' updates for one round."""
     learnt = learnt_adapter(layers_of(federation.modules, SIDE), RANK)
     rng, updates = np.random.default_rng(number), []
     for i in range(federation.clients):

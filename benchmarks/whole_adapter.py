@@ -1,9 +1,9 @@
-"""What handing out the whole adapter costs beside slices alone: python -m benchmarks.whole_adapter
+"""Measure the cost of the full adapter download relative to rank slices: `python -m benchmarks.whole_adapter`.
 
-Bytes are exact: files of 24 layers in bfloat16, ranks 4, 8, 16, 32 and 64 for 20, 8, 4, 4 and 4 clients. Time is a
-coordinator's from the last upload of eight clients to all files that the next round's clients fetch, each durable; and
-of that from the merged adapter on. Both run in turn; a ratio is the median of the turns', with the lowest and the
-highest. What a training step costs is in worker_step.
+Byte counts are exact, for 24 layers in bfloat16 and 20, 8, 4, 4 and 4 clients of ranks 4, 8, 16, 32 and 64. The time
+is the coordinator's, from the last of eight uploads until all files for the next round are durable. The part after
+aggregation is also reported separately. The variants run alternately, and each ratio is the median over the
+repetitions, with the lowest and highest value. `worker_step` measures the cost of a training step.
 """
 
 import argparse
@@ -33,13 +33,13 @@ from raflora.coordinator.slices import Slices
 from raflora.coordinator.stores.blobs import FileBlobs
 
 CENSUS = {4: 20, 8: 8, 16: 4, 32: 4, 64: 4}  # clients by rank
-ROUND = (4, 4, 4, 4, 8, 16, 32, 64)  # the ranks of those who take part in one
+ROUND = (4, 4, 4, 4, 8, 16, 32, 64)  # the ranks of one round's cohort
 LAYERS = 24
 WIDTHS = (768, 3072)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and prints."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--turns", type=int, default=7)
     given = parser.parse_args(arguments)
@@ -53,12 +53,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             medians = (f"{1e3 * statistics.median(seconds):.0f}" for seconds in (alone, whole))
             ratio = f"{Median.of_ratios(whole, alone):.2f}"
             rows.append((f"{LAYERS} x {width}", f"{download_ratio(width):.2f} x", what, *medians, ratio))
-    print_table(("layers", "download", "what", "slices alone, ms", "whole, ms", "whole / slices"), rows)
+    print_table(("layers", "download", "interval", "slices, ms", "full adapter, ms", "full / slices"), rows)
     return 0
 
 
 def download_ratio(width: int) -> float:
-    """Bytes of all clients' downloads with the remainder over those without."""
+    """Return the ratio of all clients' downloads with the remainder to those without it."""
     manifest = _manifest(width, "whole")
     slices = sum(count * manifest.layout(rank).size_bytes for rank, count in CENSUS.items())
     return 1 + sum(count * manifest.remainder_bytes(rank) for rank, count in CENSUS.items()) / slices
@@ -69,7 +69,7 @@ def _turn(width: int, download: str) -> tuple[float, float]:
 
 
 async def _round(manifest: Manifest) -> tuple[float, float]:
-    """Seconds until all files are there: from the last upload on, and from the merged adapter on."""
+    """Return the seconds until all files are written, from the last upload and from the end of aggregation."""
     with tempfile.TemporaryDirectory() as folder, make_pool(0) as pool:
         blobs = FileBlobs(Path(folder))
         slices = Slices(blobs, manifest, lambda: set(CENSUS))
@@ -84,7 +84,7 @@ async def _round(manifest: Manifest) -> tuple[float, float]:
 
 
 def _uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
-    """A round whose clients have all sent what they trained."""
+    """Build a round in which all clients have uploaded their updates."""
     learnt, rng = learnt_adapter(manifest.spec, max(CENSUS)), np.random.default_rng(0)
     contributions = []
     for number, rank in enumerate(ROUND, 1):

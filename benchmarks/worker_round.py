@@ -1,12 +1,11 @@
-"""A whole federated round with five workers of unequal rank on one device: what of it is not training.
+"""Measure the overhead of a round beyond training, with five workers of heterogeneous ranks on one device.
 
     python -m benchmarks.worker_round                                   a small model on the CPU, about a minute
     python -m benchmarks.worker_round --shape llama-3.2-3b --device cuda --dtype bfloat16 --steps 60 --tokens 512
 
-Real processes over loopback: a coordinator, and five workers as `raflora worker` runs them. A round lasts from its
-opening to the published adapter. Not training is what is left of it when the training seconds of its slowest worker
-are taken away: slices made, sent and checked, factors read and sent, made durable, inspected and merged. The first
-round is left out of the mean: in it every trainer does for the first time what later rounds repeat.
+A coordinator and five `raflora worker` processes run over loopback. A round lasts from its opening until the adapter is
+published. The overhead is that time minus the training time of the slowest worker. It covers slicing, transfers,
+validation, durable storage and aggregation. The first round is a warm-up and is excluded from the mean.
 """
 
 import argparse
@@ -35,7 +34,7 @@ RANKS = (8, 16, 32, 48, 64)
 
 @dataclass(frozen=True)
 class RoundCost:
-    """One round."""
+    """The timings of one round."""
 
     round: int
     seconds: float
@@ -46,7 +45,7 @@ class RoundCost:
 
     @classmethod
     def of(cls, summary: status_pb2.RoundSummary) -> "RoundCost":
-        """What a finished round says of itself."""
+        """Read the timings from a finished round's record."""
         return cls(
             round=summary.round,
             seconds=summary.training_seconds + summary.aggregation_seconds,
@@ -58,12 +57,12 @@ class RoundCost:
 
     @property
     def share_not_training(self) -> float:
-        """Of the round's time."""
+        """The overhead as a share of the round's time."""
         return 1.0 - self.training_seconds / self.seconds
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the federation and prints its rounds; with --out also writes JSON."""
+    """Run the federation and print its rounds. With --out, also write JSON."""
     given = _parser().parse_args(arguments)
     silence_libraries()
     with tempfile.TemporaryDirectory() as name:
@@ -94,7 +93,7 @@ def _files(folder: Path, given: argparse.Namespace, model: Path) -> Files:
 def write_federation(
     folder: Path, given: argparse.Namespace, adapter: Mapping[str, Any], *, task: str, sites: int
 ) -> Path:
-    """The coordinator's settings file."""
+    """Write the coordinator's settings file."""
     settings = {
         "name": "benchmark",
         "state_dir": str(folder / "coordinator-state"),
@@ -116,7 +115,7 @@ def write_federation(
 
 
 def built_in_training(given: argparse.Namespace, model: Path, texts: Path, dtype: str) -> dict[str, Any]:
-    """What a site's settings say of its model and data; with texts to test on, too, none is held out."""
+    """Return a site's model and data settings. They name test texts, so no training data is held out."""
     return {
         "threads": 1,
         "model": {"path": str(model), "dtype": dtype, "device": given.device, "offline": True},
@@ -125,7 +124,7 @@ def built_in_training(given: argparse.Namespace, model: Path, texts: Path, dtype
 
 
 def write_site(folder: Path, name: str, rank: int, training: Mapping[str, Any]) -> Path:
-    """A worker's settings file."""
+    """Write a worker's settings file."""
     path = folder / f"{name}.toml"
     who = {"name": name, "rank": rank, "home": "off", "state_dir": str(folder / f"{name}-state")}
     path.write_text(toml_of({**who, **training}), encoding="utf-8")
@@ -145,17 +144,17 @@ def _print(costs: Sequence[RoundCost]) -> None:
         )
         for cost in costs
     ]
-    print_table(("round", "seconds", "training", "not training", "merging", "down MB", "up MB"), rows)
+    print_table(("round", "seconds", "training", "overhead", "aggregation", "down MB", "up MB"), rows)
     later = [cost.seconds - cost.training_seconds for cost in costs[1:]]
     if later:
         mean = statistics.mean(later)
-        print(f"not training: {mean:.2f} s a round without the first; of a one-minute task {mean / (60 + mean):.1%}")
+        print(f"overhead after round 1: {mean:.2f} s per round; with one minute of training: {mean / (60 + mean):.1%}")
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = models.parser(__doc__, steps=10, batch=8, tokens=64)
     parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32")
-    parser.add_argument("--all-linear", action="store_true", help="LoRA on every linear layer, not on q and v alone")
+    parser.add_argument("--all-linear", action="store_true", help="adapt all linear modules instead of q and v")
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--out", type=Path)
     return parser

@@ -1,15 +1,16 @@
-"""What a worker's training step costs beside a bare PEFT loop of the same model, and what each rank takes.
+"""Compare a worker's training step with a bare PEFT loop, and measure the time and memory at each rank.
 
     python -m benchmarks.worker_step                                   a small model on the CPU, about a minute
     python -m benchmarks.worker_step --shape llama-3.2-3b --device cuda --dtype bfloat16 --batch 8 --tokens 512 \
         --ranks 8 16 32 48 64 --quantization none 4bit                 on a GPU
 
-Both sides train the same LoRA factors (q_proj, v_proj) in float32 on the same tokens with AdamW, clipped gradients and
-the same autocast, in one process and in turn; a step is the median of its run after the warm-up, a ratio the median of
-the turns' ratios. "whole / slice" is the same step while the ranks up to the largest are there too, frozen, beside the
-step with the slice alone; "private" is that step under a site's privacy budget. The bare loop is the plainest that is
-right: forward with labels, backward, clip, step. Peak memory is of the worker's own steps (a GPU: what torch reserves;
-a CPU: what the process has resident, with both models in it).
+Both sides train the same LoRA factors (q_proj, v_proj) in float32 on the same tokens, with AdamW, gradient clipping and
+the same autocast. They run alternately in one process. A step time is the median after the warm-up, and a ratio is the
+median over the repetitions. The bare loop does only the forward pass, backward pass, clipping and optimizer step.
+
+"whole / slice" compares a step that includes the frozen remainder, up to the largest rank, with a step on the slice
+only. "private" is the step with DP-SGD. Peak memory refers to the worker's steps: the memory that torch reserves on a
+GPU, or the resident memory of the process on a CPU, which includes both models.
 """
 
 import argparse
@@ -44,16 +45,16 @@ SWAPS = 10
 
 @dataclass(frozen=True)
 class StepCost:
-    """What was measured at one rank."""
+    """The measurements at one rank."""
 
     quantization: str
     lora_rank: int
     step_seconds: float
     tokens_per_second: float
     bare_step_seconds: float
-    ratio: Median  # ours over the bare loop
-    whole_ratio: Median  # with the frozen rest of the whole adapter over without it; 1 for the largest rank
-    private_ratio: Median  # under a privacy budget over without it
+    ratio: Median  # the worker's time / the bare loop's time
+    whole_ratio: Median  # time with / without the frozen remainder; 1 for the largest rank
+    private_ratio: Median  # time with / without DP-SGD
     peak_bytes: int
     whole_peak_bytes: int
     private_peak_bytes: int
@@ -61,7 +62,7 @@ class StepCost:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and prints; with --out also writes JSON."""
+    """Run the benchmark and print the results. With --out, also write JSON."""
     given = _parser().parse_args(arguments)
     silence_libraries()
     costs: list[StepCost] = []
@@ -77,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def measured(given: argparse.Namespace, quantization: str, folder: Path) -> Iterator[StepCost]:
-    """One for each rank."""
+    """Measure each rank."""
     settings = {"path": str(folder), "dtype": given.dtype, "device": given.device, "quantization": quantization}
     config = WorkerConfig(
         rank=max(given.ranks),
@@ -100,7 +101,7 @@ def _cost(given: argparse.Namespace, quantization: str, bench: Bench, folder: Pa
         runs["whole"] = (bench, replace(run, frozen_ranks=ranks_above))
     swap_seconds = _swap_seconds(bench, rank)
     contenders: dict[str, Callable[[], float]] = {name: partial(_step_seconds, *one) for name, one in runs.items()}
-    # The bare model is gone before anybody's memory is measured.
+    # The bare model is freed before memory is measured.
     turns = take_turns(
         {**contenders, "bare": bare_loop(given, quantization, folder, rank, bench)}, given.turns, warm_ups=0
     )
@@ -129,7 +130,7 @@ def _step_seconds(bench: Bench, run: DryRun) -> float:
 def bare_loop(
     given: argparse.Namespace, quantization: str, folder: Path, rank: int, bench: Bench
 ) -> Callable[[], float]:
-    """A PEFT model of its own; the returned function trains its steps and tells the median of one."""
+    """Build a separate PEFT model. The returned function trains it and returns the median step time."""
     from peft import LoraConfig, get_peft_model  # noqa: PLC0415 - after worker.trainer, which quietens what it imports
 
     model = get_peft_model(
@@ -181,7 +182,7 @@ def _base(given: argparse.Namespace, quantization: str, folder: Path) -> Any:
 
 
 def _swap_seconds(bench: Bench, rank: int) -> float:
-    """The median time to make the live adapter one of this rank, coming from another."""
+    """Return the median time to switch the live adapter from another rank to this one."""
     adapter, other = (initial_adapter(bench.model.spec, r, 0) for r in (rank, max(1, rank // 2)))
     seconds: list[float] = []
     for _ in range(SWAPS):

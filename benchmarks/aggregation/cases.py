@@ -1,4 +1,4 @@
-"""How fast, how exact and in how much memory a round is aggregated, through the public entry points."""
+"""Benchmarks of the speed, error and memory of aggregation, through the public entry points."""
 
 import tempfile
 from collections.abc import Callable, Mapping
@@ -32,7 +32,7 @@ Turns: TypeAlias = Mapping[str, list[Turn]]
 
 
 def _square(say: Say, repetitions: int) -> list[Figure]:
-    """3072 x 3072. The full SVD, by far the slowest, has one turn a round for both cohorts: its time is the shape's."""
+    """Time a 3072 x 3072 layer. Both cohorts share the slow full SVD, whose time depends only on the shape."""
     cohorts, machine = {clients: cohort_of(CohortShape(3072, 3072, clients)) for clients in (50, 10)}, MachineSpeed()
     svd = partial(full_svd, dense_product(cohorts[50]))
     turns = _turns(say, repetitions, cohorts, svd=svd, multiply=machine.multiply, read=machine.read)
@@ -69,15 +69,15 @@ def _wide(say: Say, repetitions: int) -> list[Figure]:
 
 
 def _turns(say: Say, repetitions: int, cohorts: Mapping[int, Cohort], **others: Callable[[], object]) -> Turns:
-    """Every way on every cohort, and the others."""
+    """Time every implementation on every cohort, together with the additional contenders."""
     for k, cohort in cohorts.items():
         others |= {f"{name} {k}": partial(way, cohort) for name, way in _WAYS.items()}
     contenders = {name: timed(work) for name, work in others.items()}
-    return take_turns(contenders, repetitions, lambda name: say(f"merging: {name} had a turn"))
+    return take_turns(contenders, repetitions, lambda name: say(f"aggregation: {name} finished"))
 
 
 def _excess(say: Say, repetitions: int) -> list[Figure]:
-    """As many cohorts of each kind as there are repetitions."""
+    """Measure the excess error, with one cohort of each kind per repetition."""
     found = []
     for past, clients in (("real", 50), ("real", 10), ("first", 50), ("flat", 50)):
         name = f"error over the optimal truncation, {past}, {clients} clients"
@@ -92,8 +92,8 @@ def _excess(say: Say, repetitions: int) -> list[Figure]:
 
 
 def _memory(say: Say, _: int) -> list[Figure]:
-    """Once: the growth of a process does not depend on what else the machine does."""
-    say("memory of a merge")
+    """Measure the memory growth. One run is enough, because it does not depend on other load."""
+    say("aggregation memory")
     with tempfile.TemporaryDirectory(prefix="raflora-bench-") as folder:
         write_inputs(Path(folder))
         few, many = (growth_mib(Path(folder), clients) for clients in (_FEW, _MANY))
@@ -110,7 +110,7 @@ def _memory(say: Say, _: int) -> list[Figure]:
 
 
 def _bytes(say: Say, repetitions: int) -> list[Figure]:
-    """The share of runs that end in the same bytes: other orders of arrival, threads, one to three processes."""
+    """Measure the share of runs with identical output, across arrival orders, threads and one to three processes."""
     with tempfile.TemporaryDirectory(prefix="raflora-bench-") as name:
         folder = Path(name)
         write_inputs(folder, layers=1)

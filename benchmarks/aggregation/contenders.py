@@ -1,4 +1,4 @@
-"""Who takes turns: ours through its public entry point, others' ways as they write them, and the machine itself."""
+"""The compared implementations: raFLoRA's entry point, the published baselines, and a hardware lower bound."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ _MODULE = "layer"
 
 
 def raflora(cohort: Cohort, method: str = "raflora") -> Factors:
-    """What the simulation calls and what a coordinator runs; checks, report and all."""
+    """Aggregate as the simulation and the coordinator do, including validation and the report."""
     updates = [
         EffectiveUpdate(f"client-{k:05}", Adapter({_MODULE: update}, {}), num_examples)
         for k, (update, num_examples) in enumerate(zip(cohort.updates, cohort.num_examples, strict=True))
@@ -27,7 +27,7 @@ def raflora(cohort: Cohort, method: str = "raflora") -> Factors:
 
 
 def dense_product(cohort: Cohort, dtype: type[np.floating[Any]] = np.float32) -> NDArray[Any]:
-    """The first half of FlexLoRA as its authors compute it: every client's product, added up, m x n."""
+    """Compute the first half of FlexLoRA as its authors do: the dense m x n sum of all clients' products."""
     total = sum(cohort.num_examples)
     W = np.zeros((cohort.previous.lora_B.shape[0], cohort.previous.lora_A.shape[1]), dtype)
     for update, n in zip(cohort.updates, cohort.num_examples, strict=True):
@@ -36,13 +36,13 @@ def dense_product(cohort: Cohort, dtype: type[np.floating[Any]] = np.float32) ->
 
 
 def full_svd(W: NDArray[Any]) -> Factors:
-    """The second half: all singular vectors, of which the first ones are kept."""
+    """Compute the second half of FlexLoRA: a full SVD, truncated afterward."""
     U, S, Vt = np.linalg.svd(W, full_matrices=False)
     return Factors(Vt[:GLOBAL_RANK], U[:, :GLOBAL_RANK] * S[:GLOBAL_RANK])
 
 
 def stacked_qr(cohort: Cohort) -> Factors:
-    """As NVIDIA FLARE's HLoRA example: QR of both stacks, SVD of the core, in float32."""
+    """Aggregate like NVIDIA FLARE's HLoRA example: QR of both stacks and an SVD of the small product, in float32."""
     total = sum(cohort.num_examples)
     weighted = [np.float32(n / total) * u.lora_B for u, n in zip(cohort.updates, cohort.num_examples, strict=True)]
     left, left_core = np.linalg.qr(np.hstack(weighted))
@@ -52,7 +52,7 @@ def stacked_qr(cohort: Cohort) -> Factors:
 
 
 def padded_mean(cohort: Cohort) -> Factors:
-    """FedIT: both factors padded with zeros to one rank and averaged apart; not the average of the products."""
+    """Aggregate like FedIT: average each zero-padded factor separately, which is not the average of the products."""
     total = sum(cohort.num_examples)
     lora_A, lora_B = np.zeros_like(cohort.previous.lora_A), np.zeros_like(cohort.previous.lora_B)
     for update, n in zip(cohort.updates, cohort.num_examples, strict=True):
@@ -62,7 +62,7 @@ def padded_mean(cohort: Cohort) -> Factors:
 
 
 class MachineSpeed:
-    """How fast this machine multiplies and reads at best, with numbers that were made beforehand."""
+    """Probes for this machine's peak multiplication and memory speed, with preallocated arrays."""
 
     def __init__(self) -> None:
         rng = np.random.default_rng(0)
@@ -70,17 +70,18 @@ class MachineSpeed:
         self._numbers = rng.standard_normal(_READ_NUMBERS, dtype=np.float32)
 
     def multiply(self) -> Array:
-        """One large sgemm."""
+        """Run one large sgemm."""
         return self._square @ self._square
 
     def read(self) -> float:
-        """One pass over 64 MB."""
+        """Read 64 MB once."""
         return float(np.dot(self._numbers, self._numbers))
 
     def floor_seconds(self, cohort: Cohort, multiply: Turn, read: Turn) -> float:
-        """The least that a module can take: every number read once, and two multiplications by a block of the rank.
+        """Return a lower bound on the CPU time for one module, from this repetition's probes.
 
-        For few directions one Gram matrix instead. CPU seconds, from this round's turns.
+        The bound is one read of every value and two multiplications by a block of the rank, or one Gram matrix
+        if there are few directions.
         """
         numbers = sum(cohort.previous.lora_B.shape[:1] + cohort.previous.lora_A.shape[1:]) * cohort.directions
         rate = 2.0 * _SGEMM_SIDE**3 / multiply.cpu_seconds

@@ -1,18 +1,18 @@
-"""How much more error our truncation has than the optimal one, by the dense average in float64."""
+"""The excess error of raFLoRA's truncation over the optimal one, checked against the dense average in float64."""
 
 import numpy as np
 
 from benchmarks.aggregation.contenders import dense_product, raflora
 from benchmarks.common.cohorts import GLOBAL_RANK, CohortShape, cohort_of
 
-_NO_ERROR = 1e-12  # of the energy: what is less is rounding, and the average has no more directions than the rank
+_NO_ERROR = 1e-12  # a smaller share of the energy is rounding, so the average fits the global rank
 
 
 def excess_error(shape: CohortShape) -> float:
-    """Error over the optimal truncation's, less one; for FlexLoRA's weights, which the dense average has.
+    """Return the ratio of the error to the optimal truncation's, minus one, with FlexLoRA's weights.
 
-    Half the excess of the squared error, which is the same to first order and does not drown in rounding. Where the
-    optimum has no error, relative to the whole energy.
+    The value is computed as half the excess of the squared error, which is equal to first order and less affected by
+    rounding. If the optimal truncation has no error, the value is relative to the total energy.
     """
     cohort = cohort_of(shape)
     W = dense_product(cohort, np.float64)

@@ -1,8 +1,7 @@
-"""How much a process grows while it aggregates a round from files: `python -m benchmarks.aggregation.memory FOLDER K`.
+"""Measure the memory growth of aggregating K clients from files: `python -m benchmarks.aggregation.memory FOLDER K`.
 
-Modules are merged side by side on threads, as a coordinator does it by default.
-The layers are LLaMA-3B's q_proj and v_proj. A folder has two different files of every rank; further clients are hard
-links to them in all but name: the same path read again, as often as there are clients.
+Modules are aggregated in parallel threads, as in a coordinator with default settings. The layers are LLaMA-3B's q_proj
+and v_proj. The folder holds two distinct files per rank, and further clients reuse these paths.
 """
 
 import json
@@ -37,7 +36,7 @@ def spec_of(layers: int) -> AdapterSpec:
 
 
 def write_inputs(folder: Path, layers: int = LAYERS) -> None:
-    """The global adapter and the clients' files."""
+    """Write the global adapter and the clients' updates."""
     learnt, rng = learnt_adapter(spec_of(layers), GLOBAL_RANK), np.random.default_rng(0)
     (folder / "previous").write_bytes(encode(learnt))
     for rank in RANKS:
@@ -46,7 +45,7 @@ def write_inputs(folder: Path, layers: int = LAYERS) -> None:
 
 
 def job_of(folder: Path, clients: int, layers: int = LAYERS) -> AggregationJob:
-    """A round of so many clients."""
+    """Build the aggregation job for this many clients."""
     inputs = []
     for k in range(clients):
         rank = RANKS[k % len(RANKS)]
@@ -58,14 +57,14 @@ def job_of(folder: Path, clients: int, layers: int = LAYERS) -> AggregationJob:
 
 
 def growth_mib(folder: Path, clients: int) -> float:
-    """Of a fresh process, from before the round to its peak."""
+    """Return the peak memory growth of a fresh process during one aggregation."""
     command = [sys.executable, "-m", "benchmarks.aggregation.memory", str(folder), str(clients)]
     answer = subprocess.run(command, capture_output=True, check=True, timeout=_SECONDS)
     return float(json.loads(answer.stdout))
 
 
 def main() -> None:
-    """One round; prints by how many MiB this process grew."""
+    """Aggregate one round and print the memory growth of this process in MiB."""
     keep_memory_flat()  # as a coordinator does at its start
     job = job_of(Path(sys.argv[1]), int(sys.argv[2]))
     np.linalg.svd(np.ones((256, 256)) @ np.ones((256, 256)))  # BLAS takes its own buffers at first use

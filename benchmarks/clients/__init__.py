@@ -1,1 +1,1 @@
-"""Simulated clients trained a second, beside Flower's simulation and apple/pfl-research."""
+"""Simulation throughput in clients per second, compared with Flower's simulation and apple/pfl-research."""

@@ -1,14 +1,15 @@
-"""How many simulated clients are trained a second: ours, Flower's simulation on Ray, and apple/pfl-research.
+"""Compare the simulated clients trained per second by raFLoRA, Flower's simulation on Ray, and apple/pfl-research.
 
-    python -m benchmarks.clients                        about ten minutes; makes .venv-rivals the first time
+    python -m benchmarks.clients                        about ten minutes; creates .venv-rivals on the first run
     python -m benchmarks.clients --rounds 6 --repetitions 1 --only raflora "raflora on Ray"
 
-All train the same LoRA factors of the same small vision transformer, on the same clients' pictures: one epoch in
-batches of ten with AdamW in float32, a thread for each worker. A client has 50 pictures, as in pfl-research's own
-benchmark. A rival's client keeps the model loaded between its turns and is the plainest loop that is right. A round
-lasts from the first client's order to the new global factors; the first one and the last one, after which ours
-evaluates, do not count. Contenders take turns, with one worker and with two. What the machine allows two workers is
-measured, too: two runs of ours beside each other, a worker each, that have nothing to do with one another.
+All systems train the same LoRA factors of the same small vision transformer on the same images: one epoch with a batch
+size of ten, AdamW in float32, and one thread per worker. A client has 50 images, as in pfl-research's own benchmark.
+The other systems' clients keep the model loaded and use a minimal training loop.
+
+A round lasts from the first client's request until the new global factors exist. The first round is excluded, and so is
+the last, after which raFLoRA evaluates. The systems run alternately, with one worker and with two. Two independent
+single-worker raFLoRA runs side by side give the machine's limit for two workers.
 """
 
 import argparse
@@ -29,10 +30,10 @@ from benchmarks.common.turns import Median, take_turns
 from benchmarks.rivals.environment import Rivals, prepare
 
 _HERE = Path(__file__).parent
-_SECONDS = 900.0  # that one turn may take
+_SECONDS = 900.0  # the timeout of one run
 OURS = "raflora"
 _APART = "two runs of raflora beside each other"
-# Everything stays on this machine's loopback address, and Ray's workers have as much of a busy machine as others.
+# All traffic stays on loopback, and Ray's workers get the same CPU priority as the other systems.
 _ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -42,12 +43,12 @@ _ENVIRONMENT = {
     "FLWR_DISABLE_UPDATE_CHECK": "1",
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
-    "PYTHONDONTWRITEBYTECODE": "",  # or the rivals would be compiled anew in every process
+    "PYTHONDONTWRITEBYTECODE": "",  # otherwise every process would recompile the other systems
 }
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measures and tells; the exit status is 0 whatever was measured."""
+    """Run the benchmark and print the results. The exit status is 0 whatever the results are."""
     given = _parser().parse_args(arguments)
     set_up()
     say = partial(print, file=sys.stderr)
@@ -91,13 +92,13 @@ CONTENDERS: Mapping[str, Callable[[Rivals, Path, int], tuple[str, ...]]] = {
 
 
 def _turn(command: tuple[str, ...], folder: Path) -> float:
-    """The median round's seconds; nan if the contender failed, which is told."""
+    """Return the median round time. If the system fails, report the failure and return NaN."""
     with Program(command, folder / "turn.log", environment=_ENVIRONMENT | ray_home(folder)) as program:
         return _heard(program)
 
 
 def _turns_apart(command: tuple[str, ...], folder: Path) -> float:
-    """The seconds in which two such programs, both at work, have trained a round's clients together."""
+    """Return the time that two concurrent, independent runs need to train one round's clients between them."""
     with (
         Program(command, folder / "first.log", environment=_ENVIRONMENT) as first,
         Program(command, folder / "second.log", environment=_ENVIRONMENT) as second,
@@ -115,7 +116,7 @@ def _heard(program: Program) -> float:
 
 
 def _tell(contenders: Sequence[str], speeds: Mapping[str, Sequence[float]]) -> None:
-    """Clients a second, what the second worker brings, and how far ours is ahead."""
+    """Print the clients per second, the speedup from the second worker, and raFLoRA's ratio to the other systems."""
     rows = []
     for name in contenders:
         one, two = speeds[f"{name}, 1"], speeds[f"{name}, 2"]
@@ -123,7 +124,7 @@ def _tell(contenders: Sequence[str], speeds: Mapping[str, Sequence[float]]) -> N
         rows.append(
             (name, f"{Median.of(one):.1f}", f"{Median.of(two):.1f}", f"{Median.of_ratios(two, one):.2f}", ahead)
         )
-    print_table(("clients a second", "one worker", "two workers", "two over one", "raflora over it, two workers"), rows)
+    print_table(("clients per second", "one worker", "two workers", "speedup", "raflora / system, two workers"), rows)
     if OURS in contenders:
         apart, one, two = speeds[_APART], speeds[f"{OURS}, 1"], speeds[f"{OURS}, 2"]
         print(
@@ -136,11 +137,11 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.clients", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--clients", type=int, default=20, help="who share 1,000 pictures (20)")
-    parser.add_argument("--per-round", type=int, default=20, help="of them in a round (20)")
-    parser.add_argument("--rounds", type=int, default=12, help="of a turn, three at least (12)")
-    parser.add_argument("--repetitions", type=int, default=3, help="turns of each contender (3)")
-    parser.add_argument("--only", nargs="+", choices=tuple(CONTENDERS), help="these contenders")
+    parser.add_argument("--clients", type=int, default=20, help="clients that share 1,000 images (default: 20)")
+    parser.add_argument("--per-round", type=int, default=20, help="clients per round (default: 20)")
+    parser.add_argument("--rounds", type=int, default=12, help="rounds per run, at least three (default: 12)")
+    parser.add_argument("--repetitions", type=int, default=3, help="runs per system (default: 3)")
+    parser.add_argument("--only", nargs="+", choices=tuple(CONTENDERS), help="run only these systems")
     return parser
 
 

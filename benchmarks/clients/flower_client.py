@@ -1,4 +1,4 @@
-"""Flower's client app; a module of its own, so that Ray's actors import it and keep what it has loaded."""
+"""Flower's ClientApp. It is a separate module so that Ray's actors import it once and keep the model loaded."""
 
 from flwr.app import ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
@@ -6,12 +6,12 @@ from rival_client import client_in
 
 
 def app_in(folder: str) -> ClientApp:
-    """For the clients whose pictures lie there."""
+    """Build the app for the clients whose images are in this folder."""
     app = ClientApp()
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
-        """One client's part of a round."""
+        """Train one client for one round."""
         weights = message.content.array_records["arrays"].to_numpy_ndarrays()
         trained = client_in(folder).train(weights, int(context.node_config["partition-id"]))
         return Message(RecordDict({"arrays": ArrayRecord(trained)}), reply_to=message)

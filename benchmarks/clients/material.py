@@ -1,4 +1,4 @@
-"""What every contender trains on: written once by ours, read by all."""
+"""The data and model that all compared systems train on. raFLoRA writes them once, and every system reads them."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -15,7 +15,7 @@ RANK, BATCH, RATE, SEED = 8, 10, 4e-3, 0
 
 @dataclass(frozen=True)
 class Setting:
-    """How large the simulation is."""
+    """The size of the simulation."""
 
     clients: int
     per_round: int
@@ -23,7 +23,7 @@ class Setting:
 
 
 def experiment_of(setting: Setting) -> ExperimentConfig:
-    """The same as one of ours."""
+    """Express the setting as a raFLoRA experiment."""
     settings: dict[str, Any] = {
         "name": "clients",
         "seeds": [SEED],
@@ -38,8 +38,8 @@ def experiment_of(setting: Setting) -> ExperimentConfig:
 
 
 def write_material(setting: Setting, folder: Path) -> None:
-    """Pictures, labels, whose they are, and the base model's folder."""
-    from raflora.simulation.data.prepare import Files, prepare  # noqa: PLC0415 - torch, which our turn loads once, elsewhere
+    """Write the images, the labels, their assignment to clients, and the base model."""
+    from raflora.simulation.data.prepare import Files, prepare  # noqa: PLC0415 - imports torch, which the timed run loads separately
 
     experiment = experiment_of(setting)
     prepared = prepare(experiment, Files(folder, folder / "cache", folder / "base"), lambda *_: None)
@@ -63,6 +63,6 @@ def write_material(setting: Setting, folder: Path) -> None:
 
 
 def read_setting(folder: Path) -> Setting:
-    """The size alone."""
+    """Read only the size of the simulation."""
     about = json.loads((folder / "setting.json").read_text(encoding="utf-8"))
     return Setting(about["clients"], about["per_round"], about["rounds"])

@@ -1,4 +1,4 @@
-"""Flower's turn: its simulation on Ray, an actor a worker. Runs in .venv-rivals: on_flower.py FOLDER WORKERS."""
+"""Flower's simulation with one Ray actor per worker. It runs in .venv-rivals: on_flower.py FOLDER WORKERS."""
 
 import json
 import random
@@ -23,7 +23,7 @@ round_seconds: list[float] = []
 
 @server.main()
 def main(grid: Grid, _: Context) -> None:
-    """FedAvg, round after round."""
+    """Run the rounds with FedAvg."""
     client = client_in(folder)
     setting, weights = client.setting, client.weights()
     while len(nodes := sorted(grid.get_node_ids())) < setting["clients"]:
@@ -43,7 +43,7 @@ def _orders(content: RecordDict, cohort: list[int]) -> list[Message]:
     return [Message(content=content, dst_node_id=node, message_type="train") for node in cohort]
 
 
-with redirect_stdout(sys.stderr):  # where the answer goes alone
+with redirect_stdout(sys.stderr):  # standard output is reserved for the result
     run_simulation(
         server_app=server,
         client_app=app_in(folder),

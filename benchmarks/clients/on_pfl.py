@@ -1,4 +1,4 @@
-"""pfl-research's turn: a process a worker, started by torchrun. Runs in .venv-rivals: on_pfl.py FOLDER."""
+"""The pfl-research simulation with one torchrun process per worker. It runs in .venv-rivals: on_pfl.py FOLDER."""
 
 import json
 import os
@@ -22,33 +22,33 @@ from rival_client import client_in
 
 
 class Classifier(torch.nn.Module):
-    """The model with the two methods that pfl asks of one."""
+    """The model, with the two methods that pfl requires."""
 
     def __init__(self, model: Any) -> None:
         super().__init__()
         self.model = model
 
     def loss(self, pixels: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """To be minimised."""
+        """Return the training loss."""
         self.model.train()
         loss: torch.Tensor = self.model(pixel_values=pixels, labels=labels.long()).loss  # pfl makes all data floats
         return loss
 
     def metrics(self, pixels: torch.Tensor, labels: torch.Tensor) -> dict[str, Weighted]:
-        """Asked before and after the first round's clients."""
+        """Return the metrics, which pfl requests before and after the first round's clients."""
         with torch.no_grad():
             return {"loss": Weighted(self.loss(pixels, labels).item() * len(labels), len(labels))}
 
 
 class Clock(TrainingProcessCallback):
-    """The seconds of every round."""
+    """A callback that records the duration of every round."""
 
     def __init__(self) -> None:
         self._last = time.perf_counter()
         self.round_seconds: list[float] = []
 
     def after_central_iteration(self, *_: Any, **__: Any) -> tuple[bool, Metrics]:
-        """Goes on."""
+        """Record the round and continue training."""
         now = time.perf_counter()
         self.round_seconds.append(now - self._last)
         self._last = now
@@ -67,7 +67,7 @@ users = list(range(setting["clients"]))
 data = FederatedDataset.from_slices(
     {user: [each.numpy() for each in client.pictures[user]] for user in users}, get_user_sampler("random", users)
 )
-with redirect_stdout(sys.stderr):  # where the answer goes alone
+with redirect_stdout(sys.stderr):  # standard output is reserved for the result
     FederatedAveraging().run(
         algorithm_params=NNAlgorithmParams(
             central_num_iterations=setting["rounds"],

@@ -1,4 +1,4 @@
-"""Our turn: one run of the simulation, whose journal has the seconds of each round.
+"""raFLoRA's side of the benchmark: one simulation run, with the round times read from its journal.
 
 python -m benchmarks.clients.ours FOLDER WORKERS [--ray]
 """
@@ -28,7 +28,7 @@ _STORE_BYTES = 100_000_000
 
 
 def main(folder: Path, workers: int, *, on_ray: bool) -> None:
-    """Prints the seconds of every round."""
+    """Print the duration of every round."""
     experiment = experiment_of(read_setting(folder))
     with tempfile.TemporaryDirectory(dir=folder) as results, SimulationScreen(Console(stderr=True)) as screen:
         place = RunPlace(folder, Path(results), folder / "cache")
@@ -44,7 +44,7 @@ def main(folder: Path, workers: int, *, on_ray: bool) -> None:
 
 @contextmanager
 def _fleet(place: RunPlace, workers: int, *, on_ray: bool) -> Iterator[Backend | None]:
-    """None for one worker without Ray: the run then trains its clients itself, as it does unless it is told else."""
+    """Return the backend, or None for one worker without Ray, in which case the run trains its clients itself."""
     if not on_ray:
         yield ProcessBackend(place, workers) if workers > 1 else None
         return

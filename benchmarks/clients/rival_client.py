@@ -1,4 +1,4 @@
-"""A client as somebody writes it who uses Flower or pfl-research: PEFT and a plain loop. Runs in .venv-rivals."""
+"""A typical Flower or pfl-research client, with PEFT and a plain training loop. It runs in .venv-rivals."""
 
 import json
 from functools import cache
@@ -12,7 +12,7 @@ from transformers import AutoModelForImageClassification
 
 
 class Client:
-    """The model and all clients' pictures, loaded once a process."""
+    """The model and all clients' images, loaded once per process."""
 
     def __init__(self, folder: Path) -> None:
         torch.set_num_threads(1)
@@ -28,11 +28,11 @@ class Client:
         self.trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
 
     def weights(self) -> list[np.ndarray]:
-        """Copies of the factors."""
+        """Return copies of the LoRA factors."""
         return [parameter.detach().numpy().copy() for parameter in self.trained]
 
     def train(self, weights: list[np.ndarray], number: int) -> list[np.ndarray]:
-        """One epoch of one client, from these factors on."""
+        """Train one client for one epoch, starting from these factors."""
         with torch.no_grad():
             for parameter, weight in zip(self.trained, weights, strict=True):
                 parameter.copy_(torch.from_numpy(np.array(weight)))
@@ -49,5 +49,5 @@ class Client:
 
 @cache
 def client_in(folder: str) -> Client:
-    """The same for every turn that this process has."""
+    """Return this process's cached client."""
     return Client(Path(folder))

@@ -1,8 +1,8 @@
-"""Cohorts whose factors are made up: what they are like decides how hard they are to aggregate.
+"""Cohorts with synthetic LoRA factors. The kind of the factors determines how hard they are to aggregate.
 
-real    every client starts from its slice of one adapter with a 1/i spectrum and moves by 30 %
-first   round 1: everybody has the slice of one lora_A, and a small lora_B
-flat    independent Gaussian factors: the average has no gap anywhere, the hardest there is
+real    every client starts from its slice of one adapter with a 1/i spectrum and changes it by 30%
+first   round 1: every client has its slice of one lora_A, and a small lora_B
+flat    independent Gaussian factors, the hardest case because the average has no spectral gap
 """
 
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ Past: TypeAlias = Literal["real", "first", "flat"]
 
 @dataclass(frozen=True)
 class CohortShape:
-    """One layer and how many clients train it."""
+    """The shape of one layer and the number of clients that train it."""
 
     out_features: int
     in_features: int
@@ -32,7 +32,7 @@ class CohortShape:
 
 @dataclass(frozen=True)
 class Cohort:
-    """What all sides of a comparison are given."""
+    """The input that every compared implementation receives."""
 
     previous: Factors
     updates: list[Factors]
@@ -45,7 +45,7 @@ class Cohort:
 
 
 def cohort_of(shape: CohortShape) -> Cohort:
-    """The same for the same shape."""
+    """Generate a cohort. The result is deterministic for a given shape."""
     rng = np.random.default_rng([shape.out_features, shape.in_features, shape.clients, shape.seed])
     previous = _learnt(shape.out_features, shape.in_features, GLOBAL_RANK, rng)
     if shape.past == "first":
@@ -56,13 +56,13 @@ def cohort_of(shape: CohortShape) -> Cohort:
 
 
 def learnt_adapter(spec: AdapterSpec, rank: int) -> Adapter:
-    """What all clients have learnt so far, with singular values of 1/i."""
+    """Generate a global adapter with singular values of 1/i."""
     rng = np.random.default_rng(len(spec.modules))
     return Adapter({m.name: _learnt(m.out_features, m.in_features, rank, rng) for m in spec.modules}, {})
 
 
 def trained_adapter(learnt: Adapter, rank: int, rng: np.random.Generator) -> Adapter:
-    """What a client of this rank makes of it."""
+    """Generate the update of a client of this rank."""
     return Adapter({name: _trained("real", factors, rank, rng) for name, factors in learnt.modules.items()}, {})
 
 

@@ -1,4 +1,4 @@
-"""When, where and with what something was measured."""
+"""The date, hardware and software versions of a measurement."""
 
 import os
 import platform
@@ -6,19 +6,19 @@ from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
-import numpy as np  # loads the BLAS that is asked about
+import numpy as np  # loads the BLAS library that threadpool_info reports
 from threadpoolctl import threadpool_info
 
 
 def setting(*packages: str) -> dict[str, str]:
-    """For a report, in the order in which people read it; with the versions of these packages, too."""
+    """Describe this machine for a report, including the versions of the given packages."""
     blas = (f"{found['internal_api']} {found['version']}" for found in threadpool_info() if found["user_api"] == "blas")
     return {
         "date": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
         "cores": str(os.cpu_count()),
         "processor": _processor(),
         "memory": f"{os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES') / (1 << 30):.0f} GiB",
-        "load": f"{os.getloadavg()[0]:.1f} before it began",
+        "load": f"{os.getloadavg()[0]:.1f} at the start",
         "system": f"{platform.system()} {platform.release()}",
         "Python": platform.python_version(),
         "numpy": np.__version__,

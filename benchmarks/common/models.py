@@ -1,4 +1,4 @@
-"""Language models of a shape, with random weights, as folders that a worker loads: what they cost needs no training."""
+"""Language models with random weights, saved as folders that a worker can load. Only their shape matters."""
 
 import argparse
 import json
@@ -19,8 +19,8 @@ _SIZES = (
 )
 SHAPES: Mapping[str, tuple[int, ...]] = {
     "llama-3.2-3b": (3072, 28, 24, 8, 8192, 128256),
-    "small": (256, 6, 8, 4, 768, 2560),  # its proportions (an eighth of the weights in the head), for a CPU
-    # A few layers of a width, for what depends on it alone.
+    "small": (256, 6, 8, 4, 768, 2560),  # similar proportions (an eighth of the weights in the head), for a CPU
+    # A few layers each, for costs that depend only on the layer width.
     "wide-768": (768, 3, 12, 4, 2048, 2560),
     "wide-3072": (3072, 1, 24, 8, 8192, 2560),
     "tiny": (64, 2, 4, 2, 128, 1024),
@@ -30,7 +30,7 @@ _TEXTS = 64
 
 
 def parser(description: str | None, *, steps: int, batch: int, tokens: int) -> argparse.ArgumentParser:
-    """The options that say what is trained, and where."""
+    """Build a parser with the options for the model and the device."""
     options = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--shape", choices=list(SHAPES), default="small")
     options.add_argument("--device", default="cpu")
@@ -40,19 +40,19 @@ def parser(description: str | None, *, steps: int, batch: int, tokens: int) -> a
 
 
 def write_out(given: argparse.Namespace, **measured: Sequence[Mapping[str, Any]]) -> None:
-    """What --out asks for: what was measured, with what and where."""
+    """Write the results and the machine description to the file that --out names."""
     if given.out is None:
         return
     where = torch.cuda.get_device_name() if given.device.startswith("cuda") else f"{torch.get_num_threads()} threads"
     machine = {**setting("torch", "transformers", "peft", "trl"), "device": where}
-    del machine["load"]  # by now it is our own
+    del machine["load"]  # the benchmark itself caused the current load
     given.out.parent.mkdir(parents=True, exist_ok=True)
     content = {"setting": dict(vars(given), out=None), "machine": machine, **measured}
     given.out.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
 
 
 def save_model(folder: Path, shape: str, device: str, dtype: torch.dtype) -> Path:
-    """The model of that shape, made on the device, and a tokenizer of bytes."""
+    """Create a model of this shape on the device, and save it with a byte-level tokenizer."""
     torch.manual_seed(0)
     sizes: dict[str, Any] = dict(zip(_SIZES, SHAPES[shape], strict=True))
     config = LlamaConfig(
@@ -79,7 +79,7 @@ def save_model(folder: Path, shape: str, device: str, dtype: torch.dtype) -> Pat
 
 
 def write_texts(path: Path, tokens: int) -> Path:
-    """Texts of so many letters to train on."""
+    """Write random training texts of the given length."""
     letters = Random(0)  # noqa: S311 - any text does
     texts = ["".join(letters.choices("abcdefgh ", k=tokens)) for _ in range(_TEXTS)]
     path.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts), encoding="utf-8")

@@ -1,7 +1,7 @@
-"""Processes that a measurement starts, and their end; among them real coordinators.
+"""Subprocesses of a benchmark, including real coordinators, with guaranteed cleanup.
 
-Some take turns by lines: an order on their input, one line of JSON as the answer. Such contenders tell themselves what
-a turn took; the order of the turns is that of `benchmarks.common.turns`.
+Some subprocesses use a line protocol: they read a request from standard input and reply with one line of JSON. They
+time their own work, and `benchmarks.common.turns` determines the order in which they run.
 """
 
 import json
@@ -23,7 +23,7 @@ from benchmarks.common.usage import children_of
 from raflora.common.settings import environment_with
 from raflora.common.system.memory import keep_memory_flat
 
-NICE = 5  # of every process here: a measurement must not starve what else runs on the machine
+NICE = 5  # a benchmark must not starve other processes on the machine
 _START_SECONDS = 120.0
 _GOODBYE_SECONDS = 30.0
 _LOOK_SECONDS = 0.05
@@ -33,9 +33,9 @@ Settings: TypeAlias = dict[str, dict[str, Any]]  # by section and key, as in a s
 
 
 def set_up() -> None:
-    """What a process that measures does first: lets others go before it, and keeps its memory as coordinator and agent.
+    """Prepare a benchmark process: lower its priority and configure the allocator as coordinator and worker do.
 
-    What the worker's code says to people leaves standard output alone, and is told only if something is wrong.
+    The worker's log is kept off standard output and limited to problems.
     """
     os.nice(NICE)
     keep_memory_flat()
@@ -44,16 +44,16 @@ def set_up() -> None:
 
 
 class ProgramFailed(Exception):
-    """A program ended or said nothing; the message has the end of its log."""
+    """A subprocess exited or did not reply. The message includes the end of its log."""
 
 
 class Program:
-    """A process that never outlives its context. What it says to people goes to the log."""
+    """A subprocess that is stopped when its context exits. Its diagnostic output goes to a log file."""
 
     def __init__(
         self, command: Sequence[str], log: Path, *, environment: Mapping[str, str] | None = None, answers: bool = True
     ) -> None:
-        """`answers`: it takes orders on its input; otherwise all that it prints goes to the log, too."""
+        """With `answers`, the program uses the line protocol. Otherwise, its standard output also goes to the log."""
         self.log = log
         self._name = Path(command[0]).name
         self._lines = b""
@@ -75,16 +75,16 @@ class Program:
 
     @property
     def pid(self) -> int:
-        """Of the process."""
+        """The process ID."""
         return self._process.pid
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has."""
+        """Whether the process has exited."""
         return self._process.poll() is not None
 
     def ask(self, order: str, seconds: float) -> dict[str, Any]:
-        """The answer. Raises ProgramFailed."""
+        """Send a request and return the reply. Raises ProgramFailed."""
         assert self._process.stdin
         try:
             self._process.stdin.write(f"{order}\n".encode())
@@ -94,7 +94,7 @@ class Program:
         return self.hear(seconds)
 
     def hear(self, seconds: float) -> dict[str, Any]:
-        """The next line. Raises ProgramFailed if none comes in time."""
+        """Return the next line of output. Raises ProgramFailed on a timeout."""
         assert self._process.stdout
         descriptor = self._process.stdout.fileno()
         while b"\n" not in self._lines:
@@ -108,12 +108,12 @@ class Program:
         return answer
 
     def signal(self, kind: signal.Signals) -> None:
-        """To the process alone; returns once it has ended."""
+        """Send a signal to the process but not to its children, and wait until it exits."""
         self._process.send_signal(kind)
         self._process.wait(_GOODBYE_SECONDS)
 
     def end(self) -> None:
-        """Ends it and all that it started."""
+        """Stop the process and all of its children."""
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
                 with suppress(BrokenPipeError):
@@ -127,13 +127,13 @@ class Program:
                 self._process.wait(_GOODBYE_SECONDS)
 
     def complaint(self, what: str) -> ProgramFailed:
-        """That this happened, and what the program said last."""
+        """Describe a failure, followed by the end of the program's log."""
         said = self.log.read_text(errors="replace")[-_QUOTED_CHARACTERS:].strip()
         return ProgramFailed(f"{self._name} {what}: {said}")
 
 
 class Coordinator:
-    """A federation's real coordinator; may be ended or killed and started again on the same state folder and port."""
+    """A real coordinator process, which can be stopped or killed and restarted on the same state folder and port."""
 
     def __init__(self, folder: Path, settings: Settings, program: Sequence[str] = ()) -> None:
         """The state folder and a free port are given here, if the settings name none.
@@ -156,32 +156,32 @@ class Coordinator:
 
     @property
     def pid(self) -> int:
-        """Of the running process."""
+        """The ID of the running process."""
         return self._running.pid
 
     def start(self) -> None:
-        """Returns once it takes calls; on the port that it had before, if any. Raises ProgramFailed."""
+        """Start the process, on its previous port if it had one, and wait until it serves. Raises ProgramFailed."""
         server = {"listen": self.address or "127.0.0.1:0", **self._settings.get("server", {})}
         file = self.folder / "federation.toml"
         settings = {"state_dir": str(self.state), "log_format": "json", **self._settings, "server": server}
         file.write_text(toml_of(settings), encoding="utf-8")
-        # One thread: BLAS threads that wait for each other on a busy machine make founding take minutes.
+        # One thread: BLAS threads that wait for each other on a busy machine make initialization take minutes.
         one_thread = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
         log = self.folder / "coordinator.log"
         self._program = Program((*self._command, str(file)), log, environment=one_thread, answers=False)
         self.address = self._listening()
 
     def check_running(self) -> None:
-        """Raises ProgramFailed if it has ended."""
+        """Raise ProgramFailed if the process has exited."""
         if self._running.has_ended:
             raise self._running.complaint("has ended")
 
     def stop(self) -> None:
-        """SIGTERM, and its end."""
+        """Send SIGTERM and wait until the process exits."""
         self._running.signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """kill -9."""
+        """Send SIGKILL and wait until the process exits."""
         self._running.signal(signal.SIGKILL)
 
     @property
@@ -202,20 +202,20 @@ class Coordinator:
 
 
 def settings_of(global_rank: int, num_clients: int, **rounds: Any) -> Settings:
-    """A federation whose rounds wait for all of its clients, and long."""
+    """Return the settings of a federation whose rounds wait for all clients, with long deadlines."""
     patient = {"min_clients": num_clients, "round_deadline_seconds": 7200, "lease_ttl_seconds": 3600}
     return {
         "model": {"base_model": "none", "task": "sequence-classification", "labels": ["no", "yes"]},
         "adapter": {"target_modules": ["layer"], "global_rank": global_rank},
         "rounds": {"num_rounds": 1, "evaluate_every": 0, **patient, **rounds},
-        # Nobody trains here, so a client changes more in a minute than an operator would let one.
+        # Clients do not train, so they make more changes per minute than the default limit allows.
         "limits": {"changes": 1_000_000},
         "training": {"learning_rate": 0.1},
     }
 
 
 def toml_of(settings: Mapping[str, Any]) -> str:
-    """A settings file. JSON writes strings, numbers and lists of them as TOML reads them."""
+    """Render settings as TOML. JSON's syntax for strings, numbers and lists is also valid TOML."""
     sections = {name: section for name, section in settings.items() if isinstance(section, Mapping)}
     plain = {name: value for name, value in settings.items() if name not in sections}
     lines = []

@@ -1,4 +1,4 @@
-"""A TCP relay that counts what passes, and may be as slow as a real line."""
+"""A TCP relay that counts the transferred bytes and can limit the bandwidth."""
 
 import asyncio
 import math
@@ -8,19 +8,19 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 
 _PIECE_BYTES = 1 << 16
-_BURST_SECONDS = 0.01  # that a line may run ahead: no timer is as fine as a small message is short
+_BURST_SECONDS = 0.01  # allowed burst, because timers are too coarse for small messages
 
 
 @dataclass
 class Way:
-    """One direction of a line; the relays that share it share its speed."""
+    """One direction of a network link. Relays that use the same instance share its bandwidth."""
 
     bytes_per_second: float = math.inf
     passed_bytes: int = 0
     _free_at: float = 0.0
 
     async def carry(self, size_bytes: int) -> None:
-        """Returns when so many bytes have passed, behind those that came before."""
+        """Wait until these bytes have passed the link, after all bytes that were queued earlier."""
         now = time.monotonic()
         self._free_at = max(self._free_at, now) + size_bytes / self.bytes_per_second
         if self._free_at > now + _BURST_SECONDS:
@@ -30,9 +30,9 @@ class Way:
 
 @asynccontextmanager
 async def relayed(address: str, *, there: Way, back: Way, but_from: bytes = b"") -> AsyncIterator[str]:
-    """The address of a relay to this one. A connection whose first bytes hold `but_from` goes by neither way.
+    """Yield the address of a relay. Connections whose first bytes contain `but_from` are not counted or throttled.
 
-    In the end it cuts what is still connected: a measurement that has failed must not wait for its clients.
+    On exit, the relay closes all open connections, so that a failed benchmark does not wait for its clients.
     """
     (host, port), connections = address.rsplit(":", 1), set[asyncio.Task[None]]()
 
@@ -40,7 +40,7 @@ async def relayed(address: str, *, there: Way, back: Way, but_from: bytes = b"")
         with suppress(ConnectionError), closing(to_caller):
             server, to_server = await asyncio.open_connection(host, int(port))
             with closing(to_server):
-                first = await caller.read(_PIECE_BYTES)  # in gRPC, HTTP and PostgreSQL it is the caller who begins
+                first = await caller.read(_PIECE_BYTES)  # in gRPC, HTTP and PostgreSQL the client sends first
                 asking, answering = (Way(), Way()) if but_from and but_from in first else (there, back)
                 await asking.carry(len(first))
                 to_server.write(first)

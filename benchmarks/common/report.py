@@ -1,6 +1,6 @@
-"""What a measurement says: figures with their goals as a table, JSON, Markdown and CSV, and what fell short in words.
+"""Benchmark results with their targets, rendered as terminal tables, JSON, Markdown and CSV.
 
-A figure that could not be measured has no number (NaN) and a note that says why; it stands in every report.
+A figure that could not be measured has the value NaN and a note with the reason. Reports still list it.
 """
 
 import csv
@@ -11,6 +11,7 @@ import statistics
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass
+from pathlib import Path
 from typing import Any, TypeAlias
 
 from rich.console import Console
@@ -18,7 +19,8 @@ from rich.table import Table
 
 from benchmarks.common.turns import Median
 
-Say: TypeAlias = Callable[[str], None]  # tells people what is being measured
+Say: TypeAlias = Callable[[str], None]  # a progress callback
+DOCS = Path(__file__).parents[2] / "docs"
 _WIDE = 170
 NOT_MEASURED = Median(math.nan, math.nan, math.nan)
 _BEGIN, _END = "<!-- bench:{part}: begin; measured, not written by hand -->", "<!-- bench:{part}: end -->"
@@ -26,14 +28,14 @@ _BEGIN, _END = "<!-- bench:{part}: begin; measured, not written by hand -->", "<
 
 @dataclass(frozen=True)
 class Goal:
-    """What the project holds itself to, and whether more of it is better."""
+    """An internal target: the required value (`bar`), an optional stretch value (`goal`), and the better direction."""
 
     bar: float
-    goal: float | None = None  # beyond the bar
+    goal: float | None = None  # the stretch value
     at_least: bool = True
 
     def says(self, value: float) -> str:
-        """'goal', 'bar' or 'below' for a value reached."""
+        """Classify a measured value as 'goal', 'bar' or 'below'."""
         for name, limit in (("goal", self.goal), ("bar", self.bar)):
             if limit is not None and ((value >= limit) if self.at_least else (value <= limit)):
                 return name
@@ -41,22 +43,22 @@ class Goal:
 
     @property
     def limits(self) -> tuple[str, str]:
-        """Bar and goal in words: 'at least 60', 'at most 5'."""
+        """The required and the stretch value as text, such as 'at least 60' or 'at most 5'."""
         word = "at least" if self.at_least else "at most"
         return f"{word} {number(self.bar)}", "" if self.goal is None else f"{word} {number(self.goal)}"
 
 
 def at_most(bar: float, goal: float | None = None) -> Goal:
-    """Less is better."""
+    """Create a target for which lower values are better."""
     return Goal(bar, goal, at_least=False)
 
 
 @dataclass(frozen=True)
 class Figure:
-    """One line of a report: a measured ratio (or a quantity that needs none, such as an error), and its goal."""
+    """One row of a report: a measured ratio or quantity, and its target."""
 
-    part: str  # what was measured: the table that it stands in
-    name: str  # stable: the regression check finds the last one by it
+    part: str  # the benchmark part, which selects the table
+    name: str  # a stable key, which the baseline and the performance page refer to
     value: Median
     unit: str  # "x", "of raw TCP", "MB", "s", ...
     goal: Goal | None = None
@@ -64,12 +66,12 @@ class Figure:
 
     @property
     def is_measured(self) -> bool:
-        """Whether there is a number."""
+        """Whether the figure has a value."""
         return not math.isnan(self.value.median)
 
     @property
     def verdict(self) -> str:
-        """'goal', 'bar', 'below', 'not measured', or nothing where nothing was promised."""
+        """'goal', 'bar', 'below' or 'not measured'. It is empty for a measured figure without a target."""
         if not self.is_measured:
             return "not measured"
         return self.goal.says(self.value.median) if self.goal else ""
@@ -81,7 +83,7 @@ class Figure:
 
 
 def once(part: str, name: str, value: float, unit: str, goal: Goal | None = None, *, note: str = "") -> Figure:
-    """A quantity that was taken once."""
+    """Create a figure from a single measurement."""
     return Figure(part, name, Median.of([value]), unit, goal, note)
 
 
@@ -97,11 +99,11 @@ def percentiles(part: str, name: str, seconds: Iterable[float], goal: Goal | Non
 
 @dataclass(frozen=True)
 class BenchReport:
-    """One run."""
+    """The results of one benchmark run."""
 
     setting: Mapping[str, object]
     figures: Sequence[Figure]
-    worse: Sequence[str] = ()  # than recorded, in words
+    worse: Sequence[str] = ()  # descriptions of the regressions
 
     @property
     def parts(self) -> Mapping[str, list[Figure]]:
@@ -113,7 +115,7 @@ class BenchReport:
 
     @property
     def sentences(self) -> list[str]:
-        """What a reader must not overlook: what is below its bar, what was not measured, what became worse."""
+        """Warnings about figures that miss their target, were not measured or are worse than the baseline."""
         said = []
         for figure in self.figures:
             name = f"{figure.part}: {figure.name}"
@@ -125,7 +127,7 @@ class BenchReport:
 
 
 def tell(report: BenchReport, output_format: str) -> None:
-    """On standard output, as text or as JSON."""
+    """Print the report as text or JSON."""
     if output_format == "json":
         print(json_of(report))
         return
@@ -136,49 +138,40 @@ def tell(report: BenchReport, output_format: str) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], **more: Any) -> None:
-    """On standard output; the first column is the longest. `more` goes to rich's Table."""
+    """Print a table whose first column holds the labels. `more` is passed to rich's Table."""
     table = Table(title_justify="left", **more)
     for column in columns:
         table.add_column(column, justify="left" if column == columns[0] else "right", overflow="fold")
     for row in rows:
         table.add_row(*row)
-    # In a file or a pipe there is no width to keep to.
+    # A file or a pipe has no terminal width.
     (Console() if sys.stdout.isatty() else Console(width=_WIDE)).print(table)
 
 
 def json_of(report: BenchReport) -> str:
-    """The whole run for a program."""
+    """Render the whole report as JSON."""
     figures = [_plain(figure) for figure in report.figures]
     return json.dumps({"setting": dict(report.setting), "figures": figures, "said": report.sentences}, indent=1)
 
 
 def in_words(setting: Mapping[str, object]) -> str:
-    """When, where and with what, in a line."""
+    """Render the date, hardware and versions as one line."""
     return "; ".join(f"{name} {value}" for name, value in setting.items())
 
 
-def markdown_of(report: BenchReport, part: str) -> str:
-    """One part for a page: where it was measured, and what has a bar or is a ratio. `csv_of` has every figure."""
-    rows = []
-    for figure in (figure for figure in report.parts[part] if figure.goal or figure.unit == "x"):
-        median, spread, *_ = _cells(figure)
-        rows.append((figure.name, median, spread, _bar(figure)))
-    return f"{machine_of(report.setting)}:\n\n{markdown_table(('', 'median', 'lowest to highest', 'bar'), rows)}"
-
-
 def markdown_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table for a page."""
+    """Render a Markdown table."""
     return "\n".join(f"| {' | '.join(map(str.strip, cells))} |" for cells in (columns, ["---"] * len(columns), *rows))
 
 
 def machine_of(setting: Mapping[str, object]) -> str:
-    """The hardware in words; date and versions stand beside all figures."""
+    """Describe the hardware. The date and the versions appear only in the CSV files."""
     known = [str(setting[name]) for name in ("processor", "memory") if name in setting]
     return ", ".join([f"{setting.get('cores', '?')} cores", *known])
 
 
 def csv_of(report: BenchReport, part: str) -> str:
-    """Every figure of one part, with its goal and what was compared; the first line says when, where and with what."""
+    """Render all figures of one part as CSV, with their targets and notes."""
     rows = [
         (
             figure.name,
@@ -197,7 +190,7 @@ def csv_of(report: BenchReport, part: str) -> str:
 def csv_text(
     command: str, setting: Mapping[str, object], columns: Sequence[str], rows: Iterable[Sequence[object]]
 ) -> str:
-    """A table as a file beside a page; a comment in front names command and setting."""
+    """Render a CSV file whose first line is a comment with the command and the machine."""
     file = io.StringIO()
     file.write(f"# {command}: {', '.join(f'{name} {value}' for name, value in setting.items())}\n")
     writer = csv.writer(file, lineterminator="\n")
@@ -206,8 +199,16 @@ def csv_text(
     return file.getvalue()
 
 
+def write_part(docs: Path, part: str, *, markdown: str, csv_content: str) -> None:
+    """Update one part's section of the performance page, and its CSV file."""
+    page = docs / "explanation" / "performance.md"
+    page.write_text(with_tables(page.read_text(encoding="utf-8"), {part: markdown}), encoding="utf-8")
+    (docs / "performance").mkdir(exist_ok=True)
+    (docs / "performance" / f"{part}.csv").write_text(csv_content, encoding="utf-8")
+
+
 def with_tables(page: str, tables: Mapping[str, str]) -> str:
-    """The page with these parts' tables between their markers. Raises ValueError where a marker is missing."""
+    """Replace the text between each part's markers with its table. Raises ValueError if a marker is missing."""
     for part, table in tables.items():
         begin, end = _BEGIN.format(part=part), _END.format(part=part)
         before, found, rest = page.partition(begin)
@@ -219,17 +220,10 @@ def with_tables(page: str, tables: Mapping[str, str]) -> str:
 
 
 def number(value: float) -> str:
-    """Three digits that matter, thousands with commas."""
+    """Format a value with three significant digits, or as an integer with thousands separators from 100 on."""
     if value == 0 or 1e-3 <= abs(value) < 100:
         return f"{value:.3g}"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.1e}"
-
-
-def _bar(figure: Figure) -> str:
-    if not figure.goal:
-        return ""
-    said = f", **{figure.verdict}**" if figure.verdict in {"below", "not measured"} else ""
-    return f"{'≥' if figure.goal.at_least else '≤'} {number(figure.goal.bar)}{said}"
 
 
 def _cells(figure: Figure) -> Sequence[str]:

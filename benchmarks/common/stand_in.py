@@ -1,6 +1,6 @@
-"""The stand-in for a worker, without a model: the worker's own client, and updates that were made up, not trained.
+"""Simulated workers without a model. They use the worker's real gRPC client and send synthetic updates.
 
-Each has a connection of its own. Calls raise what a worker's do, the classes of raflora.common.errors.
+Each simulated worker has its own connection. Calls raise the errors of raflora.common.errors, as in a real worker.
 """
 
 import asyncio
@@ -34,8 +34,8 @@ from raflora.worker.transport.retry import Clock, Contact
 
 BASE_MODEL = hashlib.sha256(b"no base model").hexdigest()
 NUM_EXAMPLES = 100
-AT_ONCE = 64  # calls that a crowd makes at one time: this machine is both sides
-_RPC_SECONDS = 300.0  # the first one founds a federation, maybe of half a gigabyte and on a busy machine
+AT_ONCE = 64  # concurrent calls; clients and coordinator share one machine
+_RPC_SECONDS = 300.0  # the first call may initialize an adapter of 500 MB on a busy machine
 _STALL_SECONDS = 600.0
 _LOOK_SECONDS = 0.05  # between two status calls
 
@@ -45,20 +45,20 @@ Stream: TypeAlias = "grpc.aio.StreamUnaryCall[Chunk, federation_pb2.UploadAdapte
 
 @dataclass(frozen=True)
 class Payload:
-    """An update's file."""
+    """The file of one update."""
 
     path: Path
     blob: Blob
 
     @classmethod
     def of(cls, path: Path) -> "Payload":
-        """With what the file holds now."""
+        """Describe the file's current content."""
         with path.open("rb") as file:
             return cls(path, Blob(hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size))
 
 
 def write_zeros(path: Path, layout: Layout, number: int) -> Payload:
-    """A valid update of zeros; another `number` gives other bytes. Takes no room on a file system that knows holes."""
+    """Write a valid update of zeros as a sparse file. Each `number` gives different bytes."""
     with path.open("wb") as file:
         file.write(layout.header + np.array([number + 1], dtype="<f4").tobytes())
         file.truncate(layout.size_bytes)
@@ -66,7 +66,7 @@ def write_zeros(path: Path, layout: Layout, number: int) -> Payload:
 
 
 def write_noise(path: Path, layout: Layout, seed: int) -> Payload:
-    """A valid update with numbers as LoRA has them: lora_A uniform as it begins, lora_B normal."""
+    """Write a valid update with values typical of LoRA: a uniform lora_A and a normal lora_B."""
     noise = np.random.default_rng(seed)
     with path.open("wb") as file:
         file.write(layout.header)
@@ -75,22 +75,22 @@ def write_noise(path: Path, layout: Layout, seed: int) -> Payload:
             numbers = noise.uniform(-1, 1, size) / 64 if name.endswith("lora_A") else noise.normal(0.0, 1e-3, size)
             file.write(numbers.astype(layout.dtype.value).tobytes())
         file.flush()
-        os.fsync(file.fileno())  # else the disk, which is the coordinator's too, does this while something is measured
+        os.fsync(file.fileno())  # otherwise the write-back would disturb the measurement
     return Payload.of(path)
 
 
 def layers_of(number: int, side: int) -> AdapterSpec:
-    """So many square layers."""
+    """Return the spec of this many square layers."""
     return AdapterSpec(tuple(ModuleShape(f"layer.{i:04}", side, side) for i in range(number)), ())
 
 
 def layers_for(megabytes: float, side: int, rank: int, number_bytes: int = 4) -> int:
-    """How many square layers make an update of about so many million bytes."""
+    """Return the number of square layers that make an update of about this many megabytes."""
     return round(megabytes * 1e6 / (2 * side * rank * number_bytes))
 
 
 class StandIn(CoordinatorClient):
-    """One participant; `home` is its state folder."""
+    """One simulated worker. `home` is its state folder."""
 
     def __init__(
         self,
@@ -114,44 +114,44 @@ class StandIn(CoordinatorClient):
         await self.close()
 
     async def take_place(self, spec: AdapterSpec) -> None:
-        """Joins; the first one founds the federation."""
+        """Join the federation. The first client to join initializes it."""
         profile = RankProfile(self.rank, "cpu", 0, NUM_EXAMPLES, num_eval_examples=NUM_EXAMPLES)
         await self.join(Enrolment(PROTOCOL, profile, BASE_MODEL, spec))
 
     async def next_task(self) -> Task:
-        """The first task that comes."""
+        """Wait for the next task."""
         while not (polled := await self.poll_task()).tasks:
             assert not polled.is_finished, "the federation has ended"
         return polled.tasks[0]
 
     async def fetch(self, task: Task) -> Path:
-        """The slice as a worker takes it: checked and in its place."""
+        """Download the slice, verify it and store it, as a worker does."""
         return await self._slices.fetch(task.adapter)
 
     async def receive(self, task: Task) -> bytes:
-        """The slice in memory, and nothing on the disk."""
+        """Download the slice into memory without writing it to disk."""
         return b"".join([bytes(chunk) async for chunk in self.download(task.adapter, 0)])
 
     async def send(self, task: Task, payload: Payload) -> None:
-        """The whole upload, as a worker does it."""
+        """Upload an update, as a worker does."""
         await uploads.send(uploads.Upload(payload.path, payload.blob, task.lease_token), self, self._contact)
 
     async def submit(self, task: Task, payload: Payload) -> Outcome:
-        """Commits what was sent."""
+        """Commit the uploaded update."""
         return await self.submit_update(Update(task, payload.blob, NUM_EXAMPLES, {}, 0.0))
 
     async def hand_in(self, task: Task, payload: Payload) -> None:
-        """Sends and commits an update that must be accepted."""
+        """Upload and commit an update that must be accepted."""
         await self.send(task, payload)
         outcome = await self.submit(task, payload)
         assert outcome is Outcome.ACCEPTED, outcome
 
     async def evaluate(self, task: Task) -> Outcome:
-        """Commits a made-up evaluation."""
+        """Commit a synthetic evaluation."""
         return await self.submit_evaluation(Evaluation(task, NUM_EXAMPLES, {"accuracy": 0.5, "eval_loss": 1.0}))
 
     async def stall(self, task: Task, payload: Payload, num_bytes: int = CHUNK_BYTES) -> Stream:
-        """Announces an upload, sends so much of it and then nothing: what no worker does by itself."""
+        """Announce an upload, send part of it and then stop sending."""
         await self.begin_upload(task.lease_token, payload.blob)
         metadata = (
             *((f"raflora-{key.replace('_', '-')}", value) for key, value in self._me.items()),
@@ -166,7 +166,7 @@ class StandIn(CoordinatorClient):
         return call
 
     async def end_of(self, call: Stream) -> str:
-        """The reason for which the coordinator ended a stalled upload."""
+        """Return the reason for which the coordinator aborted a stalled upload."""
         try:
             async with self._calling():
                 await call
@@ -177,7 +177,7 @@ class StandIn(CoordinatorClient):
 
 @asynccontextmanager
 async def closing(clients: Sequence[StandIn]) -> AsyncIterator[Sequence[StandIn]]:
-    """Closes their connections in the end."""
+    """Close the clients' connections on exit."""
     try:
         yield clients
     finally:
@@ -185,7 +185,7 @@ async def closing(clients: Sequence[StandIn]) -> AsyncIterator[Sequence[StandIn]
 
 
 async def crowd(work: Callable[..., Awaitable[Answer]], *each: Iterable[Any], at_once: int = AT_ONCE) -> list[Answer]:
-    """What `map` does, side by side, but not all at one time."""
+    """Apply an async function like `map`, with limited concurrency."""
     places = asyncio.Semaphore(at_once)
 
     async def one(*arguments: Any) -> Answer:
@@ -196,25 +196,25 @@ async def crowd(work: Callable[..., Awaitable[Answer]], *each: Iterable[Any], at
 
 
 async def first_tasks(clients: Sequence[StandIn], spec: AdapterSpec) -> list[Task]:
-    """All join, and each waits for its first task."""
-    await clients[0].take_place(spec)  # it founds the federation
+    """Join all clients and wait for each one's first task."""
+    await clients[0].take_place(spec)  # initializes the federation
     await crowd(lambda client: client.take_place(spec), clients[1:])
     return await asyncio.gather(*(client.next_task() for client in clients))
 
 
 class Observer:
-    """Somebody who looks on."""
+    """A client that polls the federation's status."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.stub = status_pb2_grpc.StatusServiceStub(channel)
 
     async def look(self) -> status_pb2.FederationStatus:
-        """The federation as it stands."""
+        """Request the current status."""
         return (await self.stub.GetStatus(status_pb2.GetStatusRequest(), timeout=_RPC_SECONDS)).status
 
     @asynccontextmanager
     async def looking(self) -> AsyncIterator[list[float]]:
-        """The seconds that every look took; one after the other while the context is open."""
+        """Poll the status while the context is open, and collect the latency of each call."""
         seconds: list[float] = []
 
         async def look() -> None:
@@ -231,11 +231,11 @@ class Observer:
             looking.cancel()
             await asyncio.wait({looking})
             if not looking.cancelled():
-                looking.result()  # a look that failed
+                looking.result()  # raises if a status call failed
 
 
 @asynccontextmanager
 async def observing(address: str) -> AsyncIterator[Observer]:
-    """An observer on a connection of its own."""
+    """Open an observer with its own connection."""
     async with client_channel(address, None) as channel:
         yield Observer(channel)

@@ -1,7 +1,7 @@
-"""Contenders take turns in one run, so that a busy machine slows all of them; what comes out are ratios of turns.
+"""Interleaved timing: the compared implementations run alternately, so that other load slows all of them equally.
 
-Every contender has a turn that does not count, and then one in each round. A ratio is taken within a round, so that
-both sides of it met the same machine.
+A turn is one timed run of one implementation. Each implementation has a warm-up turn and then one turn per repetition.
+Ratios are computed within a repetition, so both sides ran under the same load.
 """
 
 import resource
@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
-MIN_REPETITIONS = 5  # a median of fewer says little
+MIN_REPETITIONS = 5  # a median of fewer values is unreliable
 
 Taken = TypeVar("Taken")
 
 
 @dataclass(frozen=True)
 class Turn:
-    """What one turn of one contender took."""
+    """The wall time and CPU time of one timed run."""
 
     wall_seconds: float
     cpu_seconds: float  # user and system, of all processes that it needs
@@ -26,7 +26,7 @@ class Turn:
 
 @dataclass(frozen=True)
 class Median:
-    """A median between the least and the greatest; a quantity that was taken once is all three."""
+    """A median with the lowest and highest value. For a single measurement, all three are equal."""
 
     median: float
     low: float
@@ -34,13 +34,13 @@ class Median:
 
     @classmethod
     def of(cls, values: Iterable[float]) -> "Median":
-        """Of at least one value."""
+        """Summarize one or more values."""
         known = list(values)
         return cls(statistics.median(known), min(known), max(known))
 
     @classmethod
     def of_ratios(cls, above: Iterable[float], below: Iterable[float]) -> "Median":
-        """Of one over the other, round by round."""
+        """Summarize the ratios of two series, paired by repetition."""
         return cls.of(one / other for one, other in zip(above, below, strict=True))
 
     def __format__(self, digits: str) -> str:
@@ -54,7 +54,7 @@ def take_turns(
     *,
     warm_ups: int = 1,
 ) -> dict[str, list[Taken]]:
-    """What every contender says of its turns, in the order of the rounds. `after_turn` is told who had one."""
+    """Run the contenders alternately and return their results. `after_turn` receives the name after each run."""
     turns: dict[str, list[Taken]] = {name: [] for name in contenders}
     for repetition in range(-warm_ups, repetitions):
         for name, play in contenders.items():
@@ -66,18 +66,18 @@ def take_turns(
 
 
 class Stopwatch:
-    """Runs from when it is made; CPU seconds are those of this process and of its children that have ended."""
+    """A timer that starts on creation. Its CPU time includes this process and its finished children."""
 
     def __init__(self) -> None:
         self._wall, self._cpu = time.perf_counter(), _cpu_seconds()
 
     def turn(self) -> Turn:
-        """Until now."""
+        """Return the time elapsed so far."""
         return Turn(time.perf_counter() - self._wall, _cpu_seconds() - self._cpu)
 
 
 def timed(work: Callable[[], object]) -> Callable[[], Turn]:
-    """The work as a contender that tells what it took."""
+    """Wrap a function so that calling it returns its timing."""
 
     def play() -> Turn:
         watch = Stopwatch()
@@ -88,12 +88,12 @@ def timed(work: Callable[[], object]) -> Callable[[], Turn]:
 
 
 def cpu_ratio(slower: Iterable[Turn], faster: Iterable[Turn]) -> Median:
-    """CPU seconds of the first over those of the second, round by round."""
+    """Return the ratio of the first series' CPU time to the second's, paired by repetition."""
     return Median.of_ratios((turn.cpu_seconds for turn in slower), (turn.cpu_seconds for turn in faster))
 
 
 def wall_ratio(slower: Iterable[Turn], faster: Iterable[Turn]) -> Median:
-    """Wall seconds of the first over those of the second, round by round."""
+    """Return the ratio of the first series' wall time to the second's, paired by repetition."""
     return Median.of_ratios((turn.wall_seconds for turn in slower), (turn.wall_seconds for turn in faster))
 
 

@@ -1,4 +1,4 @@
-"""What a process holds, as the kernel counts it (/proc); Linux only, nothing to install."""
+"""Resource usage of a process, read from /proc. Linux only, without dependencies."""
 
 import asyncio
 import os
@@ -19,10 +19,10 @@ Answer = TypeVar("Answer")
 
 @dataclass(frozen=True)
 class Usage:
-    """One look at one process."""
+    """A snapshot of one process's resource usage."""
 
     rss_bytes: int  # resident: private memory and mapped files
-    anonymous_bytes: int  # of it, memory of its own
+    anonymous_bytes: int  # the private part of rss_bytes
     peak_bytes: int  # the largest rss since the last forget_peak
     handles: int  # open file descriptors
     threads: int
@@ -31,7 +31,7 @@ class Usage:
 
 
 def usage_of(pid: int) -> Usage:
-    """Raises FileNotFoundError or ProcessLookupError if the process is gone."""
+    """Read a snapshot. Raises FileNotFoundError or ProcessLookupError if the process has exited."""
     status = _status(pid)
     return Usage(
         rss_bytes=_bytes(status, "VmRSS"),
@@ -45,12 +45,12 @@ def usage_of(pid: int) -> Usage:
 
 
 def forget_peak(pid: int) -> None:
-    """Lets the kernel count the peak anew, from now on."""
+    """Reset the kernel's peak memory counter of the process."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def children_of(pid: int) -> list[int]:
-    """The processes that it started and that still run, and theirs."""
+    """List the running descendants of the process."""
     found: list[int] = []
     for thread in Path(f"/proc/{pid}/task").glob("*/children"):
         with suppress(OSError):
@@ -59,7 +59,7 @@ def children_of(pid: int) -> list[int]:
 
 
 def tree_cpu_seconds(pid: int) -> float:
-    """User and system time of a process, of all that it started, and of those of them that have ended."""
+    """Return the user and system time of a process and all of its descendants, including finished ones."""
     ticks = 0
     for one in (pid, *children_of(pid)):
         with suppress(OSError):
@@ -69,27 +69,27 @@ def tree_cpu_seconds(pid: int) -> float:
 
 @dataclass(frozen=True)
 class Observed:
-    """What a process took while this one did something with it."""
+    """The resource usage of another process during a piece of work."""
 
     before: Usage
-    seen: Sequence[Usage]  # ten looks a second
+    seen: Sequence[Usage]  # ten samples per second
     after: Usage
     own: Turn  # of this process
-    tree_seconds: float  # CPU, with that of all that it started
+    tree_seconds: float  # CPU time including descendants
 
     @property
     def growth_mib(self) -> float:
-        """Of the largest resident set over the one before."""
+        """The peak resident memory minus the resident memory before the work."""
         return (self.after.peak_bytes - self.before.rss_bytes) / MIB
 
     @property
     def cpu_seconds(self) -> float:
-        """Of the process alone."""
+        """The CPU time of the process without its children."""
         return self.after.cpu_seconds - self.before.cpu_seconds
 
 
 async def observed(pid: int, work: Awaitable[Answer]) -> tuple[Observed, Answer]:
-    """What it took, and what the work returned. Its peak counts from here."""
+    """Run the work while sampling the process, and return the usage and the result. The peak is reset first."""
     before, tree_seconds, watch = usage_of(pid), tree_cpu_seconds(pid), Stopwatch()
     forget_peak(pid)
     seen = [before]

@@ -1,4 +1,4 @@
-"""What many and large clients cost a real coordinator: memory, handles, CPU and patience. See docs/performance.md."""
+"""Load tests of a real coordinator: memory, file descriptors, CPU and latency. See docs/explanation/performance.md."""
 
 import argparse
 import asyncio
@@ -17,8 +17,8 @@ from benchmarks.common.report import BenchReport, tell
 def command(
     parser: argparse.ArgumentParser, measure: Callable[[Path, argparse.Namespace], Coroutine[Any, Any, BenchReport]]
 ) -> None:
-    """Measures in an empty folder what the command line asks for, and tells; exit status 1 if a bound was broken."""
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="on standard output (text)")
+    """Run a load test in an empty folder and print its report. The exit status is 1 if a bound is exceeded."""
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default: text)")
     given = parser.parse_args()
     set_up()
     before = setting()

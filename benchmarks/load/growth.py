@@ -1,9 +1,9 @@
-"""How a round's cost grows with clients, ranks and modules. `python -m benchmarks.load.growth`
+"""Measure how the cost of a round scales with clients, ranks and modules: `python -m benchmarks.load.growth`.
 
-Every client has a TCP connection of its own and numbers of its own (made at random, nobody trains); the coordinator is
-a process. A round is played once unmeasured and then a few times: all clients download their slice, send their update,
-submit it and poll until the next round's task is there. Three sweeps leave from one size; a size that would begin
-after the time is up is not begun, and is named. What the clients cost on the same machine is told beside.
+The coordinator is a real process. Each client has its own TCP connection and its own random update. After a warm-up
+round, several rounds are measured: all clients download their slice, upload and submit their update, and poll for the
+next task. Three sweeps each vary one quantity from a common base size. Sizes that would start after the time limit are
+skipped and listed. The report also shows the clients' CPU time, because they share the machine.
 """
 
 import argparse
@@ -19,11 +19,10 @@ from rich.console import Console
 
 from benchmarks.common.machine import setting
 from benchmarks.common.processes import set_up
-from benchmarks.common.report import csv_text, in_words, machine_of, markdown_table, print_table, with_tables
+from benchmarks.common.report import DOCS, csv_text, in_words, machine_of, markdown_table, print_table, write_part
 from benchmarks.load.growth_rounds import FederationSize, SizeCost, measure
 
 _SAYS = Console(stderr=True)
-_PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
 _COLUMNS: Mapping[str, Callable[[SizeCost], str]] = {
     "clients": lambda cost: f"{cost.size.clients:,}",
     "global rank": lambda cost: str(cost.size.global_rank),
@@ -37,14 +36,21 @@ _COLUMNS: Mapping[str, Callable[[SizeCost], str]] = {
     "without mapped files": lambda cost: f"{cost.own_mib:,.0f}",
     "clients' own CPU s": lambda cost: f"{cost.clients_cpu_seconds:,.2f}",
 }
-_NOT_ON_THE_PAGE = {"coordinator CPU s", "without mapped files", "clients' own CPU s"}
+# The columns that the performance page shows, with their headings there. The CSV file has all columns.
+PAGE_COLUMNS = {
+    "clients": "Clients",
+    "global rank": "Global rank",
+    "modules": "Layers",
+    "round s": "Round (s)",
+    "peak MiB": "Peak memory (MiB)",
+}
 
-Sweeps = Mapping[str, Sequence[FederationSize]]  # by the field of FederationSize that alone differs
+Sweeps = Mapping[str, Sequence[FederationSize]]  # keyed by the field of FederationSize that varies
 
 
 def sweeps(clients: Sequence[int], ranks: Sequence[int], modules: Sequence[int]) -> Sweeps:
-    """One a quantity, in rising order; everything else is as it comes."""
-    # Clients last, because they take longest: what is left out for want of time is then the largest cohort.
+    """Build one ascending sweep per quantity. The other quantities keep their defaults."""
+    # The client sweep is the slowest and runs last, so the time limit skips the largest cohorts first.
     asked = {"global_rank": ranks, "modules": modules, "clients": clients}
     base = FederationSize()
     return {
@@ -53,7 +59,7 @@ def sweeps(clients: Sequence[int], ranks: Sequence[int], modules: Sequence[int])
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measures and tells."""
+    """Run the sweeps and print the results."""
     given = _parser().parse_args(arguments)
     set_up()
     where, asked = setting(), sweeps(given.clients, given.ranks, given.modules)
@@ -66,34 +72,34 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print_table(tuple(_COLUMNS), [cells_of(costs[size]) for size in sizes if size in costs], title=name)
         _SAYS.print("\n".join([*left_out(asked, costs), in_words(where)]), markup=False, highlight=False)
     if given.docs:
-        page = f"{machine_of(where)}; times are medians of {given.rounds} rounds:\n\n{markdown_of(asked, costs)}"
-        _PAGE.write_text(with_tables(_PAGE.read_text(encoding="utf-8"), {"growth": page}), "utf-8")
+        footer = f"Hardware: {machine_of(where)}. Times are medians of {given.rounds} rounds."
         table = csv_text("make load-growth", where, tuple(_COLUMNS), map(cells_of, costs.values()))
-        (_PAGE.with_suffix("") / "growth.csv").write_text(table, encoding="utf-8")
+        write_part(DOCS, "growth", markdown=f"{markdown_of(asked, costs)}\n\n{footer}", csv_content=table)
 
 
 def markdown_of(asked: Sweeps, costs: Mapping[FederationSize, SizeCost]) -> str:
-    """Every size once, with the columns that a page has room for."""
-    columns = [name for name in _COLUMNS if name not in _NOT_ON_THE_PAGE]
-    rows = [[_COLUMNS[name](cost) for name in columns] for cost in costs.values()]
-    return "\n\n".join([markdown_table(columns, rows), *left_out(asked, costs)])
+    """Render the table of the performance page, with one row per size."""
+    rows = [[_COLUMNS[name](cost) for name in PAGE_COLUMNS] for cost in costs.values()]
+    return "\n\n".join([markdown_table(tuple(PAGE_COLUMNS.values()), rows), *left_out(asked, costs)])
 
 
 def left_out(asked: Sweeps, costs: Mapping[FederationSize, SizeCost]) -> list[str]:
-    """What was not measured, and why."""
+    """Describe the sizes that were skipped."""
     missing = {
         name: [f"{getattr(size, name):,}" for size in sizes if size not in costs] for name, sizes in asked.items()
     }
-    return [f"Not begun, the time was up: {', '.join(sizes)} {name}." for name, sizes in missing.items() if sizes]
+    return [
+        f"Skipped because of the time limit: {', '.join(sizes)} {name}." for name, sizes in missing.items() if sizes
+    ]
 
 
 def cells_of(cost: SizeCost) -> list[str]:
-    """One size, in the order of the columns."""
+    """Format one size's results in column order."""
     return [cell(cost) for cell in _COLUMNS.values()]
 
 
 def _measured(asked: Sweeps, seconds: float, rounds: int) -> dict[FederationSize, SizeCost]:
-    """Every size once: the sweeps have one in common."""
+    """Measure each size once, including the base size that all sweeps share."""
     ends_at, costs = time.monotonic() + seconds, dict[FederationSize, SizeCost]()
     with _SAYS.status("") as status:
         for name, sizes in asked.items():
@@ -111,13 +117,23 @@ def _parser() -> argparse.ArgumentParser:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--clients", type=int, nargs="*", default=[10, 100, 1000, 2000], help="(10 100 1000 2000)")
-    parser.add_argument("--ranks", type=int, nargs="*", default=[8, 16, 32, 64], help="global ranks (8 16 32 64)")
-    parser.add_argument("--modules", type=int, nargs="*", default=[1, 4, 16, 32], help="adapted layers (1 4 16 32)")
-    parser.add_argument("--rounds", type=int, default=3, help="that are counted, of each size (3)")
-    parser.add_argument("--seconds", type=float, default=900.0, help="after which no further size begins (900)")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="on standard output (text)")
-    parser.add_argument("--docs", action="store_true", help="also write the table of docs/performance.md")
+    parser.add_argument(
+        "--clients",
+        type=int,
+        nargs="*",
+        default=[10, 100, 1000, 2000],
+        help="numbers of clients (default: 10 100 1000 2000)",
+    )
+    parser.add_argument(
+        "--ranks", type=int, nargs="*", default=[8, 16, 32, 64], help="global ranks (default: 8 16 32 64)"
+    )
+    parser.add_argument(
+        "--modules", type=int, nargs="*", default=[1, 4, 16, 32], help="adapted layers (default: 1 4 16 32)"
+    )
+    parser.add_argument("--rounds", type=int, default=3, help="measured rounds per size (default: 3)")
+    parser.add_argument("--seconds", type=float, default=900.0, help="time limit for starting a size (default: 900)")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default: text)")
+    parser.add_argument("--docs", action="store_true", help="also update the performance page and its CSV file")
     return parser
 
 

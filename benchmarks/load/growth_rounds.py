@@ -1,4 +1,4 @@
-"""One federation of `growth`: a coordinator process, and so many clients that play rounds against it."""
+"""One federation of the `growth` benchmark: a coordinator process and simulated clients."""
 
 import asyncio
 import statistics
@@ -23,7 +23,7 @@ SIDE = 768  # of every layer, as in ViT-base
 
 @dataclass(frozen=True)
 class FederationSize:
-    """What grows. Clients hold a quarter, a half and the whole of the global rank, in turn."""
+    """The size of a federation. Clients alternate between a quarter, half and all of the global rank."""
 
     clients: int = 100
     global_rank: int = 16
@@ -35,35 +35,35 @@ class FederationSize:
         return layers_of(self.modules, SIDE)
 
     def rank_of(self, number: int) -> int:
-        """Of the client with this number."""
+        """Return the rank of the client with this number."""
         return max(1, self.global_rank >> (2, 1, 0)[number % 3])
 
     @property
     def bytes_each_way(self) -> int:
-        """What all clients together download, and upload, in a round."""
+        """The total download of all clients in a round, which equals their total upload."""
         sizes = [Layout(self.spec, self.rank_of(number)).size_bytes for number in range(3)]
         return sum(sizes[number % 3] for number in range(self.clients))
 
 
 @dataclass(frozen=True)
 class SizeCost:
-    """What a round takes, until every client holds the next task. Times are medians, memory is the largest."""
+    """The cost of a round, until every client has its next task. Times are medians, and memory is the maximum."""
 
     size: FederationSize
     rounds: int
     seconds: float
-    merge_seconds: float  # of the round, as the coordinator tells it
+    merge_seconds: float  # the aggregation time that the coordinator reports
     coordinator_cpu_seconds: float  # with its helper processes
     clients_cpu_seconds: float
     peak_mib: float  # the coordinator's largest resident set
-    own_mib: float  # of it, without mapped files; sampled
+    own_mib: float  # the same without mapped files; sampled
     helpers_mib: float  # that of its helper processes together
     idle_mib: float  # the coordinator before the first client
-    joining_seconds: float  # all of them, until each holds its first task
+    joining_seconds: float  # until every client has its first task
 
 
 async def measure(folder: Path, size: FederationSize, num_rounds: int) -> SizeCost:
-    """In an empty folder; one round more is played first and not counted."""
+    """Measure one size in an empty folder, after one warm-up round."""
     settings = {**settings_of(size.global_rank, size.clients, num_rounds=1000), "store": {"keep_rounds": 1}}
     (folder / "payloads").mkdir()
     with Coordinator(folder, settings) as coordinator:
@@ -97,7 +97,7 @@ async def measure(folder: Path, size: FederationSize, num_rounds: int) -> SizeCo
 
 
 async def _round(clients: Sequence[StandIn], tasks: Sequence[Task], payloads: Sequence[Payload]) -> list[Task]:
-    """The next tasks."""
+    """Run one round and return the next tasks."""
     places = asyncio.Semaphore(AT_ONCE)
 
     async def work(client: StandIn, task: Task, payload: Payload) -> Task:
@@ -112,7 +112,7 @@ async def _round(clients: Sequence[StandIn], tasks: Sequence[Task], payloads: Se
 def _payloads(folder: Path, size: FederationSize, number: int) -> list[Payload]:
     """Every client's update of a round.
 
-    Factors of nothing but noise are the hardest to merge, and no training makes such: their spectrum does not fall.
+    Pure noise would be unrealistically hard to aggregate, because its spectrum does not decay as a trained one does.
     """
     learnt, rng, payloads = learnt_adapter(size.spec, size.global_rank), np.random.default_rng(number), []
     for i in range(size.clients):

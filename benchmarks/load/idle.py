@@ -1,7 +1,7 @@
-"""Workers that have joined and wait: what each costs the coordinator. `python -m benchmarks.load.idle`
+"""Measure what idle workers cost the coordinator: `python -m benchmarks.load.idle`.
 
-Every worker has a TCP connection of its own and a long poll open, renewed as workers do. After a quiet while one more
-client joins and the first round opens for everybody: all fetch their task, send a tiny update and submit it.
+Each worker has its own TCP connection and keeps a long poll open, as real workers do. After an idle period, one more
+client joins and the first round opens. All workers then fetch their task and submit a tiny update.
 """
 
 import argparse
@@ -31,14 +31,14 @@ _PUBLISH_SECONDS = 600.0
 
 
 async def measure(folder: Path, num_workers: int, rest_seconds: float) -> BenchReport:
-    """The whole test in an empty folder."""
+    """Run the test in an empty folder."""
     part = f"{num_workers} workers that wait, then a round for all"
     names = ["worker-last", *(f"worker-{i:05}" for i in range(num_workers))]
     with Coordinator(folder, settings_of(RANK, len(names), lease_ttl_seconds=180)) as coordinator:
         everybody = [StandIn(coordinator.address, name, RANK, folder / "workers") for name in names]
         async with closing(everybody), observing(coordinator.address) as observer:
             last, *workers = everybody
-            await last.take_place(SPEC)  # it founds the federation, and leaves: the round waits for it
+            await last.take_place(SPEC)  # initializes the federation and leaves, so the round waits for it
             await last.leave(_PUBLISH_SECONDS)
             empty, watch = usage_of(coordinator.pid), Stopwatch()
             await crowd(lambda worker: worker.take_place(SPEC), workers)
@@ -77,7 +77,7 @@ async def measure(folder: Path, num_workers: int, rest_seconds: float) -> BenchR
 async def _round(
     part: str, observer: Observer, workers: Sequence[StandIn], waiting: Sequence[asyncio.Task[Task]]
 ) -> list[Figure]:
-    """The first worker comes back, so the round opens, and all do their part of it."""
+    """Rejoin the first worker, which opens the round, and let all workers complete it."""
     payload = write_zeros(workers[0].home / "update", Layout(SPEC, RANK), 0)
     async with observer.looking() as looks:
         watch = Stopwatch()
@@ -100,6 +100,6 @@ async def _round(
 
 if __name__ == "__main__":
     options = argparse.ArgumentParser(prog="python -m benchmarks.load.idle", description=__doc__.splitlines()[0])
-    options.add_argument("--workers", type=int, default=2000, help="that wait (2000)")
-    options.add_argument("--seconds", type=float, default=30.0, help="of rest before the round opens (30)")
+    options.add_argument("--workers", type=int, default=2000, help="number of idle workers (default: 2000)")
+    options.add_argument("--seconds", type=float, default=30.0, help="idle time before the round opens (default: 30)")
     command(options, lambda folder, given: measure(folder, given.workers, given.seconds))

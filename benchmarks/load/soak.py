@@ -1,9 +1,9 @@
-"""A federation that never ends, with seeded trouble every few seconds: does anything grow? `make soak`
+"""A soak test that injects seeded faults into an endless federation and looks for leaks: `make soak`.
 
-Workers are killed and stalled, uploads broken off and spoiled, clients join and leave, observers come and go, and the
-coordinator is killed or ended now and then and started again on the same state folder. Every few seconds its memory,
-handles, threads, files and journal are counted; at the end straight lines are laid through them, and every update that
-was acknowledged is looked up in the journal. `--figure FILE` draws the samples (needs matplotlib).
+Every few seconds, a worker is killed or stalled, an upload is aborted or corrupted, or a client or observer joins or
+leaves. The coordinator is occasionally killed or stopped, and restarted on the same state folder. Its memory, file
+descriptors, threads, files and journal size are sampled. At the end, the test fits a line to each series and checks
+that the journal holds every acknowledged update. `--figure FILE` plots the samples and needs matplotlib.
 """
 
 import argparse
@@ -32,13 +32,13 @@ from raflora.v1 import status_pb2
 LEASE_SECONDS = 4.0
 _SAMPLE_SECONDS = 2.0
 _TROUBLE_SECONDS = 2.0  # on average
-_LIFE_SECONDS = 120.0  # of a coordinator, on average
-_FLAPPING_NAMES = 20  # of clients that come and go; the journal keeps every name for ever
+_LIFE_SECONDS = 120.0  # the mean time between coordinator restarts
+_FLAPPING_NAMES = 20  # names of short-lived clients; the journal keeps every name forever
 
 
 @dataclass
 class Soak:
-    """The running federation and what was seen of it."""
+    """The running federation and the samples collected so far."""
 
     coordinator: Coordinator
     workers: list[TirelessWorker]
@@ -48,17 +48,17 @@ class Soak:
     life_began: float = field(default_factory=time.monotonic)
     rounds: int = 0
     samples: list[Sample] = field(default_factory=list)
-    start_seconds: list[float] = field(default_factory=list)  # one for every life of the coordinator
+    start_seconds: list[float] = field(default_factory=list)  # one per coordinator start
     restarting: asyncio.Future[None] | None = None
 
     @property
     def is_restarting(self) -> bool:
-        """Whether nobody answers just now."""
+        """Whether the coordinator is currently restarting."""
         return self.restarting is not None and not self.restarting.done()
 
 
 async def run(folder: Path, given: argparse.Namespace) -> BenchReport:
-    """The whole soak in an empty folder."""
+    """Run the soak test in an empty folder."""
     answers, watch = Answers(), Stopwatch()
     with Coordinator(folder, _settings(given.workers)) as coordinator:
         workers = [TirelessWorker(coordinator.address, i, folder, answers) for i in range(given.workers)]
@@ -72,7 +72,7 @@ async def run(folder: Path, given: argparse.Namespace) -> BenchReport:
                 group.create_task(_restart_now_and_then(soak))
                 group.create_task(_make_trouble(soak, group))
         except TimeoutError:
-            pass  # the time is up, as was asked for
+            pass  # the requested duration has passed
         finally:
             await asyncio.gather(*(worker.kill() for worker in workers))
         if soak.restarting:
@@ -88,13 +88,13 @@ async def run(folder: Path, given: argparse.Namespace) -> BenchReport:
     return BenchReport(borne, figures_of(part, soak.samples, promises, soak.start_seconds))
 
 
-# ---------------------------------------------------------------- looking
+# ---------------------------------------------------------------- sampling
 
 
 async def _sample(soak: Soak) -> None:
     while True:
         async with observing(soak.coordinator.address) as observer:
-            with suppress(grpc.aio.AioRpcError, OSError):  # it may be just then that it is restarted
+            with suppress(grpc.aio.AioRpcError, OSError):  # the coordinator may be restarting
                 while True:
                     status = await observer.look()
                     soak.rounds = max(soak.rounds, status.last_round.round)
@@ -127,7 +127,7 @@ def _say(soak: Soak) -> None:
         )
 
 
-# ---------------------------------------------------------------- trouble
+# ---------------------------------------------------------------- fault injection
 
 
 async def _restart_now_and_then(soak: Soak) -> None:
@@ -137,7 +137,7 @@ async def _restart_now_and_then(soak: Soak) -> None:
         soak.answers.troubles["coordinator killed" if is_killed else "coordinator ended"] += 1
         end = soak.coordinator.kill if is_killed else soak.coordinator.stop
         soak.restarting = asyncio.ensure_future(asyncio.to_thread(_restart, soak, end))
-        await asyncio.shield(soak.restarting)  # also if the time is up: it is waited for then
+        await asyncio.shield(soak.restarting)  # the restart must finish even if the time is up
 
 
 def _restart(soak: Soak, end: Callable[[], None]) -> None:
@@ -165,7 +165,7 @@ async def _make_trouble(soak: Soak, group: asyncio.TaskGroup) -> None:
 
 
 async def _troubled(trouble: Callable[[Soak], Awaitable[None]], soak: Soak) -> None:
-    with suppress(RafloraError, grpc.aio.AioRpcError):  # the coordinator may have its own trouble
+    with suppress(RafloraError, grpc.aio.AioRpcError):  # the coordinator may be down
         await trouble(soak)
 
 
@@ -219,8 +219,8 @@ def _settings(num_workers: int) -> Settings:
 
 if __name__ == "__main__":
     options = argparse.ArgumentParser(prog="python -m benchmarks.load.soak", description=__doc__.splitlines()[0])
-    options.add_argument("--minutes", type=float, default=60.0, help="how long (60)")
-    options.add_argument("--seed", type=int, default=1, help="of the troubles (1)")
-    options.add_argument("--workers", type=int, default=12, help="that train without end (12)")
-    options.add_argument("--figure", type=Path, help="a picture of the samples, PNG or SVG")
+    options.add_argument("--minutes", type=float, default=60.0, help="duration (default: 60)")
+    options.add_argument("--seed", type=int, default=1, help="seed of the injected faults (default: 1)")
+    options.add_argument("--workers", type=int, default=12, help="number of workers (default: 12)")
+    options.add_argument("--figure", type=Path, help="write a plot of the samples, as PNG or SVG")
     command(options, run)

@@ -1,4 +1,4 @@
-"""What a soak's samples say: straight lines through them, and whether every promise was kept."""
+"""Analysis of a soak test: linear fits that detect leaks, and a check that no acknowledged update was lost."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -15,32 +15,32 @@ from raflora.coordinator.federation.events import RoundOpened, UpdateAccepted
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 
-# A slope is flat if it is not surely above its bound: twice its standard error is taken off before they are compared.
+# A slope fails only if it exceeds its bound by more than twice its standard error.
 # A federation remembers every round and who contributed, so memory is counted against contributions.
 MEMORY_KIB_A_CONTRIBUTION = 4.0
-HANDLES_A_HOUR = 20.0  # troubles come by the thousand an hour: a leak of one a trouble is far above
+HANDLES_A_HOUR = 20.0  # with over 1,000 faults per hour, a leak of one per fault is far above this
 THREADS_A_HOUR = 20.0
 FILES_A_HOUR = 20.0
-WARM_UP_SECONDS = 30.0  # of every life of the coordinator, before its samples count
+WARM_UP_SECONDS = 30.0  # samples are ignored for this long after each coordinator start
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One look at coordinator and state folder."""
+    """One sample of the coordinator's resource usage and its state folder."""
 
     at_seconds: float  # since the soak began
     life: int  # counts the coordinator's starts
-    life_seconds: float  # since the last of them
+    life_seconds: float  # since the last start
     rounds: int
     usage: Usage
     disk_bytes: int  # of the whole state folder
-    journal_bytes: int  # of it, the journal with its log
+    journal_bytes: int  # the journal including its write-ahead log
     blobs: int  # files beside the journal
 
 
 @dataclass(frozen=True)
 class Promises:
-    """The acknowledgements against the journal."""
+    """The result of comparing the acknowledged updates with the journal."""
 
     acknowledged: int
     missing: int
@@ -49,7 +49,7 @@ class Promises:
 
 
 def sample_disk(state: Path) -> tuple[int, int, int]:
-    """Bytes of the state folder, bytes of the journal in it, and the number of other files."""
+    """Return the size of the state folder, the size of its journal, and the number of other files."""
     total = journal = files = 0
     for path in state.rglob("*"):
         try:
@@ -67,7 +67,7 @@ def sample_disk(state: Path) -> tuple[int, int, int]:
 
 
 def check_promises(journal_file: Path, federation: str, acknowledged: set[Key]) -> Promises:
-    """Reads the whole journal. The coordinator must have ended."""
+    """Compare the acknowledgments with the whole journal. The coordinator must have exited."""
     journal = SqlJournal(f"sqlite:///{journal_file}")
     found: Counter[Key] = Counter()
     number = attempt = entries = 0
@@ -90,19 +90,19 @@ def check_promises(journal_file: Path, federation: str, acknowledged: set[Key]) 
 
 @dataclass(frozen=True)
 class Slope:
-    """A straight line's rise, and how well it is known."""
+    """The slope of a fitted line, with its standard error."""
 
     rise: float
     error: float  # standard error
 
     @property
     def least(self) -> float:
-        """What it surely is at least; 0 if it may be nothing."""
+        """The lower confidence bound of the slope, or 0 if that is negative."""
         return max(0.0, self.rise - 2 * self.error)
 
 
 def slope(samples: Sequence[Sample], x: Callable[[Sample], float], y: Callable[[Sample], float]) -> Slope:
-    """Least squares with one slope for all lives of the coordinator and an intercept for each."""
+    """Fit a line by least squares, with a shared slope and one intercept per coordinator start."""
     across: list[float] = []
     up: list[float] = []
     lives = 0
@@ -124,10 +124,10 @@ def slope(samples: Sequence[Sample], x: Callable[[Sample], float], y: Callable[[
 def figures_of(
     part: str, samples: Sequence[Sample], promises: Promises, start_seconds: Sequence[float]
 ) -> list[Figure]:
-    """Slopes with their bounds, promises, and what grows by design without one."""
+    """Report the slopes with their bounds, the journal check, and the quantities that grow by design."""
     last, figure = samples[-1], partial(once, part)
     contributions = promises.acknowledged / max(1, last.rounds)  # a round
-    # What outlives the process is one line over all lives.
+    # Quantities on disk survive restarts, so a single line is fitted to them.
     one_life = [replace(sample, life=0, life_seconds=sample.at_seconds) for sample in samples]
     memory = slope(samples, lambda s: s.rounds * contributions, lambda s: s.usage.anonymous_bytes / 1024)
     found = []
@@ -156,7 +156,7 @@ def figures_of(
 
 
 def draw(samples: Sequence[Sample], file: Path) -> None:
-    """The samples over time as a picture. Raises ImportError without matplotlib."""
+    """Plot the samples over time. Raises ImportError without matplotlib."""
     from matplotlib.figure import Figure as Canvas  # noqa: PLC0415 - everything else works without it
 
     series: dict[str, Callable[[Sample], float]] = {

@@ -1,4 +1,4 @@
-"""The workers of a soak: noise instead of training, tireless, and with the troubles that real ones have."""
+"""The simulated workers of the soak test. They send noise instead of training, and faults can be injected into them."""
 
 import asyncio
 from collections import Counter
@@ -26,7 +26,7 @@ Key = tuple[int, int, str, str]  # round, attempt, client id, digest
 
 @dataclass
 class Answers:
-    """What the coordinator has answered to all workers, and what it had to bear."""
+    """The coordinator's responses to all workers, and the counts of the injected faults."""
 
     acknowledged: set[Key] = field(default_factory=set)
     evaluations: int = 0
@@ -35,25 +35,25 @@ class Answers:
 
 
 class TirelessWorker:
-    """One worker process played by a task: `start`, `kill`, `start` again."""
+    """An asyncio task that simulates a worker process. It can be killed and started again."""
 
     def __init__(self, address: str, number: int, folder: Path, answers: Answers) -> None:
         self.client_id = f"worker-{number:02}"
         self.breaks_off_next = False  # the next upload ends in the middle
         self.spoils_next = False  # the next update holds a number that is not finite
-        self.may_work = asyncio.Event()  # cleared: it stalls, and says and does nothing more
+        self.may_work = asyncio.Event()  # while this is cleared, the worker stalls
         self.may_work.set()
         self._identity = (address, self.client_id, RANKS[number % len(RANKS)], folder / self.client_id)
         self._tally = answers
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begins to work, as a process that has just started; two with one identity would shut each other out."""
+        """Start like a new worker process. Two running instances with the same identity would displace each other."""
         if self._running is None or self._running.done():
             self._running = asyncio.create_task(self._run())
 
     async def kill(self) -> None:
-        """Ends at once and tells nobody."""
+        """Stop immediately without notifying the coordinator."""
         if self._running is not None:
             self._running.cancel()
             await asyncio.wait({self._running})
@@ -71,7 +71,7 @@ class TirelessWorker:
                     await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _work(self, client: StandIn) -> None:
-        """Until a call fails for another reason than that the task is over."""
+        """Process tasks until a call fails for a reason other than an expired task."""
         while True:
             await self.may_work.wait()
             for task in (await client.poll_task(_POLL_SECONDS)).tasks:

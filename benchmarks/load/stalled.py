@@ -1,8 +1,8 @@
-"""Uploads that send one chunk and then nothing, and a status call meanwhile. `python -m benchmarks.load.stalled`
+"""Measure stalled uploads and the latency of status calls meanwhile: `python -m benchmarks.load.stalled`.
 
-Twice: with the limits as they come, where the surplus must be refused at once with "too_busy", and with room for all,
-where every stream keeps its place. Every client has a connection of its own. The coordinator takes a place back after
-CHUNK_WAIT_SECONDS (60 s) of silence; the second turn waits for that, too, and counts who is told so.
+Each client opens its own connection, sends one chunk and then stops. The test runs twice. With the default limits, the
+excess uploads must be rejected immediately with "too_busy". With limits that admit all uploads, every stream keeps its
+slot until the coordinator releases it after CHUNK_WAIT_SECONDS (60 s). The second run counts these timeouts.
 """
 
 import argparse
@@ -35,7 +35,7 @@ from raflora.coordinator.incoming.intake import CHUNK_WAIT_SECONDS
 from raflora.worker.messages import Task
 
 STATUS_MS = 100.0
-SPEC, RANK = layers_of(1, 8192), 32  # 2 MiB a client: two chunks, of which one comes
+SPEC, RANK = layers_of(1, 8192), 32  # 2 MiB per client: two chunks, of which one is sent
 _BEFORE_SECONDS = 2.0  # of status calls before anybody stalls
 _WATCH_SECONDS = 20.0  # of status calls while all are stalled
 _GRACE_SECONDS = 30.0  # beyond CHUNK_WAIT_SECONDS
@@ -43,20 +43,20 @@ _GRACE_SECONDS = 30.0  # beyond CHUNK_WAIT_SECONDS
 
 @dataclass(frozen=True)
 class Stall:
-    """What became of one client's upload."""
+    """The outcome of one client's upload."""
 
     client: StandIn
-    seconds: float  # until it had its place, or was refused
+    seconds: float  # until the upload got a slot or was rejected
     refusal: str = ""
     call: "Stream | None" = None  # if it was not refused
 
     async def end(self) -> str:
-        """The reason for which the coordinator ends it."""
+        """Wait for the coordinator to abort the upload, and return the reason."""
         return await self.client.end_of(self.call) if self.call else self.refusal
 
 
 async def measure(folder: Path, num_streams: int) -> BenchReport:
-    """Both turns, in an empty folder."""
+    """Run both variants in an empty folder."""
     payload = write_zeros(folder / "update", Layout(SPEC, RANK), 0)
     as_it_comes = await _play(folder / "with-limits", num_streams, payload)
     with_room = await _play(folder / "with-room", num_streams, payload, has_room=True)
@@ -64,7 +64,7 @@ async def measure(folder: Path, num_streams: int) -> BenchReport:
 
 
 async def _play(folder: Path, num_streams: int, payload: Payload, *, has_room: bool = False) -> list[Figure]:
-    """One coordinator with its stalled streams."""
+    """Run one coordinator with its stalled streams."""
     part = f"{num_streams} uploads that stall, {'with room for all' if has_room else 'as it comes'}"
     server = {"max_uploads": num_streams + num_streams // 10} if has_room else {}
     with Coordinator(folder, {"server": server, **settings_of(RANK, num_streams)}) as coordinator:
@@ -80,7 +80,7 @@ async def _play(folder: Path, num_streams: int, payload: Payload, *, has_room: b
             async with observer.looking() as looks:
                 await asyncio.sleep(_WATCH_SECONDS)
             during = usage_of(coordinator.pid)
-            # A place can be lost between the announcement and the stream; who lost it learns so from the stream.
+            # A slot can be lost between the announcement and the stream. The stream then reports the rejection.
             kept = [stall for stall in stalls if stall.call and not stall.call.done()]
             refused = Counter([await stall.end() for stall in stalls if stall not in kept])
             taken_back = await _ends(kept) if has_room else Counter()
@@ -116,7 +116,7 @@ async def _stall(client: StandIn, task: Task, payload: Payload) -> Stall:
 
 
 async def _ends(stalls: list[Stall]) -> Counter[str]:
-    """Why those were ended that were ended in time."""
+    """Return the abort reasons of the uploads that were aborted in time."""
     waiting = [asyncio.create_task(stall.end()) for stall in stalls]
     done, silent = await asyncio.wait(waiting, timeout=CHUNK_WAIT_SECONDS + _GRACE_SECONDS)
     for task in silent:
@@ -126,5 +126,5 @@ async def _ends(stalls: list[Stall]) -> Counter[str]:
 
 if __name__ == "__main__":
     options = argparse.ArgumentParser(prog="python -m benchmarks.load.stalled", description=__doc__.splitlines()[0])
-    options.add_argument("--streams", type=int, default=1000, help="that stall (1000)")
+    options.add_argument("--streams", type=int, default=1000, help="number of stalled uploads (default: 1000)")
     command(options, lambda folder, given: measure(folder, given.streams))

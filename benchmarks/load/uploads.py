@@ -1,9 +1,9 @@
-"""Many large uploads at once: how far the coordinator's memory grows. `python -m benchmarks.load.uploads`
+"""Measure the coordinator's memory growth during large concurrent uploads: `python -m benchmarks.load.uploads`.
 
-The coordinator is founded, every client fetches its task, and then the coordinator is started anew, so that what is
-counted begins with a fresh process. All clients send at once (each on a connection of its own), then all submit at
-once; what is counted includes the digest and the inspection of every update, and not the aggregation: one more
-client owes its update until the end, so the round stays open. Files need about (clients + 3) x megabytes of disk.
+The federation is initialized and every client fetches its task. The coordinator is then restarted, so that the
+measurement starts with a fresh process. All clients upload concurrently on separate connections, and then all submit.
+The measurement includes hashing and validating every update. It excludes aggregation, because one more client never
+submits and the round stays open. The test needs about (clients + 3) x megabytes of disk space.
 """
 
 import argparse
@@ -37,23 +37,23 @@ RANK, SIDE = 64, 4096
 
 
 def spec_of(megabytes: float, number_bytes: int = 4) -> AdapterSpec:
-    """As many layers as make an update of about so many million bytes."""
+    """Return a spec with enough layers for an update of about this many megabytes."""
     return layers_of(max(1, layers_for(megabytes, SIDE, RANK, number_bytes)), SIDE)
 
 
 @dataclass(frozen=True)
 class Senders:
-    """Clients that hold a task and an update each, and a coordinator that has just been started."""
+    """Clients that each hold a task and an update, and a freshly restarted coordinator."""
 
     coordinator: Coordinator
     clients: Sequence[StandIn]
     tasks: Sequence[Task]
     payloads: Sequence[Payload]
-    founding_bytes: int  # by which making adapter and slice made the coordinator grow before
+    founding_bytes: int  # the coordinator's memory growth during initialization
 
     @property
     def each(self) -> tuple[Sequence[StandIn], Sequence[Task], Sequence[Payload]]:
-        """Who sends what."""
+        """The clients and their uploads."""
         return self.clients, self.tasks, self.payloads
 
 
@@ -61,7 +61,7 @@ class Senders:
 async def ready_to_send(
     folder: Path, num_clients: int, megabytes: int, program: Sequence[str] = ()
 ) -> AsyncIterator[Senders]:
-    """In an empty folder; `program` as for Coordinator."""
+    """Prepare the senders in an empty folder. `program` is passed to Coordinator."""
     spec = spec_of(megabytes)
     payloads = [write_zeros(folder / f"update-{i}", Layout(spec, RANK), i) for i in range(num_clients)]
     with Coordinator(folder / "coordinator", settings_of(RANK, num_clients + 1), program) as coordinator:
@@ -79,7 +79,7 @@ async def ready_to_send(
 
 
 async def measure(folder: Path, num_clients: int, megabytes: int) -> BenchReport:
-    """The whole test in an empty folder."""
+    """Run the test in an empty folder."""
     async with ready_to_send(folder, num_clients, megabytes) as ready, observing(ready.coordinator.address) as observer:
         await observer.look()
         pid, before = ready.coordinator.pid, usage_of(ready.coordinator.pid)
@@ -113,7 +113,7 @@ async def measure(folder: Path, num_clients: int, megabytes: int) -> BenchReport
 
 if __name__ == "__main__":
     options = argparse.ArgumentParser(prog="python -m benchmarks.load.uploads", description=__doc__.splitlines()[0])
-    options.add_argument("--clients", type=int, default=8, help="uploads at once (8)")
-    options.add_argument("--megabytes", type=int, default=500, help="of each (500)")
-    options.add_argument("--folder", type=Path, help="where the files go for the time being (the system's)")
+    options.add_argument("--clients", type=int, default=8, help="number of concurrent uploads (default: 8)")
+    options.add_argument("--megabytes", type=int, default=500, help="size of each upload (default: 500)")
+    options.add_argument("--folder", type=Path, help="folder for temporary files (default: the system's)")
     command(options, lambda folder, given: measure(folder, given.clients, given.megabytes))

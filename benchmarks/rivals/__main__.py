@@ -1,4 +1,4 @@
-"""Makes the environment of the rivals, if it is not there: `python -m benchmarks.rivals`, `make bench-rivals`."""
+"""Create .venv-rivals if it does not exist: `python -m benchmarks.rivals` or `make bench-rivals`."""
 
 import sys
 

@@ -1,8 +1,8 @@
-"""The rivals' own aggregation functions, one call an order: `python aggregators.py FACTORS.npz`.
+"""Time the aggregation functions of other packages, one call per request: `python aggregators.py FACTORS.npz`.
 
-It runs in the rivals' environment and imports nothing of ours. Every line of its input names a contender; the answer is
-what one call of it took: wall and CPU seconds. Inputs are in memory and in the form that the contender takes.
-Averages of factors need factors of one shape, so theirs are padded with zeros to the largest rank before they count.
+The script runs in .venv-rivals and does not import raflora. Each input line names a function, and the reply holds the
+wall time and CPU time of one call. The inputs are already in memory in the form that the function expects. Functions
+that average factors need equal shapes, so the factors are zero-padded to the largest rank before timing.
 """
 
 import json
@@ -20,14 +20,14 @@ Call = Callable[[], object]
 
 @dataclass(frozen=True)
 class Cohort:
-    """One module of every client."""
+    """Every client's factors for one module."""
 
     lora_A: list[NDArray[np.float32]]
     lora_B: list[NDArray[np.float32]]
     num_examples: list[int]
 
     def padded(self) -> "Cohort":
-        """All of the largest rank."""
+        """Return the factors, zero-padded to the largest rank."""
         rank = max(len(A) for A in self.lora_A)
         return Cohort(
             [np.pad(A, ((0, rank - len(A)), (0, 0))) for A in self.lora_A],
@@ -37,7 +37,7 @@ class Cohort:
 
 
 def read(path: Path) -> Cohort:
-    """From the file that both sides read."""
+    """Read the cohort from the file that both sides use."""
     with np.load(path) as content:
         num_examples = [int(n) for n in content["num_examples"]]
         clients = range(len(num_examples))
@@ -45,7 +45,7 @@ def read(path: Path) -> Cohort:
 
 
 def chorus_fedex(cohort: Cohort) -> Call:
-    """chorus-fl: every client's product added up, one full SVD. Exact."""
+    """chorus-fl: the sum of all clients' products, followed by a full SVD. The result is exact."""
     import torch  # noqa: PLC0415
     from chorus.server.aggregation import FedExLoRA  # noqa: PLC0415
 
@@ -59,7 +59,7 @@ def chorus_fedex(cohort: Cohort) -> Call:
 
 
 def nvflare_accumulator(cohort: Cohort) -> Call:
-    """NVIDIA FLARE: factors added up as they come. Inexact: the mean of products is not the product of means."""
+    """NVIDIA FLARE: a running sum of the factors. The product of the means is not the mean of the products."""
     from nvflare.app_common.aggregators.weighted_aggregation_helper import WeightedAggregationHelper  # noqa: PLC0415
 
     padded = cohort.padded()
@@ -74,7 +74,7 @@ def nvflare_accumulator(cohort: Cohort) -> Call:
 
 
 def flower_aggregate(cohort: Cohort) -> Call:
-    """Flower: FedAvg of arrays in memory. Inexact, as above."""
+    """Flower: FedAvg of in-memory arrays, which averages the factors separately."""
     from flwr.server.strategy.aggregate import aggregate  # noqa: PLC0415
 
     padded = cohort.padded()
@@ -83,7 +83,7 @@ def flower_aggregate(cohort: Cohort) -> Call:
 
 
 def flower_aggregate_inplace(cohort: Cohort) -> Call:
-    """Flower: FedAvg of arrays as they came over the wire, decoded as they are added. Inexact, as above."""
+    """Flower: FedAvg of serialized arrays, which decodes the factors and averages them separately."""
     from flwr.common import Code, FitRes, Status, ndarrays_to_parameters  # noqa: PLC0415
     from flwr.server.strategy.aggregate import aggregate_inplace  # noqa: PLC0415
 
@@ -105,7 +105,7 @@ CONTENDERS: dict[str, Callable[[Cohort], Call]] = {
 
 
 def main() -> None:
-    """One turn a line."""
+    """Time one call per input line."""
     cohort = read(Path(sys.argv[1]))
     calls: dict[str, Call] = {}
     for line in sys.stdin:

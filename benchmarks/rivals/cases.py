@@ -1,4 +1,4 @@
-"""Our aggregation of one module beside that of packages that others ship, on the same factors and in turn."""
+"""Compare raFLoRA's aggregation of one module with that of other packages, alternately and on the same factors."""
 
 import tempfile
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ _INEXACT = (
 
 @dataclass(frozen=True)
 class Rival:
-    """One function of one package."""
+    """An aggregation function of another package."""
 
     contender: str  # as aggregators.py names it
     label: str
@@ -44,7 +44,7 @@ RIVALS = (
 
 
 def _compare(shape: CohortShape, say: Say, repetitions: int) -> list[Figure]:
-    """One figure a rival."""
+    """Measure one figure per package."""
     rivals, cohort, found = prepare(say), cohort_of(shape), []
     for rival in RIVALS:
         name = f"{rival.label}, {shape.out_features}x{shape.in_features}, {shape.clients} clients"
@@ -60,7 +60,7 @@ def _compare(shape: CohortShape, say: Say, repetitions: int) -> list[Figure]:
 
 
 def _ratio(rivals: Rivals, rival: Rival, cohort: Cohort, repetitions: int) -> Median:
-    """Theirs over ours, in turn. Raises ProgramFailed."""
+    """Return the ratio of the package's CPU time to raFLoRA's. Raises ProgramFailed."""
     with tempfile.TemporaryDirectory(prefix="raflora-rivals-") as folder:
         file = Path(folder) / "factors.npz"
         _write(cohort, file)

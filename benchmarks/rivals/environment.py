@@ -1,6 +1,6 @@
-"""The environment in which the rivals are installed: apart from ours, because their requirements contradict ours.
+"""A separate virtual environment for the compared packages, whose requirements conflict with raFLoRA's.
 
-It is made from `requirements.txt` the first time. What cannot be installed is named, and measured is what can.
+The environment is created from `requirements.txt` on first use. Packages that fail to install are reported and skipped.
 """
 
 import subprocess
@@ -13,36 +13,36 @@ _HERE = Path(__file__).parent
 REQUIREMENTS = _HERE / "requirements.txt"
 FOLDER = _HERE.parent.parent / ".venv-rivals"
 _SECONDS = 1800.0
-_INSTALLED = "installed.txt"  # what was asked for when it was made
+_INSTALLED = "installed.txt"  # the requirements that the environment was created from
 
-# What each is imported as; all are needed for something.
+# The import name of each required package.
 PACKAGES = {"flwr": "flwr", "nvflare": "nvflare", "chorus-fl": "chorus", "torch": "torch", "ray": "ray", "pfl": "pfl"}
 
 
 @dataclass(frozen=True)
 class Rivals:
-    """What is installed where."""
+    """The location of the environment and the packages installed in it."""
 
     folder: Path
     versions: dict[str, str]  # by package; those that are missing are not in it
-    complaints: tuple[str, ...] = ()  # why
+    complaints: tuple[str, ...] = ()  # the reasons for missing packages
 
     @property
     def programs(self) -> Path:
-        """The folder of the commands."""
+        """The folder of the environment's executables."""
         return self.folder / "bin"
 
     @property
     def python(self) -> Path:
-        """The interpreter."""
+        """The environment's Python interpreter."""
         return self.program("python")
 
     def program(self, name: str) -> Path:
-        """A command."""
+        """Return the path of an executable."""
         return self.programs / name
 
     def why_not(self, *packages: str) -> str:
-        """Why something that needs these packages cannot run; empty if it can."""
+        """Return the reason why these packages are unavailable, or an empty string if all are installed."""
         absent = [package for package in packages if package not in self.versions]
         return f"{', '.join(absent)} could not be installed: {'; '.join(self.complaints)}" if absent else ""
 
@@ -54,7 +54,7 @@ def requirements() -> dict[str, str]:
 
 
 def prepare(say: Callable[[str], None], folder: Path = FOLDER) -> Rivals:
-    """The environment, made if it is missing or was made for other pins; `say` is told what takes long."""
+    """Return the environment, and create it if it is missing or its pins changed. `say` reports slow steps."""
     mark, wanted = folder / _INSTALLED, REQUIREMENTS.read_text(encoding="utf-8")
     complaints: list[str] = []
     if not mark.exists() or mark.read_text(encoding="utf-8") != wanted:
@@ -66,7 +66,7 @@ def prepare(say: Callable[[str], None], folder: Path = FOLDER) -> Rivals:
 
 
 def _install(folder: Path, say: Callable[[str], None]) -> list[str]:
-    """What could not be installed. One after the other: one that fails must not take the others along."""
+    """Install the packages one by one, so that a failure affects only one, and return the failures."""
     if complaint := _run((sys.executable, "-m", "venv", str(folder))):
         return [complaint]
     complaints = []
@@ -79,7 +79,7 @@ def _install(folder: Path, say: Callable[[str], None]) -> list[str]:
 
 
 def _run(command: tuple[str, ...]) -> str:
-    """The last line of what it complained about; empty if it went well."""
+    """Run a command and return the last line of its error output, or an empty string on success."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_SECONDS, check=False)
     except subprocess.TimeoutExpired:
@@ -89,7 +89,7 @@ def _run(command: tuple[str, ...]) -> str:
 
 
 def _versions(folder: Path) -> dict[str, str]:
-    """Of the wanted packages that are there."""
+    """Return the versions of the required packages that are installed."""
     python = folder / "bin" / "python"
     if not python.exists():
         return {}

@@ -1,8 +1,8 @@
-"""Flower's round: its own SuperLink, SuperNodes and `flwr run`, with a ServerApp that takes orders over a socket.
+"""A Flower deployment for timing rounds: a SuperLink, SuperNodes, and a ServerApp that takes requests over a socket.
 
-Settings are Flower's defaults, but for telemetry and the installation of an app's dependencies, which are off. How long
-it waits between looks is fixed in its code (3 s for replies, 3 s for messages at the SuperNode, 0.5 s for the end of an
-app), but for the 1 s between looks for tasks, which FLWR_SUPEREXEC_TASK_POLL_INTERVAL sets.
+All settings are Flower's defaults, except that telemetry and the installation of app dependencies are disabled.
+Flower's polling intervals are fixed in its code: 3 s for replies, 3 s for messages at the SuperNode and 0.5 s for the
+end of an app. Only the 1 s interval for tasks is configurable, through FLWR_SUPEREXEC_TASK_POLL_INTERVAL.
 """
 
 import json
@@ -29,26 +29,26 @@ _LOOK_SECONDS = 0.2
 
 @dataclass
 class FlowerRounds:
-    """A run that waits for the next order."""
+    """A running Flower app that performs one round per request."""
 
     programs: list[Program]
     orders: TextIO
 
     def turn(self, size_bytes: int) -> Turn:
-        """From the call of send_and_receive to its end. Raises ProgramFailed."""
+        """Time one call of send_and_receive. Raises ProgramFailed."""
         before = self._cpu_seconds()
         print(size_bytes, file=self.orders, flush=True)
         played = _heard(self.orders)
         return Turn(played["wall_seconds"], self._cpu_seconds() - before)
 
     def _cpu_seconds(self) -> float:
-        """Of SuperLink and SuperNodes with all that they start: the apps run in processes of theirs."""
+        """Return the CPU time of the SuperLink, the SuperNodes and their children, in which the apps run."""
         return sum(tree_cpu_seconds(program.pid) for program in self.programs)
 
 
 @contextmanager
 def flower_rounds(rivals: Rivals, folder: Path, num_workers: int) -> Generator[FlowerRounds]:
-    """All processes, in an empty folder. Raises ProgramFailed."""
+    """Start all Flower processes in an empty folder. Raises ProgramFailed."""
     with ExitStack() as stack:
         waiting = stack.enter_context(socket.socket(socket.AF_UNIX))
         waiting.bind(str(folder / "orders"))
@@ -67,7 +67,7 @@ def flower_rounds(rivals: Rivals, folder: Path, num_workers: int) -> Generator[F
 def flower_machines(
     rivals: Rivals, folder: Path, nodes: Sequence[Sequence[str]]
 ) -> Generator[tuple[list[Program], dict[str, str]]]:
-    """A SuperLink, and a SuperNode for each of `nodes`, its own arguments; with them the environment for `flwr`."""
+    """Start a SuperLink and one SuperNode per argument list in `nodes`, and provide the environment for `flwr`."""
     port, *node_ports = _free_ports(len(nodes) + 1)
     environment = _environment(rivals, folder, port)
     with ExitStack() as stack:
@@ -110,7 +110,7 @@ def _wait_until_open(port: int, program: Program) -> None:
 
 
 def submit(rivals: Rivals, folder: Path, environment: dict[str, str], app: tuple[str, str], *options: str) -> str:
-    """What `flwr run` says of an app, given as its folder and its settings. Raises ProgramFailed."""
+    """Submit an app folder and its settings with `flwr run`, and return the output. Raises ProgramFailed."""
     where, config = app
     command = (str(rivals.program("flwr")), "run", where, "here", "--run-config", config, *options)
     try:

@@ -1,10 +1,11 @@
-"""Rounds of two workers, ours and Flower's in turn; rounds of a hundred workers, and a thousand that wait.
+"""Round latency: two workers compared with Flower, 100 workers, and 1,000 idle workers.
 
-Ours: a coordinator process and workers without a model that speak through the worker's own client. In an empty round a
-task goes out, a result comes back and is durable, and the next task goes out. In every other one slices are fetched and
-checked, updates are hashed, sent, durable, inspected and merged, the next adapter is published and the next round is
-open. Flower's: SuperLink, two SuperNodes, and what send_and_receive takes inside a ServerApp whose ClientApp answers
-with as many numbers as it was sent; nothing is averaged there and nothing is on disk.
+raFLoRA runs a coordinator process and simulated workers that use the real gRPC client. In an empty round, a task goes
+out, a result comes back and is stored durably, and the next task goes out. The other rounds also download and verify
+the slices, upload, store, validate and aggregate the updates, publish the adapter and open the next round.
+
+Flower runs a SuperLink and two SuperNodes. Its time is that of send_and_receive in a ServerApp whose ClientApp replies
+with a payload of the same size. Flower neither aggregates nor writes to disk here.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ from raflora.common.lora.codec import Layout
 PART = "rounds"
 WORKERS, CROWD, IDLE_WORKERS = 2, 100, 1000
 _IDLE_SECONDS = 30.0
-_SHORT_ROUNDS = 10  # a turn, where a round takes some hundredths of a second
+_SHORT_ROUNDS = 10  # rounds per turn if a round takes only tens of milliseconds
 _KB_A_KIB = 1.024
 _OURS = "ours, all of it: durable, inspected, merged, published, the next round open"
 _OURS_EMPTY = "ours: task out, result in and durable, until every worker holds the next task"
@@ -39,34 +40,34 @@ _IDLE = f"taken once, over {_IDLE_SECONDS:g} s; every worker has a TCP connectio
 
 @dataclass(frozen=True)
 class RoundSize:
-    """A round of so many bytes each way and worker."""
+    """A round with a given payload per worker in each direction."""
 
     label: str
     megabytes: float
-    goal: Goal | None = None  # of Flower's wall time over ours
+    goal: Goal | None = None  # for the ratio of Flower's wall time to raFLoRA's
     has_no_bytes: bool = False
 
     @property
     def kind(self) -> RoundKind:
-        """Of our round."""
+        """The parameters of raFLoRA's round."""
         modules = layers_for(self.megabytes, SIDE, RANK)
         return RoundKind(WORKERS, modules, self.has_no_bytes, num_rounds=1 if modules else _SHORT_ROUNDS)
 
     @property
     def flower_bytes(self) -> int:
-        """As many as ours has; none at all in an empty round, and where ours has a tiny adapter."""
+        """Flower's payload: the same size as raFLoRA's, or zero for the empty and the smallest round."""
         modules = self.kind.num_modules
         return Layout(spec_of(modules), RANK).size_bytes if modules else 0
 
     @property
     def ours(self) -> str:
-        """What our round does, in words."""
+        """A description of raFLoRA's round."""
         return _OURS_EMPTY if self.has_no_bytes else _OURS
 
 
 SIZES = {
     "empty": RoundSize("empty round of 2 workers", 0, Goal(500, 2000), has_no_bytes=True),
-    # Flower's round beside it is its empty one, so it has no bar.
+    # This size is compared with Flower's empty round, so it has no target.
     "smallest": RoundSize("smallest real round of 2 workers", 0),
     "10mb": RoundSize("round of 2 workers, 10 MB each way", 10, Goal(50, 80)),
     "50mb": RoundSize("round of 2 workers, 50 MB each way", 50, Goal(15, 20)),
@@ -74,7 +75,7 @@ SIZES = {
 
 
 def _beside_flower(size: RoundSize, say: Say, repetitions: int) -> list[Figure]:
-    """In turn with Flower, or alone where it cannot run."""
+    """Alternate raFLoRA's and Flower's rounds. If Flower cannot run, measure only raFLoRA."""
     rivals = prepare(say)
     why = rivals.why_not("flwr")
     if not why:
@@ -99,7 +100,7 @@ def _turns(
         our_rounds(Path(folder) / "federation", size.kind) as ours,
     ):
         contenders = {"ours": ours.turn, **others}
-        return take_turns(contenders, repetitions, lambda name: say(f"{size.label}: {name} had a turn"))
+        return take_turns(contenders, repetitions, lambda name: say(f"{size.label}: {name} finished"))
 
 
 def _figures(size: RoundSize, turns: Mapping[str, list[Turn]], why: str = "") -> list[Figure]:
@@ -125,7 +126,7 @@ def _seconds(name: str, turns: list[Turn], note: str) -> list[Figure]:
 
 
 def _hundred(say: Say, repetitions: int) -> list[Figure]:
-    """So many workers that the coordinator has something to do; ours alone."""
+    """Measure raFLoRA with enough workers to load the coordinator."""
     found = []
     for has_no_bytes, name, cpu, goal in (
         (True, f"empty round of {CROWD} workers", "empty round", at_most(0.4, 0.25)),

@@ -1,6 +1,6 @@
-"""Our round: a coordinator process, and the workers in a process of their own; every submission is durable.
+"""raFLoRA's side of the round benchmark: a coordinator process and a process of workers. Every submission is durable.
 
-What travels are the factors of rank 16 of square layers of 3072, as LLaMA-3.2-3B's q_proj, or one tiny layer's.
+The updates are rank-16 factors of 3072 x 3072 layers, the shape of LLaMA-3.2-3B's q_proj, or of one tiny layer.
 """
 
 import sys
@@ -22,30 +22,30 @@ _START_SECONDS = 120.0
 
 
 def spec_of(num_modules: int) -> AdapterSpec:
-    """So many layers; none: one tiny layer, whose update has some hundred bytes."""
+    """Return a spec with this many layers. Zero gives one tiny layer with an update of a few hundred bytes."""
     return layers_of(num_modules, SIDE) if num_modules else layers_of(1, 16)
 
 
 def rank_of(num_modules: int) -> int:
-    """Of every worker and of the global adapter."""
+    """Return the rank of every worker and of the global adapter."""
     return RANK if num_modules else 2
 
 
 @dataclass(frozen=True)
 class RoundKind:
-    """What rounds are played."""
+    """The parameters of the measured rounds."""
 
     num_workers: int
     num_modules: int = 0  # of the adapter; 0: as small as an adapter can be
-    # A turn is a round of results without bytes: the evaluation that follows every training, which is not measured.
+    # Measure the evaluation, which carries no tensors, instead of the training round that precedes it.
     has_no_bytes: bool = False
-    # In a turn, of which the mean counts: a round as short as the tick in which CPU seconds are counted says little.
+    # Rounds per turn, averaged because a single round can be as short as the resolution of CPU time.
     num_rounds: int = 1
-    is_masked: bool = False  # the coordinator learns the sum of the updates alone
+    is_masked: bool = False  # use secure aggregation
 
     @property
     def settings(self) -> Settings:
-        """Of a federation that goes on from round to round as fast as its workers do."""
+        """The settings of a federation that starts each round as soon as its workers are ready."""
         rounds = {"num_rounds": 100_000, "evaluate_every": int(self.has_no_bytes)}
         masked = {"aggregation": {"method": "raflora-factors", "masked": True}} if self.is_masked else {}
         return {**settings_of(rank_of(self.num_modules), self.num_workers, **rounds), **masked}
@@ -53,14 +53,14 @@ class RoundKind:
 
 @dataclass(frozen=True)
 class RoundTurn(Turn):
-    """What a round takes, from when every worker holds a task to when every one holds the next."""
+    """The cost of a round, from the moment every worker has its task until every worker has the next one."""
 
-    coordinator_seconds: float  # CPU, of it
+    coordinator_seconds: float  # the coordinator's share of the CPU time
 
 
 @dataclass
 class OurRounds:
-    """A federation that waits for the next order."""
+    """A running federation that performs rounds on request."""
 
     kind: RoundKind
     coordinator: Coordinator
@@ -68,7 +68,7 @@ class OurRounds:
     played: int = 0
 
     def turn(self) -> RoundTurn:
-        """The mean of so many rounds."""
+        """Run the configured number of rounds and return their mean cost."""
         rounds = [vars(self._round()) for _ in range(self.kind.num_rounds)]
         return RoundTurn(**{name: fmean(each[name] for each in rounds) for name in rounds[0]})
 
@@ -85,7 +85,7 @@ class OurRounds:
 
 @contextmanager
 def our_rounds(folder: Path, kind: RoundKind, spans: Path | None = None) -> Generator[OurRounds]:
-    """Both processes, in an empty folder; with `spans` they write down there what takes how long (spans.py)."""
+    """Start both processes in an empty folder. With `spans`, they write traces there (see spans.py)."""
 
     def program(role: str) -> tuple[str, ...]:
         return ("-m", "benchmarks.rounds.spans", str(spans / role), role) if spans else ()

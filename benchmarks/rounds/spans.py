@@ -1,8 +1,8 @@
-"""A process that writes down when its named steps begin and end; only for benchmarks/rounds/timeline.py.
+"""Trace the steps of a coordinator or worker process for benchmarks/rounds/timeline.py.
 
-`python -m benchmarks.rounds.spans OUT coordinator SETTINGS` is `raflora coordinator`, and `... OUT workers ARGUMENTS`
-is benchmarks/rounds/workers.py. Each step is a function that is wrapped by its name; a line of OUT is a step's name,
-its beginning and its end, in seconds of the machine's monotonic clock, which all of its processes share.
+`python -m benchmarks.rounds.spans OUT coordinator SETTINGS` runs `raflora coordinator`, and `... OUT workers ARGUMENTS`
+runs benchmarks/rounds/workers.py. Each step is a function that is wrapped by name. Each line of OUT holds a step's
+name, start and end, in seconds of the monotonic clock that all processes on the machine share.
 """
 
 import asyncio
@@ -20,8 +20,8 @@ from typing import Any
 from benchmarks.rounds import workers
 from raflora.cli.run.coordinator import coordinator
 
-# What is looked at in each process: a name for people, the module, and the function or method in it. Of a function
-# that a module has imported it is that module's name for it which is wrapped.
+# The traced steps of each process: a label, a module, and a function or method in it. For an imported function,
+# the importing module's reference is wrapped.
 COORDINATOR = (
     ("poll answered", "raflora.coordinator.service", "CoordinatorService._claim"),
     ("slice sent", "raflora.coordinator.servicers.federation", "FederationServicer.DownloadAdapter"),
@@ -67,14 +67,14 @@ class Span:
 
 
 def spans_in(out: Path) -> list[Span]:
-    """What a process has written down; the file has its name."""
+    """Read one process's trace. The file is named after the process."""
     lines = [line.split("\t") for line in out.read_text(encoding="utf-8").splitlines()]
     return [Span(out.name, line[0], float(line[1]), float(line[2])) for line in lines if len(line) == 3]
 
 
 def watch(out: Path, steps: tuple[tuple[str, str, str], ...]) -> None:
-    """From now on these steps of this process are written down."""
-    file = out.open("w", encoding="utf-8", buffering=1)  # by lines: the process may be killed
+    """Start tracing these steps in this process."""
+    file = out.open("w", encoding="utf-8", buffering=1)  # line-buffered, because the process may be killed
 
     @contextmanager
     def noted(name: str) -> Iterator[None]:

@@ -1,8 +1,8 @@
-"""What takes how long in one round of ours: `python -m benchmarks.rounds.timeline [CASE]`.
+"""Show the timeline of one raFLoRA round: `python -m benchmarks.rounds.timeline [CASE]`.
 
-CASE is empty, smallest, 10mb or 50mb. Some rounds are played, and the last one is told step by step: when a step began,
-how long it took, in which process. Steps overlap, and one may wait for another, so they do not add up to the round;
-writing them down costs a little, too.
+CASE is empty, smallest, 10mb or 50mb. After a few rounds, the command prints the start, duration and process of each
+step in the last round. Steps overlap and can wait for each other, so their durations do not add up to the round.
+Tracing also adds a small overhead.
 """
 
 import argparse
@@ -20,7 +20,7 @@ _FSYNC = "fsync"
 
 
 def timeline(case: str, turns: int = _TURNS) -> list[Span]:
-    """The steps of the last round, in the order in which they began, the round itself first."""
+    """Return the last round's span, followed by its steps in order of their start."""
     with tempfile.TemporaryDirectory(prefix="raflora-timeline-") as folder:
         with our_rounds(Path(folder) / "federation", SIZES[case].kind, spans=Path(folder)) as ours:
             for _ in range(turns):
@@ -32,7 +32,7 @@ def timeline(case: str, turns: int = _TURNS) -> list[Span]:
 
 
 def show(spans: Sequence[Span]) -> str:
-    """A text: a line a step, with a bar where it stands in the round; how often and how long fsync was called."""
+    """Render one line with a bar per step, and the number and duration of the fsync calls."""
     whole = spans[0]
     scale = _BAR_CHARS / (whole.ended - whole.begun)
     told = []
@@ -46,7 +46,7 @@ def show(spans: Sequence[Span]) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Plays and tells."""
+    """Run the rounds and print the timeline."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.rounds.timeline", description=__doc__)
     parser.add_argument("case", nargs="?", choices=list(SIZES), default="10mb")
     print(show(timeline(parser.parse_args(arguments).case)))

@@ -1,10 +1,9 @@
-"""Workers without a model in a process of their own, round after round, one round an order.
+"""A process of simulated workers that performs one round per request.
 
-`python -m benchmarks.rounds.workers ADDRESS FOLDER WORKERS MODULES` answers every line of its input with one of JSON:
-`prepare SEED` writes the updates that training would have left on disk, `round` plays one round: slice fetched, checked
-and on disk, update hashed, sent and submitted, and then a poll until the next round's task is there, which it is once
-the round before is merged and published. Of an evaluation nothing but the round itself is left: the result is
-submitted, and the next task polled.
+`python -m benchmarks.rounds.workers ADDRESS FOLDER WORKERS MODULES` replies to each input line with one line of JSON.
+`prepare SEED` writes the updates that training would have left on disk. `round` downloads, verifies and stores the
+slice, then hashes, uploads and submits the update, and then polls until the round is published and the next task
+arrives. For an evaluation task, the workers only submit a result and poll for the next task.
 """
 
 import asyncio
@@ -30,7 +29,7 @@ from raflora.worker.secure_aggregation.vector import KeptTraining
 
 @dataclass
 class Player:
-    """A worker that holds a task."""
+    """A simulated worker with its current task."""
 
     worker: StandIn
     spec: AdapterSpec
@@ -38,11 +37,11 @@ class Player:
 
     @property
     def update(self) -> Path:
-        """What it has trained."""
+        """The worker's prepared update."""
         return self.worker.home / "update.safetensors"
 
     async def play(self) -> None:
-        """From the task at hand to the next one."""
+        """Complete the current task and wait for the next one."""
         played = self.task.round
         while self.task.masked is not None and self.task.round == played:
             await self._take_step(self.task.masked)
@@ -57,7 +56,7 @@ class Player:
         self.task = await self.worker.next_task()
 
     async def _take_step(self, asked: MaskedTask) -> None:
-        """A step of a masked round, as a worker takes it."""
+        """Perform one step of secure aggregation, as a worker does."""
         part = Part(self.worker.home, self.worker.client_id, None, SitePolicy(), self.task, asked)
         if asked.step is MaskedStep.MASK:
             layout = Layout(self.spec, self.task.lora_rank)
@@ -78,7 +77,7 @@ class Player:
 
 
 async def serve(address: str, folder: Path, num_workers: int, num_modules: int) -> None:
-    """Until the input ends."""
+    """Serve requests until the input ends."""
     spec, names = spec_of(num_modules), [f"worker-{i:04}" for i in range(num_workers)]
     workers = [StandIn(address, name, rank_of(num_modules), folder / name) for name in names]
     tasks = await first_tasks(workers, spec)
@@ -86,7 +85,7 @@ async def serve(address: str, folder: Path, num_workers: int, num_modules: int) 
     _answer(ready=True)
     while order := (await asyncio.to_thread(sys.stdin.readline)).split():
         if order[0] == "prepare":
-            for i, player in enumerate(players):  # other numbers for another seed, so nothing is known from before
+            for i, player in enumerate(players):  # each seed gives new values, so no upload is deduplicated
                 write_noise(player.update, Layout(spec, player.task.lora_rank), int(order[1]) * num_workers + i)
             _answer(ready=True)
         else:
@@ -98,7 +97,7 @@ async def serve(address: str, folder: Path, num_workers: int, num_modules: int) 
 
 
 async def play_all(players: list[Player]) -> None:
-    """One round."""
+    """Run one round with all workers."""
     await asyncio.gather(*(player.play() for player in players))
 
 
@@ -107,8 +106,8 @@ def _answer(**values: float) -> None:
 
 
 def main(address: str, folder: str, num_workers: str, num_modules: str) -> None:
-    """What the process does."""
-    # What a worker says to people must not stand among the answers.
+    """Run the worker process."""
+    # The worker's messages must not mix with the JSON replies.
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     keep_memory_flat()
     asyncio.run(serve(address, Path(folder), int(num_workers), int(num_modules)))

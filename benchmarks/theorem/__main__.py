@@ -1,11 +1,12 @@
-"""Theorem 4.4 against the product's own aggregation: where it holds to rounding, and where it overstates.
+"""Check Theorem 4.4 with the real aggregation code: where it holds up to rounding, and where it overstates collapse.
 
 `python -m benchmarks.theorem --format markdown --figure docs/images/theorem.png`
 
-The theorem: under a rank-agnostic average 1 - rho(t) <= C gamma^t, with rho the energy share within the smallest rank.
-Three parts: clients that train as it assumes, all of them or a draw of them in a round; clients that add signal by a
-known rule; clients that descend a gradient. Each table has what theory says beside what was measured, and its spread
-where there is chance. Ranks are the paper's, 8 to 64. About a minute and a half on one core.
+The theorem states that a rank-agnostic average gives 1 - rho(t) <= C gamma^t, where rho is the share of the energy
+within the smallest rank. The check has three parts: clients that follow the theorem's assumptions, with full or sampled
+participation; clients that add signal by a known rule; and clients that run gradient descent. Each table shows the
+predicted and the measured values, with the spread of random quantities. The ranks are the paper's, 8 to 64. The command
+takes about 90 seconds on one CPU core.
 """
 
 import argparse
@@ -50,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def measure(seeds: int) -> Findings:
-    """Everything; `seeds` are the regressions'."""
+    """Run all experiments. `seeds` is the number of seeds for the regressions."""
     with CONSOLE.status("all clients take part"):
         cases = full_participation()
     with CONSOLE.status("10 of 100 clients are drawn"):
@@ -62,7 +63,7 @@ def measure(seeds: int) -> Findings:
 
 
 def markdown(table: Table) -> str:
-    """The table for a page."""
+    """Render a table as Markdown."""
     return f"**{table.title}.** {table.note}.\n\n{markdown_table(table.columns, _rows(table))}"
 
 
@@ -88,8 +89,8 @@ def _parser() -> argparse.ArgumentParser:
     summary = (__doc__ or "").splitlines()[0]
     parser = argparse.ArgumentParser(prog="python -m benchmarks.theorem", description=summary)
     parser.add_argument("--format", choices=("table", "markdown", "json"), default="table")
-    parser.add_argument("--figure", type=Path, help="a picture to write, .png or .svg")
-    parser.add_argument("--seeds", type=int, default=5, help="of the regressions (5)")
+    parser.add_argument("--figure", type=Path, help="write a plot, as .png or .svg")
+    parser.add_argument("--seeds", type=int, default=5, help="seeds per regression (default: 5)")
     return parser
 
 

@@ -1,7 +1,7 @@
-"""Theorem 4.4's algebra, and federations that train as it assumes, run through the product's own aggregation.
+"""The algebra of Theorem 4.4, and federations that follow its assumptions and use the real aggregation code.
 
-A client keeps the singular directions that it was sent and changes their singular values by a rule (`Training`).
-q is the weight share of the clients that own a rank index; docs/method.md derives the rest. Nothing here prints.
+A client keeps the singular directions that it received and changes their singular values by a rule (`Training`). q is
+the weight share of the clients that own a rank index (see docs/explanation/method.md). Nothing here prints.
 """
 
 from collections.abc import Callable, Sequence
@@ -117,7 +117,7 @@ def play(
 ) -> Matrix:
     """The adapter's energies before the first and after every round, [rounds + 1, rank].
 
-    With `zero`, an index that nobody of a round owns is erased before the round: the alternative to carrying it.
+    With `zero`, an index without an owner in a round is erased before that round instead of being carried over.
     """
     adapter, energies = start, [energies_of(start)]
     for clients in cohorts:
@@ -144,7 +144,7 @@ def train(adapter: Adapter, rank: int, training: Training) -> Adapter:
 
 
 def draw_cohorts(seed: int, ranks: Sequence[int], drawn: int, rounds: int) -> tuple[tuple[Participant, ...], ...]:
-    """The service's own draw, rounds 1 to `rounds`, among clients of these ranks and the same weight."""
+    """Sample the cohorts of rounds 1 to `rounds` as the coordinator does, from equally weighted clients."""
     rules = Rules(
         num_rounds=rounds,
         global_rank=max(ranks),
@@ -166,7 +166,7 @@ def draw_cohorts(seed: int, ranks: Sequence[int], drawn: int, rounds: int) -> tu
 
 def _moved(factors: Factors, training: Training) -> Factors:
     sizes = _sizes_of(factors)
-    # A direction without energy has nothing to scale: it stays dead, as the multiplicative recursion has it.
+    # A direction without energy stays zero, as in the multiplicative recursion.
     scales = np.divide(training(sizes), sizes, out=np.zeros_like(sizes), where=sizes > 0.0)
     return Factors(factors.lora_A, (factors.lora_B * scales).astype(np.float32))
 

@@ -1,6 +1,6 @@
-"""Draws 1 - rho over rounds: measured dots on the lines that theory draws, where the theorem holds and where not.
+"""Plot the measured (dots) and predicted (lines) 1 - rho over the rounds, within and beyond the theorem's assumptions.
 
-It carries its own background, so that it reads the same on a light and on a dark page.
+The plot has an opaque background, so that it is readable on light and dark pages.
 """
 
 from pathlib import Path
@@ -14,7 +14,7 @@ from benchmarks.theorem.tables import Findings
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.simulation.report.plotting import FAINT, HAIRLINE, INK, PAPER
 
-# Viridis: even steps of lightness, told apart without colour vision, too.
+# Viridis: the even steps in lightness are distinguishable without color vision.
 COLOURS = {"raflora": "#414487", "flexlora": "#22a884", "fedit": "#b8a40a"}
 NAMES = {"raflora": "raFLoRA", "flexlora": "FlexLoRA", "fedit": "FedIT, zero-padded"}
 WIDTH_INCHES, HEIGHT_INCHES = 11.0, 3.9
@@ -24,7 +24,7 @@ LEAST_SHARE, MOST = 1e-5, 12.0  # of the logarithmic axis
 
 
 def draw(findings: Findings, path: Path) -> None:
-    """Three panels on one scale: all clients, a draw of them, clients that add signal."""
+    """Draw three panels with a shared scale: full participation, sampled clients, and clients that add signal."""
     figure = Figure(figsize=(WIDTH_INCHES, HEIGHT_INCHES), layout="constrained", facecolor=PAPER)
     axes = figure.subplots(1, 3, sharey=True)
     for axis, draw_panel in zip(axes, (_draw_all_clients, _draw_sampled, _draw_regimes), strict=True):

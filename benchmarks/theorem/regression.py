@@ -1,8 +1,8 @@
-"""A federation that really descends a gradient, small enough to run hundreds of times: what the theorem leaves out.
+"""A tiny federated regression trained by gradient descent, which covers what the theorem leaves out.
 
-Every client fits its own matrix, T + bias + noise, with its LoRA factors: `rate` times the gradient of
-1/2 ||lora_B lora_A - target||^2 on both factors, `local_steps` times a round. T is what all have in common. The
-coordinator's side is the product's aggregation. Nothing here prints.
+Each client fits its LoRA factors to its own target, T + bias + noise, where T is shared by all clients. In each round,
+it takes `local_steps` gradient steps on 1/2 ||lora_B lora_A - target||^2 with the learning rate `rate`. The updates go
+through the real aggregation code. The problem is small enough to run hundreds of times. Nothing here prints.
 """
 
 from collections.abc import Sequence
@@ -41,7 +41,7 @@ class Regression:
 
 @dataclass(frozen=True)
 class Fit:
-    """The global adapter after the last round."""
+    """The metrics of the global adapter after the last round."""
 
     rho: float
     effective_rank: float  # exp of the spectrum's entropy, as in RoundReport
@@ -69,7 +69,7 @@ METHODS = (
 
 
 def run_regression(regression: Regression, options: MethodOptions, seed: int) -> Fit:
-    """All rounds of one federation; the same data, start and draws for every method of a seed."""
+    """Run one federation. For a given seed, every method gets the same data, initialization and cohorts."""
     rng = np.random.default_rng(seed)
     target = _target(regression, rng)
     norm = float(np.linalg.norm(target))
@@ -112,7 +112,7 @@ def descend(
 
 
 def predicted_rho(regression: Regression, options: MethodOptions) -> float:
-    """What the model of a pull says of rho for a method, all clients taking part: NaN where it says nothing.
+    """Predict rho with the pull model for full participation. The result is NaN for methods that the model omits.
 
     A round moves a client's singular values by the share 1 - (1 - rate)^local_steps of the way to T's.
     """

@@ -1,6 +1,6 @@
-"""What `python -m benchmarks.theorem` measures: rounds of the product's aggregation, with the prediction beside them.
+"""The experiments of `python -m benchmarks.theorem`: rounds of the real aggregation code, with their predictions.
 
-Every function returns arrays over rounds; seeds are fixed, so a repetition gives the same numbers. Nothing here prints.
+Every function returns arrays indexed by round. Seeds are fixed, so the results are reproducible. Nothing here prints.
 """
 
 from collections.abc import Callable, Sequence
@@ -50,13 +50,13 @@ SPECTRA = {
 
 @dataclass(frozen=True)
 class Growth:
-    """What a client multiplies the singular values by: up to the smallest rank, and above it."""
+    """The factors by which a client scales the singular values up to the smallest rank and above it."""
 
     low: float
     high: float
 
     def train(self, sizes: Matrix) -> Matrix:
-        """The rule, for a slice of any rank."""
+        """Apply the factors to a slice of any rank."""
         return self.of(len(sizes)) * sizes
 
     def of(self, rank: int) -> Matrix:
@@ -66,7 +66,7 @@ class Growth:
 
 @dataclass(frozen=True)
 class Collapse:
-    """One federation under the theorem's assumptions, all clients taking part."""
+    """One federation under the theorem's assumptions, with full participation."""
 
     spectrum: str
     growth: Growth
@@ -79,7 +79,7 @@ class Collapse:
 
 @dataclass(frozen=True)
 class Sampling:
-    """Many federations that differ in the seed of the draw alone: flat spectra, slices returned as they came."""
+    """Federations that differ only in the sampling seed. Spectra are flat, and clients do not train."""
 
     one_round: Matrix  # FlexLoRA: each index's energy after one round over that before, [single draws, rank]
     average: Matrix  # FlexLoRA, energies, [seeds, rounds + 1, rank]
@@ -94,7 +94,7 @@ class Sampling:
 
 @dataclass(frozen=True)
 class Regime:
-    """One federation whose clients add signal: where the recursion is not multiplicative."""
+    """One federation whose clients add signal, so that the recursion is not multiplicative."""
 
     name: str
     method: str
@@ -106,7 +106,7 @@ class Regime:
 
 @dataclass(frozen=True)
 class Descent:
-    """One method in one regression, over seeds."""
+    """The results of one method on one regression problem, for all seeds."""
 
     regression: Regression
     options: MethodOptions
@@ -124,12 +124,12 @@ CASES = (
 
 
 def full_participation(rounds: int = 10, layers: AdapterSpec = LAYERS) -> list[Collapse]:
-    """Every case of CASES under the three methods."""
+    """Run every case of CASES with the three methods."""
     return [run_case(s, growth, method, rounds, layers) for s, growth in CASES for method in POWERS]
 
 
 def run_case(spectrum: str, growth: Growth, method: str, rounds: int, layers: AdapterSpec) -> Collapse:
-    """One case; gamma is the coordinator's own forecast, corrected for the growth."""
+    """Run one case. gamma is the coordinator's forecast, corrected for the growth."""
     clients = participants_of(EVERYBODY)
     start = adapter_with(layers, SPECTRA[spectrum], seed=1)
     measured = play(start, [clients] * rounds, growth.train, MethodOptions(method))
@@ -142,7 +142,7 @@ def run_case(spectrum: str, growth: Growth, method: str, rounds: int, layers: Ad
 
 
 def sampling(seeds: int = 200, rounds: int = 10, single_draws: int = 2000) -> Sampling:
-    """m of K clients drawn by the service's own draw; every seed is one federation."""
+    """Run one federation per seed, with m of K clients sampled by the coordinator's cohort selection."""
     start = adapter_with(ONE_LAYER, SPECTRA["flat"], seed=1)
     many = [draw_cohorts(seed, POPULATION, DRAWN, rounds) for seed in range(seeds)]
     single = [draw_cohorts(seeds + seed, POPULATION, DRAWN, 1) for seed in range(single_draws)]
@@ -181,7 +181,7 @@ def overstated(rounds: int = 200, gain: float = 1.0, rates: Sequence[float] = (0
 
 
 def descents(seeds: int = 3, regressions: Sequence[Regression] = REGRESSIONS) -> list[Descent]:
-    """Every method in every regression."""
+    """Run every method on every regression problem."""
     return [
         Descent(one, options, tuple(run_regression(one, options, seed) for seed in range(seeds)))
         for one in regressions
@@ -190,7 +190,7 @@ def descents(seeds: int = 3, regressions: Sequence[Regression] = REGRESSIONS) ->
 
 
 def as_sent(sizes: Matrix) -> Matrix:
-    """No training: a client returns its slice as it came."""
+    """Return the slice unchanged, as a client that does not train would."""
     return sizes
 
 

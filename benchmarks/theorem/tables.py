@@ -1,4 +1,4 @@
-"""The findings of `python -m benchmarks.theorem` as tables of plain numbers: what was measured, what theory says."""
+"""The results of `python -m benchmarks.theorem` as tables of measured and predicted values."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ PARTITIONS = tuple(f"{low + 1}-{high}" for low, high in zip(FIRST_OF_PARTITION, 
 
 @dataclass(frozen=True)
 class Table:
-    """A title, a sentence on how to read it, and rows; NaN where there is nothing to say."""
+    """A table with a title and an explanatory note. Cells that do not apply are NaN."""
 
     title: str
     note: str
@@ -30,7 +30,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Findings:
-    """Everything that one run of the command measured."""
+    """All measurements of one run."""
 
     cases: Sequence[Collapse]
     sampling: Sampling
@@ -39,7 +39,7 @@ class Findings:
 
 
 def tables_of(findings: Findings) -> list[Table]:
-    """All tables, in the order of the results page."""
+    """Build all tables."""
     return [
         round_by_round(findings.cases),
         every_case(findings.cases),
@@ -53,12 +53,12 @@ def tables_of(findings: Findings) -> list[Table]:
 
 
 def largest_deviation(case: Collapse) -> float:
-    """Of the measured 1 - rho from the exact form, relative, over all rounds."""
+    """Return the largest relative deviation of the measured 1 - rho from the exact value in any round."""
     return float(np.max(np.abs(share_above(case.measured) / share_above(case.exact) - 1.0)))
 
 
 def round_by_round(cases: Sequence[Collapse]) -> Table:
-    """1 - rho from a flat spectrum when clients return what they were sent."""
+    """Tabulate 1 - rho for a flat spectrum when clients return their slices unchanged."""
     flat = {c.method: c for c in cases if c.spectrum == "flat" and c.growth.low == c.growth.high == 1.0}
     above = {method: share_above(case.measured) for method, case in flat.items()}
     columns = ["round"]
@@ -78,7 +78,7 @@ def round_by_round(cases: Sequence[Collapse]) -> Table:
 
 
 def every_case(cases: Sequence[Collapse]) -> Table:
-    """The end of every case, and how far the rounds came from the exact form."""
+    """Tabulate the final value of every case, and its largest deviation from the exact value."""
     rows = tuple(
         (
             case.spectrum,
@@ -143,7 +143,7 @@ def sampled_rounds(sampling: Sampling) -> Table:
 
 
 def carry_against_zero(sampling: Sampling) -> Table:
-    """How often a partition has no owner, and what becomes of it."""
+    """Tabulate how often a partition has no owner, and how much of its energy remains."""
     rounds = sampling.zeroed.shape[1] - 1
     rows = []
     for name, index in zip(PARTITIONS, FIRST_OF_PARTITION, strict=True):
@@ -163,7 +163,7 @@ def carry_against_zero(sampling: Sampling) -> Table:
 
 
 def fixed_points(regimes: Sequence[Regime]) -> Table:
-    """Where the singular values end when every round adds signal."""
+    """Tabulate the limits of the singular values when every round adds signal."""
     shares = owner_shares(participants_of(EVERYBODY))
     rows = []
     for regime in (each for each in regimes if each.method == "flexlora"):
@@ -183,12 +183,12 @@ def fixed_points(regimes: Sequence[Regime]) -> Table:
 
 
 def shares_of_regimes(regimes: Sequence[Regime]) -> Table:
-    """1 - rho over rounds beside the bound that the theorem would give."""
+    """Tabulate 1 - rho over the rounds, with the theorem's bound."""
     rows: list[tuple[Cell, ...]] = []
     for regime in regimes:
         measured, exact = share_above(regime.measured), share_above(regime.exact)
         last = len(measured) - 1
-        # Under raFLoRA nothing happens: its last round says so.
+        # raFLoRA's values are constant, so its last round is enough.
         for t in sorted({t for t in ROUNDS_SHOWN if t < last and regime.method == "flexlora"} | {last}):
             slope = _slope(measured, t) if "drift" in regime.name and regime.method == "flexlora" else float("nan")
             rows.append(

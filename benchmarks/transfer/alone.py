@@ -1,4 +1,4 @@
-"""One transfer at a time: the worker's own code and a real coordinator, and bare TCP, turn by turn in one run."""
+"""Single transfers between the worker's client and a real coordinator, alternating with raw TCP."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,7 +20,7 @@ MEGABYTES = 256
 
 
 def transfers(folder: Path, repetitions: int, say: Say) -> list[Figure]:
-    """Up, down, and down into nothing, in an empty folder."""
+    """Measure an upload, a download to a file and a discarded download, in an empty folder."""
     spec, update, found = spec_of(MEGABYTES), folder / "update", []
     write_noise(update, Layout(spec, RANK), seed=1)
     with (
@@ -30,7 +30,7 @@ def transfers(folder: Path, repetitions: int, say: Say) -> list[Figure]:
     ):
 
         async def join() -> tuple[StandIn, Task]:
-            # The second one owes its update, so the round stays open.
+            # The second client never submits, so the round stays open.
             clients = [StandIn(coordinator.address, name, RANK, folder / name) for name in ("site", "another")]
             return clients[0], (await first_tasks(clients, spec))[0]
 
@@ -59,7 +59,7 @@ def _compared(name: str, goal: Goal, ours: list[Turn], raw: list[Turn]) -> list[
 
 @dataclass
 class Ends:
-    """A worker and its coordinator, and two ends of a bare TCP connection, with the same bytes."""
+    """A worker with its coordinator, and a raw TCP connection, which both transfer the same bytes."""
 
     run: Callable[..., Any]  # in the one loop that the client's channel belongs to
     client: StandIn
@@ -70,33 +70,33 @@ class Ends:
     sent: int = 0
 
     def upload(self) -> Turn:
-        """Hashed and durable at the receiver."""
+        """Time an upload until the receiver has hashed and durably stored it."""
         self.sent += 1
-        with self.update.open("r+b") as file:  # what was sent once is not sent again
+        with self.update.open("r+b") as file:  # new content, because identical uploads are skipped
             file.seek(-8, 2)
             file.write(self.sent.to_bytes(8, "little"))
         payload = Payload.of(self.update)
         return _served(self.coordinator.pid, lambda: self.run(self.client.send(self.task, payload)))
 
     def raw_upload(self) -> Turn:
-        """The same."""
+        """Time the same upload over raw TCP."""
         return _served(self.raw.pid, lambda: self.raw.put(self.update))
 
     def download(self) -> Turn:
-        """Hashed and in a file at the receiver; neither side waits for the disk, for the bytes can be had again."""
+        """Time a download that is hashed and written to a file. It is not synced, because it can be repeated."""
         turn = _served(self.coordinator.pid, lambda: self.run(self.client.fetch(self.task)))
-        self.run(self.client.fetch(self.task)).unlink()  # or the disk would write it in the next one's turn
+        self.run(self.client.fetch(self.task)).unlink()  # otherwise the write-back would disturb the next turn
         return turn
 
     def raw_download(self) -> Turn:
-        """The same."""
+        """Time the same download over raw TCP."""
         target = self.update.with_name("received")
         turn = _served(self.raw.pid, lambda: self.raw.get(self.task.adapter.size_bytes, target))
         target.unlink()
         return turn
 
     def drain(self) -> Turn:
-        """Into nothing."""
+        """Time a download whose data is discarded."""
 
         async def take() -> None:
             left = self.task.adapter.size_bytes
@@ -107,12 +107,12 @@ class Ends:
         return _served(self.coordinator.pid, lambda: self.run(take()))
 
     def raw_drain(self) -> Turn:
-        """The same."""
+        """Time the same discarded download over raw TCP."""
         return _served(self.raw.pid, lambda: self.raw.get(self.task.adapter.size_bytes, None))
 
 
 def _served(pid: int, work: Callable[[], object]) -> Turn:
-    """What the work took, here and in the process that serves it."""
+    """Time the work, including the CPU time of the serving process."""
     before = usage_of(pid).cpu_seconds
     turn = timed(work)()
     return replace(turn, cpu_seconds=turn.cpu_seconds + usage_of(pid).cpu_seconds - before)

@@ -1,4 +1,4 @@
-"""What bytes cost: through the worker's own code and a real coordinator, beside bare TCP."""
+"""Transfer benchmarks with the worker's client and a real coordinator, compared with raw TCP."""
 
 import asyncio
 import tempfile
@@ -22,21 +22,21 @@ _WIRE_MEGABYTES = 32
 
 
 def _alone(say: Say, repetitions: int) -> list[Figure]:
-    say("founding")
+    say("initializing")
     with tempfile.TemporaryDirectory(prefix="raflora-transfer-") as folder:
         return transfers(Path(folder), repetitions, say)
 
 
 def _many(say: Say, _: int) -> list[Figure]:
-    """Once: it takes four gigabytes of disk."""
+    """Measure concurrent uploads. They run only once, because they need four gigabytes of disk space."""
     with tempfile.TemporaryDirectory(prefix="raflora-transfer-") as folder:
         return asyncio.run(_arrival(Path(folder), say))
 
 
 async def _arrival(folder: Path, say: Say) -> list[Figure]:
-    """Large uploads into a coordinator that watches its own event loop: how far it grows, how late it is."""
+    """Measure the coordinator's memory growth and event loop lag during large concurrent uploads."""
     name, out = f"{_CLIENTS} uploads of {_MEGABYTES_EACH} MB at once", folder / "late"
-    say(f"{name}: founding")
+    say(f"{name}: initializing")
     program = ("-m", "benchmarks.transfer.watched", str(out))
     async with ready_to_send(folder, _CLIENTS, _MEGABYTES_EACH, program) as ready:
         idle_since = time.monotonic()
@@ -63,7 +63,7 @@ async def _arrival(folder: Path, say: Say) -> list[Figure]:
 
 
 def _wire(say: Say, _: int) -> list[Figure]:
-    """Once: bytes do not vary with the time."""
+    """Count the transferred bytes. One run is enough, because the count does not vary."""
     say("bytes on the wire")
     with tempfile.TemporaryDirectory(prefix="raflora-transfer-") as folder:
         share = asyncio.run(share_of_planes(Path(folder), _WIRE_MEGABYTES, seed=1))

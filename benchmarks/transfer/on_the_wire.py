@@ -1,4 +1,4 @@
-"""How many bytes an update takes on a connection: counted between worker and coordinator, with and without planes."""
+"""Count the bytes that an upload with byte-plane compression takes between a worker and the coordinator."""
 
 from pathlib import Path
 
@@ -10,14 +10,14 @@ from raflora.common.lora.codec import Layout, WireDtype
 
 
 async def share_of_planes(folder: Path, megabytes: int, seed: int) -> float:
-    """Bytes of one upload in bfloat16 as byte planes, over those of the file itself."""
+    """Return the ratio of the transferred bytes to the file size, for one compressed bfloat16 upload."""
     spec, settings = spec_of(megabytes, number_bytes=2), settings_of(RANK, 2)
     settings["adapter"]["wire_dtype"] = "bfloat16"
     payload = write_noise(folder / "update", Layout(spec, RANK, WireDtype.BFLOAT16), seed)
     with Coordinator(folder / "coordinator", settings) as coordinator:
         up = Way()
         async with relayed(coordinator.address, there=up, back=Way()) as address:
-            # The second one owes its update, so the round stays open.
+            # The second client never submits, so the round stays open.
             clients = [StandIn(address, name, RANK, folder / name, "byte-planes") for name in ("a", "b")]
             async with closing(clients):
                 task, _ = await first_tasks(clients, spec)

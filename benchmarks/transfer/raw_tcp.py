@@ -1,9 +1,8 @@
-"""The floor: the same bytes over a bare TCP connection, received by a process of its own. No gRPC, nothing of ours.
+"""The transfer baseline: the same bytes over a raw TCP connection to a separate process, without gRPC or raflora.
 
-A sender hands the file to the kernel (sendfile), a receiver takes it into one buffer (recv_into). If the bytes are
-kept, every piece is hashed (SHA-256) and written, and in the end the file is renamed; of what is put, the file is
-synced before and its folder after that.
-Run as a program it serves one folder: `python -m benchmarks.transfer.raw_tcp FOLDER`.
+The sender uses sendfile, and the receiver reads into one buffer with recv_into. If the bytes are kept, the receiver
+hashes (SHA-256) and writes each piece, and then renames the file. For an upload, it syncs the file before the rename
+and the folder after it. `python -m benchmarks.transfer.raw_tcp FOLDER` serves one folder.
 """
 
 import hashlib
@@ -17,11 +16,11 @@ from pathlib import Path
 from benchmarks.common.processes import Program
 
 _PIECE_BYTES = 1 << 20
-_SECONDS = 300.0  # for any step of it
+_SECONDS = 300.0  # the timeout of each step
 
 
 class RawServer(Program):
-    """The serving process."""
+    """The server process of the baseline."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -29,14 +28,14 @@ class RawServer(Program):
         self._port = self.hear(_SECONDS)["port"]
 
     def put(self, path: Path) -> None:
-        """Sends the file; returns when it is durable there."""
+        """Upload the file and wait until it is durable on the server."""
         with self._connected(path.stat().st_size) as line, path.open("rb") as file:
             line.sendfile(file)
             digest = line.recv(64, socket.MSG_WAITALL)
             assert len(digest) == 64, "the server ended early"
 
     def get(self, size_bytes: int, target: Path | None) -> None:
-        """Takes what is served, into a file with its digest or into nothing."""
+        """Download the served file, and either hash and store it or discard it."""
         with self._connected(0) as line:
             take(line, size_bytes, target, is_durable=False)
 
@@ -47,7 +46,7 @@ class RawServer(Program):
 
 
 def take(line: socket.socket, size_bytes: int, target: Path | None, *, is_durable: bool) -> str:
-    """Receives so many bytes; the digest if they are kept in a file."""
+    """Receive this many bytes. Return their digest if they are written to a file."""
     buffer = memoryview(bytearray(_PIECE_BYTES))
     if target is None:
         left = size_bytes
@@ -80,10 +79,10 @@ def _some(line: socket.socket, buffer: memoryview, left: int) -> int:
 
 
 def serve(folder: Path) -> None:
-    """One connection after another, until killed. It begins with how many bytes will come; 0: it wants the file."""
+    """Serve connections one at a time until killed. Each starts with the upload size, or with 0 for a download."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         print(json.dumps({"port": listening.getsockname()[1]}), flush=True)
-        # It ends with whoever started it.
+        # The server exits with its parent process.
         threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
         while True:
             line, _ = listening.accept()

@@ -1,7 +1,7 @@
-"""A real coordinator that watches its own event loop: `python -m benchmarks.transfer.watched OUT SETTINGS`.
+"""A real coordinator that measures its event loop lag: `python -m benchmarks.transfer.watched OUT SETTINGS`.
 
-It is `raflora coordinator` with one task more: it asks to be woken every few milliseconds and notes how late it was.
-What it noted, the largest lateness of every tenth of a second, is appended to the file OUT.
+The command runs `raflora coordinator` with an additional task that sleeps for a few milliseconds at a time and records
+how late it wakes up. The largest lag of every 0.1 s window is appended to the file OUT.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ _WINDOW_SECONDS = 0.1
 
 
 async def watch(out: Path) -> None:
-    """Until cancelled: a line a window, when it ended (monotonic) and how late it was at worst, in seconds."""
+    """Append one line per window until canceled: its end on the monotonic clock and its largest lag, in seconds."""
     loop = asyncio.get_running_loop()
     with out.open("w", buffering=1) as file:
         while True:
@@ -29,7 +29,7 @@ async def watch(out: Path) -> None:
 
 
 def lateness(out: Path, since: float, until: float) -> list[float]:
-    """The worst of every window between two moments, in milliseconds."""
+    """Return the largest lag of every window between two times, in milliseconds."""
     lines = [line.split() for line in out.read_text().splitlines()]
     return [1000 * float(line[1]) for line in lines if len(line) == 2 and since <= float(line[0]) <= until]
 

@@ -1,4 +1,4 @@
-"""The parts of the measurements that measure nothing: what takes turns, what is pinned, what grows, and by how much."""
+"""The deterministic parts of the benchmarks: the order of turns, pinned versions, payload sizes and sweeps."""
 
 from pathlib import Path
 
@@ -54,10 +54,10 @@ def test_a_size_counts_its_bytes() -> None:
     assert size.bytes_each_way == sum(Layout(size.spec, rank).size_bytes for rank in (2, 4, 8, 2))
 
 
-def test_a_size_that_was_not_begun_is_named() -> None:
+def test_a_skipped_size_is_reported() -> None:
     small, large = FederationSize(clients=10), FederationSize(clients=10_000)
     cost = SizeCost(small, 3, 0.5, 0.25, 0.4, 0.1, 130.0, 120.0, 165.0, 90.0, 1.0)
     assert cells_of(cost) == ["10", "16", "4", "2.2", "0.50", "0.25", "0.40", "40.0", "130", "120", "0.10"]
     table = markdown_of({"clients": (small, large), "modules": (small,)}, {small: cost})
-    assert table.count("| 10 | 16 | 4 | 2.2 | 0.50 | 0.25 | 40.0 | 130 |") == 1
-    assert table.endswith("Not begun, the time was up: 10,000 clients.")
+    assert table.count("| 10 | 16 | 4 | 0.50 | 130 |") == 1
+    assert table.endswith("Skipped because of the time limit: 10,000 clients.")

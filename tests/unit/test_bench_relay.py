@@ -1,4 +1,4 @@
-"""The relay of measurements counts what passes, and never keeps a failure waiting."""
+"""The benchmarks' TCP relay counts the bytes in both directions and closes open connections on exit."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -11,7 +11,7 @@ from benchmarks.common.relay import Way, relayed
 
 @pytest.fixture
 async def doubler() -> AsyncIterator[str]:
-    """The address of a server that says everything twice."""
+    """The address of a server that echoes its input twice."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):

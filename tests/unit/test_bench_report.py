@@ -1,4 +1,4 @@
-"""What `make bench` says: how far a figure came, what fell short, what became worse, and where it is written."""
+"""The reports of `make bench`: targets, regressions, and the generated tables of the performance page."""
 
 import csv
 import json
@@ -9,19 +9,37 @@ import pytest
 
 from benchmarks import __main__ as bench
 from benchmarks import recorded
-from benchmarks.common.report import NOT_MEASURED, BenchReport, Figure, Goal, csv_of, json_of, markdown_of, with_tables
+from benchmarks.common.report import (
+    DOCS,
+    NOT_MEASURED,
+    BenchReport,
+    Figure,
+    Goal,
+    csv_of,
+    json_of,
+    markdown_table,
+    once,
+    with_tables,
+)
 from benchmarks.common.turns import Median
-from benchmarks.report_picture import draw, times_the_bar
+from benchmarks.load.growth import PAGE_COLUMNS
+from benchmarks.page_tables import markdown_of
 
 SETTING = {"date": "2026-12-01", "cores": "2"}
 FASTER = Figure("rounds", "round", Median(90, 80, 100), "x", Goal(50, 80), "theirs over ours")
 FLAT = Figure("rounds", "memory", Median(120, 120, 120), "KB", Goal(100, 80, at_least=False))
 ABSENT = Figure("rivals", "theirs", NOT_MEASURED, "x", Goal(2, 3), "flwr could not be installed")
 SECONDS = Figure("rounds", "seconds", Median(0.5, 0.4, 0.6), "s")
+PAGE = (DOCS / "explanation" / "performance.md").read_text(encoding="utf-8")
 
 
 def report(*figures: Figure) -> BenchReport:
     return BenchReport(SETTING, figures)
+
+
+def published_rows(part: str) -> list[dict[str, str]]:
+    lines = (DOCS / "performance" / f"{part}.csv").read_text(encoding="utf-8").splitlines()
+    return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
 def test_a_figure_says_how_far_it_came() -> None:
@@ -41,16 +59,22 @@ def test_json_has_no_number_where_there_is_none() -> None:
     assert absent["reached"] == "not measured"
 
 
-def test_a_page_gets_its_tables_between_the_markers_and_keeps_the_rest() -> None:
-    page = "# Title\n<!-- bench:rounds: begin; measured, not written by hand -->old<!-- bench:rounds: end -->\nrest\n"
-    written = with_tables(page, {"rounds": markdown_of(report(FASTER, FLAT, SECONDS), "rounds")})
-    assert "| round | 90 x | 80 to 100 | ≥ 50 |" in written
-    assert "| memory | 120 KB |  | ≤ 100, **below** |" in written
-    assert "seconds" not in written, "it has no bar and is no ratio"
-    assert "old" not in written
+def test_docs_get_one_median_per_cell_between_the_markers_and_no_targets(tmp_path: Path) -> None:
+    page = tmp_path / "explanation" / "performance.md"
+    page.parent.mkdir()
+    page.write_text(
+        "# Title\n<!-- bench:rounds: begin; measured, not written by hand -->old<!-- bench:rounds: end -->\nend\n"
+    )
+    ours = Figure("rounds", "empty round of 2 workers, ours", Median(0.5, 0.4, 0.6), "s", Goal(7, 9))
+    flower = Figure("rounds", "empty round of 2 workers, Flower's", NOT_MEASURED, "s")
+    bench.write_docs(report(ours, flower, FLAT), tmp_path)
+    written = page.read_text()
+    assert "| Empty | 0.5 s | not measured | not measured | not measured |" in written
+    assert not any(text in written for text in ("old", "below", "0.4", "120"))
     assert written.startswith("# Title\n")
-    assert written.endswith("\nrest\n")
+    assert written.endswith("\nend\n")
     assert with_tables(written, {"rounds": "new"}).count("bench:rounds") == 2
+    assert "memory,120," in (tmp_path / "performance" / "rounds.csv").read_text()
 
 
 def test_every_figure_stands_beside_the_page_with_what_was_compared() -> None:
@@ -76,9 +100,22 @@ def test_a_page_without_the_markers_is_refused() -> None:
         with_tables("# Title", {"rounds": "table"})
 
 
-def test_the_page_of_performance_has_a_place_for_every_part() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "performance.md").read_text(encoding="utf-8")
-    assert all(part in with_tables(page, {part: part}) for part in (*bench.PARTS, "growth"))
+def test_the_performance_page_has_markers_for_every_part() -> None:
+    assert all(part in with_tables(PAGE, {part: part}) for part in (*bench.PARTS, "growth"))
+
+
+@pytest.mark.parametrize("part", bench.PARTS)
+def test_the_tables_of_the_performance_page_equal_their_csv_file(part: str) -> None:
+    medians = [(row, float(row["median"].replace(",", "") or "nan")) for row in published_rows(part)]
+    figures = [once(part, row["figure"], median, row["unit"]) for row, median in medians]
+    tables = markdown_of(report(*figures), part).rpartition("Hardware:")[0]
+    assert "not measured" not in tables
+    assert tables in PAGE
+
+
+def test_the_scalability_table_equals_its_csv_file() -> None:
+    rows = [[row[name] for name in PAGE_COLUMNS] for row in published_rows("growth")]
+    assert markdown_table(tuple(PAGE_COLUMNS.values()), rows) in PAGE
 
 
 @pytest.mark.parametrize(
@@ -116,17 +153,6 @@ def test_recording_one_part_leaves_the_others_their_day_and_machine(tmp_path: Pa
     recorded.write([FASTER, alone], SETTING, path)
     recorded.write([alone, ABSENT], elsewhere, path)
     assert recorded.settings_of(path) == {"rounds": SETTING, "transfer": elsewhere}
-
-
-def test_a_picture_shows_what_has_a_goal_and_a_number(tmp_path: Path) -> None:
-    assert not draw([SECONDS, ABSENT], tmp_path / "none.png")
-    assert draw([FASTER, FLAT], tmp_path / "some.png")
-    assert (tmp_path / "some.png").stat().st_size > 1000
-
-
-def test_twice_as_good_as_the_bar_is_two_whichever_way_is_better() -> None:
-    assert times_the_bar(Goal(50, 80), 100) == 2
-    assert times_the_bar(Goal(100, 80, at_least=False), 50) == 2
 
 
 def test_one_case_of_one_part_can_be_asked_for(capsys: pytest.CaptureFixture[str]) -> None:

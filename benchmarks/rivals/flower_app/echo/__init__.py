@@ -1,1 +1,1 @@
-"""A Flower app that plays rounds on demand; it runs where Flower is installed and imports nothing of ours."""
+"""A Flower app that runs rounds on request. It runs in Flower's environment and does not import raflora."""

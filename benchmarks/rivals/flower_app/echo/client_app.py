@@ -1,4 +1,4 @@
-"""Sends back as much as it was sent, with other numbers: Flower does not send again what it knows by content."""
+"""A ClientApp that replies with a payload of the same size. Its values differ, because Flower deduplicates."""
 
 from flwr.app import ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
@@ -8,7 +8,7 @@ app = ClientApp()
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
-    """The reply."""
+    """Build the reply."""
     content = RecordDict()
     if record := message.content.array_records.get("arrays"):
         content["arrays"] = ArrayRecord([numbers + context.node_id % 1000 for numbers in record.to_numpy_ndarrays()])

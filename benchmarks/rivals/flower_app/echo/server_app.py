@@ -1,4 +1,4 @@
-"""Plays a round of so many bytes each way for every line that comes over a socket, and answers with its seconds."""
+"""A ServerApp that reads a payload size from a socket, runs one round of that size, and replies with its duration."""
 
 import json
 import socket
@@ -16,7 +16,7 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Until the socket is closed."""
+    """Serve requests until the socket is closed."""
     wanted = int(context.run_config["nodes"])
     while len(nodes := list(grid.get_node_ids())) < wanted:
         time.sleep(_LOOK_SECONDS)
@@ -29,7 +29,7 @@ def main(grid: Grid, context: Context) -> None:
 
 
 def _round(grid: Grid, nodes: list[int], size_bytes: int, number: int) -> dict[str, float]:
-    """One round with numbers that no round before had; everybody is sent the same, as a global model is."""
+    """Run one round with new values. Every node receives the same payload, like a global model."""
     content = RecordDict()
     if size_bytes:
         numbers = np.random.default_rng(number).standard_normal(size_bytes // 4, dtype=np.float32)
