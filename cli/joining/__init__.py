@@ -1,1 +1,1 @@
-"""`raflora worker --join`: a site takes part with a token and a file of data."""
+"""`raflora worker --join`: join a federation with a token and a data file."""

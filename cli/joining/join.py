@@ -1,4 +1,4 @@
-"""Makes a worker's settings of a join token and a file of data, after showing what it understood of both."""
+"""Generation of a worker's settings file from a join token and a data file, after the user confirms a summary."""
 
 import json
 import signal
@@ -34,35 +34,38 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.verdicts import is_rejected
 from raflora.worker.supervision.custom_script import check_code
 
-RANK_WITHOUT_GPU = 8  # measuring takes minutes on a CPU, and memory is seldom short there
-_LOOKED_AT = 1000  # records, to tell the columns
+RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
+_LOOKED_AT = 1000  # records that are read to detect the columns
 _SHOWN = 3
 _SHOWN_CHARACTERS = 60
-_LONGEST_NAME = 256  # of a file; a token is longer
+_LONGEST_NAME = 256  # limit on a file name's length; a token is longer
 _ANSWER_SECONDS = 60.0
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Joining:
-    """Taking part without a settings file: one is written."""
+    """Options for joining without a settings file. The command writes the file."""
 
     join: str | None = None
-    """The line that `raflora site add` printed, or the file that holds it."""
+    """The join token printed by `raflora site add`, or a file that contains it."""
     data: Path | None = None
-    """With --join: this site's records, as data.train takes them. They never leave."""
+    """With --join: the training data, in any format that data.train accepts. The data never leaves this site."""
     model: str | None = None
-    """With --join: where the base model is, a folder or a hub id; unset: the hub, by the federation's name for it."""
+    """With --join: the base model, as a folder or Hub ID. Default: the Hub model that the federation names."""
     rank: UInt16 = 0
-    """With --join: the LoRA rank to train; 0: measured on this machine's GPU, or 8 without one. A core needs none."""
+    """With --join: the LoRA rank. 0 profiles the GPU to choose it, or uses 8 on a CPU. Ignored if core-only."""
     yes: bool = False
-    """With --join: take part without being asked."""
+    """With --join: skip the confirmation prompt."""
 
 
 async def settings_by(joining: Joining, set_: Sequence[str]) -> Path:
-    """The settings file, written if this site has none yet. Raises ConfigError, and what the coordinator refuses."""
+    """Return the path of this site's settings file, and write the file first if it does not exist.
+
+    Raises ConfigError, or the coordinator's error if it rejects this site.
+    """
     if joining.join is None or joining.data is None:
-        raise ConfigError("--join TOKEN and --data FILE go together")
+        raise ConfigError("--join TOKEN and --data FILE must be used together")
     token, given_file = _token_in(joining.join)
     file, token_file = Path(f"{token.site}.toml"), given_file or Path(f"{token.site}.token")
     if _is_there(file):
@@ -70,33 +73,33 @@ async def settings_by(joining: Joining, set_: Sequence[str]) -> Path:
     if given_file is None:
         write_durably(token_file, f"{token.text}\n".encode(), mode=0o600)
     if _is_there(file):
-        print(f"{file} is there already: this site takes part as it says")
+        print(f"{file} already exists; joining with the settings in that file")
         return file
-    rows = _first_of(joining.data)  # before a token is used up
+    rows = _first_of(joining.data)  # read first, so that bad data does not use up the token
     rank = joining.rank or (0 if shows_gpu() else RANK_WITHOUT_GPU)
-    said = [
+    initial = [
         f"state_dir={_text(token.site)}",
         f"coordinator.join_token_file={_text(str(token_file))}",
         f"data.train={_text(str(joining.data))}",
     ]
-    # Enough to come in and ask; the model is named when the federation has said which.
-    draft = settings_of(WorkerConfig, None, overrides=(*said, f"model.path={_text(joining.model or '?')}", *set_))
+    # These settings suffice to enroll and query the coordinator, whose reply names the base model.
+    draft = settings_of(WorkerConfig, None, overrides=(*initial, f"model.path={_text(joining.model or '?')}", *set_))
     welcome = await _asked(with_policy_file(draft))
     found = understood(welcome.model.task, welcome.model.labels, rows, _chosen(draft))
     base = joining.model or _on_the_hub(welcome)
     print(*_story(token, welcome, base, joining.data), *_examples(rows, found), sep="\n")
     print(
-        f"leaves      {_leaves(welcome)}",
-        "            losses, accuracies and how many records there are; never a record",
+        f"uploads     {_leaves(welcome)}",
+        "            losses, accuracies and record counts; never your records",
         sep="\n",
     )
     _ask(joining)
     columns = [f"data.{key}={_text(column)}" for key, column in found.columns.items()]
     own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
-    settings = [*said, *own_rank, f"model.path={_text(base)}", *columns, *set_]
-    settings_of(WorkerConfig, None, overrides=settings)  # before they are written
+    settings = [*initial, *own_rank, f"model.path={_text(base)}", *columns, *set_]
+    settings_of(WorkerConfig, None, overrides=settings)  # validate before writing
     write_durably(file, _as_toml(settings).encode())
-    print(f"settings    {file}; next time: raflora worker --config {file}")
+    print(f"settings    {file}; next time, run: raflora worker --config {file}")
     if not rank:
         await probe(config=file)
     return file
@@ -107,32 +110,32 @@ def _is_there(file: Path) -> bool:
 
 
 def _check_same_federation(file: Path, token: JoinToken) -> None:
-    """Raises ConfigError if these settings came in with another authority's token."""
+    """Raise ConfigError if the existing settings were created with a token from a different CA."""
     where = settings_of(WorkerConfig, file).coordinator
     try:
         earlier = parse_join_token(where.join_token or read_text(Path(where.join_token_file or "")))
-    except (BadJoinToken, ConfigError, OSError):  # it has done its work, and may be gone
+    except (BadJoinToken, ConfigError, OSError):  # a used token may have been deleted
         return
     if earlier.authority != token.authority:
         raise ConfigError(
-            f"{file} is there already, and takes part in another federation than this token is for; "
-            "join from a folder of its own, then `raflora worker --config ONE --config OTHER` serves both"
+            f"{file} already exists and belongs to a different federation than this token; "
+            "join from a separate folder, then serve both with `raflora worker --config ONE --config OTHER`"
         )
 
 
 def _token_in(given: str) -> tuple[JoinToken, Path | None]:
-    """The token, and the file that it was given in."""
+    """Parse the value of --join. Return the token and, if the value is a file, its path."""
     if len(given) < _LONGEST_NAME:
         if Path(given).is_file():
             return parse_join_token(read_text(Path(given))), Path(given)
         if not given.strip().startswith("raflora-join-"):
-            what = "names a folder" if Path(given).is_dir() else "names no file that is here, and is no join token"
-            raise BadJoinToken(f"--join {what}: give the line that the operator sent, or the file that holds it")
+            what = "is a folder" if Path(given).is_dir() else "is neither an existing file nor a join token"
+            raise BadJoinToken(f"--join {what}: pass the token from the operator, or a file that contains it")
     return parse_join_token(given), None
 
 
 def _first_of(data: Path) -> list[Row]:
-    """Some records, to tell the columns; none of a folder of pictures or a hub data set."""
+    """Return the first records, for column detection. Image folders and Hub datasets return no records."""
     if kind_of(data) not in FILE_KINDS:
         return []
     try:
@@ -140,24 +143,24 @@ def _first_of(data: Path) -> list[Row]:
     except DataError as error:
         raise ConfigError(str(error)) from None
     if not rows:
-        raise ConfigError(f"{data}: holds no record")
-    return [row for row in rows if not is_rejected(row)] or rows  # which may have no label
+        raise ConfigError(f"{data}: contains no records")
+    return [row for row in rows if not is_rejected(row)] or rows  # rejected records may have no label
 
 
 async def _asked(draft: WorkerConfig) -> Welcome:
-    """What the coordinator says, if this site's policy lets it take part."""
+    """Fetch the coordinator's welcome message and check it against this site's policy."""
     set_up_logs("text", "warning")
     with holding(draft.state_dir):
         welcome = await asked_by_coordinator(draft, _ANSWER_SECONDS)
     forms.check_welcome(welcome)
     policy.check_welcome(draft.policy, welcome)
     policy.check_sums(draft.policy, welcome)
-    check_code(draft, welcome.model.task)  # or settings would be written with which this site can never take part
+    check_code(draft, welcome.model.task)  # avoids writing settings with which this site could never train
     return welcome
 
 
 def _chosen(draft: WorkerConfig) -> Mapping[str, str]:
-    """The columns that --set names."""
+    """Return the column settings that were given with --set."""
     return {key: str(getattr(draft.data, key)) for key in draft.data.model_fields_set if key.endswith("_column")}
 
 
@@ -165,53 +168,53 @@ def _on_the_hub(welcome: Welcome) -> str:
     name = welcome.model.base_model
     if is_of_hub(name):
         return name
-    raise ConfigError(f"the federation trains a model that it calls {plain(name)!r}: say where yours is with --model")
+    raise ConfigError(f"the federation's base model {plain(name)!r} is not a Hub ID: pass its location with --model")
 
 
 def _story(token: JoinToken, welcome: Welcome, base: str, data: Path) -> Iterator[str]:
     model = welcome.model
-    yield f"federation  {plain(welcome.federation)} at {plain(token.address)}, where this site is called {token.site}"
+    yield f"federation  {plain(welcome.federation)} at {plain(token.address)}, joining as {token.site}"
     yield f"model       {plain(base)}"
     yield f"task        {model.task}{': ' if model.labels else ''}{plain(', '.join(model.labels))}"
     yield f"your data   {data}"
 
 
 def _leaves(welcome: Welcome) -> str:
-    """In what form the coordinator gets what was trained."""
+    """Describe what the coordinator receives from this site's training."""
     what, fewest = "LoRA factors", welcome.min_organisations
     if welcome.trains_core or welcome.has_core_beside:
-        what = "a small matrix for each layer" if welcome.trains_core else f"{what} and a small matrix for each layer"
+        what = "a small core matrix per layer" if welcome.trains_core else f"{what} and a small core matrix per layer"
     if not fewest:
         return f"{what}, which the coordinator can read"
-    return f"{what}, masked: the coordinator learns sums over {fewest} organisations or more"
+    return f"{what}, with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"
 
 
 def _examples(rows: Sequence[Row], found: Understood) -> Iterator[str]:
-    """A few records as they are understood; none where a reader finds the columns by their names."""
+    """Yield a few records as input -> target, or nothing if the data reader selects the columns by name."""
     if not (found.given and found.learnt):
         return
     yield f"            {plain(found.given)}  ->  {plain(found.learnt)}"
     for row in rows[:_SHOWN]:
-        given, learnt = (plain(str(row.values.get(column, ""))) for column in (found.given, found.learnt))
-        cut = f"{given[:_SHOWN_CHARACTERS]}..." if len(given) > _SHOWN_CHARACTERS else given
-        yield f"            {cut}  ->  {learnt}"
+        source, target = (plain(str(row.values.get(column, ""))) for column in (found.given, found.learnt))
+        shortened = f"{source[:_SHOWN_CHARACTERS]}..." if len(source) > _SHOWN_CHARACTERS else source
+        yield f"            {shortened}  ->  {target}"
 
 
 def _ask(joining: Joining) -> None:
-    """Raises ConfigError unless this site takes part."""
+    """Ask the user to confirm. Raises ConfigError if the user declines or there is no terminal."""
     if joining.yes:
         return
     if not sys.stdin.isatty():
-        raise ConfigError("nobody can be asked here whether this is right; if it is, add --yes")
-    if _answer("Take part like this? [y/N] ").strip().casefold() not in ("y", "yes"):
+        raise ConfigError("cannot ask for confirmation without a terminal; if the summary is correct, add --yes")
+    if _answer("Join with these settings? [y/N] ").strip().casefold() not in ("y", "yes"):
         raise ConfigError(
-            "not taking part; the token has let this folder in, so try again here: --set data.KEY=VALUE names other "
-            "columns, --model another folder"
+            "not joining; the token has enrolled this folder, so retry from here: use --set data.KEY=VALUE to choose "
+            "other columns, or --model for another model folder"
         )
 
 
 def _answer(question: str) -> str:
-    """As somebody types it; Ctrl-C ends the question at once, where asyncio's own handler would wait for an answer."""
+    """Read a line from the user. Ctrl-C interrupts at once, whereas asyncio's handler would wait for the input."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         return input(question)
@@ -219,14 +222,14 @@ def _answer(question: str) -> str:
         signal.signal(signal.SIGINT, before)
 
 
-def _as_toml(said: Sequence[str]) -> str:
-    """KEY=VALUE lines, the later ones in force, as a settings file."""
+def _as_toml(overrides: Sequence[str]) -> str:
+    """Format KEY=VALUE overrides as a settings file. Later overrides take precedence."""
     sections: dict[str, dict[str, str]] = {"": {}}
-    for each in said:
-        key, _, value = each.partition("=")
+    for override in overrides:
+        key, _, value = override.partition("=")
         section, _, name = key.strip().rpartition(".")
         sections.setdefault(section, {})[name] = _spelled(value)
-    lines = ["# One site of a federation; `raflora config worker` lists every key."]
+    lines = ["# Worker settings for one site. Run `raflora config worker` to list all settings."]
     for section, values in sections.items():
         lines += [f"\n[{section}]"] if section else []
         lines += [f"{name} = {value}" for name, value in values.items()]
@@ -234,7 +237,7 @@ def _as_toml(said: Sequence[str]) -> str:
 
 
 def _spelled(value: str) -> str:
-    """A TOML value: as it is if it spells one, or else a text."""
+    """Return the value unchanged if it is valid TOML, otherwise as a quoted string."""
     try:
         tomllib.loads(f"value = {value}")
     except tomllib.TOMLDecodeError:
@@ -243,5 +246,5 @@ def _spelled(value: str) -> str:
 
 
 def _text(value: str) -> str:
-    """A TOML text, also where it could be a number: a site may be called 2026, and a column 0."""
+    """Quote a TOML string, even if it looks like a number: a site may be named 2026, and a column 0."""
     return json.dumps(value, ensure_ascii=False)

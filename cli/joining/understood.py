@@ -1,6 +1,6 @@
-"""What a table means to a federation: which column is read and which is learnt, told from its first records.
+"""Detection of a table's input and target columns from its first records.
 
-Pure functions. What is not clear is asked back, never guessed.
+All functions are pure. An ambiguous table raises an error that asks the user to choose; nothing is guessed.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,7 +14,7 @@ from raflora.worker.readers.rows import DataError, Row, is_nothing
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 
 TEXTS, PICTURES, ANSWERS = "sequence-classification", "image-classification", "causal-lm"
-# How people call what a language model is given, and what it shall say.
+# Common column names for a language model's prompt and response.
 _GIVEN = ("prompt", "instruction", "question", "input", "query")
 _SAID = ("response", "output", "answer", "completion", "target")
 _NEEDED = {"text_column", "label_column", "prompt_column", "response_column"}
@@ -22,19 +22,19 @@ _NEEDED = {"text_column", "label_column", "prompt_column", "response_column"}
 
 @dataclass(frozen=True)
 class Understood:
-    """Keys of [data], and for people what a record means."""
+    """The detected columns: settings for [data], and the input and target columns to show to the user."""
 
     columns: Mapping[str, str] = field(default_factory=dict)
-    given: str = ""  # the column of what the model is given; empty: its reader finds it by its name
-    learnt: str = ""  # and of what it shall say
+    given: str = ""  # the input column; empty if the data reader selects it by name
+    learnt: str = ""  # the target column
 
 
 def understood(
     task: str, labels: Sequence[str], rows: Sequence[Row], chosen: Mapping[str, str] = MappingProxyType({})
 ) -> Understood:
-    """How the records are read; `chosen` are the columns that somebody has named.
+    """Detect the input and target columns. `chosen` holds the columns that the user set explicitly.
 
-    Raises ConfigError, with the columns there are, where nobody can tell.
+    Raises ConfigError, listing the available columns, if detection fails or is ambiguous.
     """
     names = tuple(dict.fromkeys(name for row in rows for name in row.values))
     _check_chosen(chosen, names)
@@ -42,51 +42,53 @@ def understood(
         return _conversation(names)
     if task not in (TEXTS, PICTURES) or not rows:
         return Understood()
-    learnt = chosen.get("label_column") or _class_column(labels, rows, names)
+    target = chosen.get("label_column") or _class_column(labels, rows, names)
     if task == PICTURES:
-        return Understood({"label_column": learnt})
-    given = chosen.get("text_column") or _text_column(rows, [name for name in names if name != learnt])
-    return Understood({"text_column": given, "label_column": learnt}, given, learnt)
+        return Understood({"label_column": target})
+    text = chosen.get("text_column") or _text_column(rows, [name for name in names if name != target])
+    return Understood({"text_column": text, "label_column": target}, text, target)
 
 
 def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
-    """Raises ConfigError for a column to read or to learn that no record has."""
+    """Raise ConfigError if a chosen input or target column is missing from every record."""
     for key in _NEEDED & chosen.keys():
         if names and chosen[key] not in names and numbered(chosen[key], 1) not in names:
-            raise ConfigError(f"data.{key}: there is no column {chosen[key]!r}; there are {', '.join(names)}")
+            raise ConfigError(f"data.{key}: there is no column {chosen[key]!r}; the columns are {', '.join(names)}")
 
 
 def _conversation(names: Sequence[str]) -> Understood:
     by_name = {as_read(name): name for name in names}
-    given, said = (next((by_name[word] for word in words if word in by_name), "") for words in (_GIVEN, _SAID))
-    if "messages" in by_name or not (given and said):
+    prompt, response = (next((by_name[word] for word in words if word in by_name), "") for words in (_GIVEN, _SAID))
+    if "messages" in by_name or not (prompt and response):
         return Understood()  # a conversation, or plain text
-    return Understood({"prompt_column": given, "response_column": said}, given, said)
+    return Understood({"prompt_column": prompt, "response_column": response}, prompt, response)
 
 
 def _class_column(labels: Sequence[str], rows: Sequence[Row], names: Sequence[str]) -> str:
-    """The one in which every cell names a class; by a class's number only if no column has the names themselves."""
+    """Return the column in which every value is a class. Class indices count only if no column has class names."""
     classes = Labels(labels)
 
-    def of(is_place: bool) -> list[str]:
+    def candidates(by_index: bool) -> list[str]:
         def names_a_class(value: Any) -> bool:
-            return not is_nothing(value) and classes.named_by(value, may_be_place=is_place) is not None
+            return not is_nothing(value) and classes.named_by(value, may_be_place=by_index) is not None
 
         return [name for name in names if _all(rows, name, names_a_class)]
 
-    found = of(is_place=False) or of(is_place=True)
-    called = [name for name in found if as_read(name) == "label"]
-    if len(called or found) == 1:
-        return (called or found)[0]
-    there = f"its columns are {', '.join(names)}"
+    found = candidates(by_index=False) or candidates(by_index=True)
+    preferred = [name for name in found if as_read(name) == "label"]
+    if len(preferred or found) == 1:
+        return (preferred or found)[0]
+    available = f"the columns are {', '.join(names)}"
     if not found:
         _check_nearest(labels, rows, names)
-        raise ConfigError(f"data: no column holds the federation's {classes} in every record; {there}")
-    raise ConfigError(f"data: {' and '.join(found)} all hold classes; say which: --set data.label_column={found[0]}")
+        raise ConfigError(f"data: no column contains the federation's {classes} in every record; {available}")
+    raise ConfigError(
+        f"data: columns {' and '.join(found)} each contain classes; choose one: --set data.label_column={found[0]}"
+    )
 
 
 def _check_nearest(labels: Sequence[str], rows: Sequence[Row], names: Sequence[str]) -> None:
-    """Raises ConfigError with the record to be mended, if most of one column's cells are names of classes."""
+    """Raise ConfigError that names the invalid record, if most values of some column are class names."""
     classes = Labels(labels)
 
     def number_of_classes(name: str) -> int:
@@ -104,13 +106,13 @@ def _check_nearest(labels: Sequence[str], rows: Sequence[Row], names: Sequence[s
 
 
 def _text_column(rows: Sequence[Row], names: Sequence[str]) -> str:
-    """The one called text, or else the column of the longest texts."""
-    called = [name for name in names if as_read(name) == "text"]
-    texts = called or [name for name in names if _all(rows, name, lambda value: isinstance(value, str))]
+    """Return the column named "text", or else the column with the longest strings."""
+    preferred = [name for name in names if as_read(name) == "text"]
+    texts = preferred or [name for name in names if _all(rows, name, lambda value: isinstance(value, str))]
     if not texts:
-        raise ConfigError(f"data: no column holds texts; its columns are {', '.join(names)}")
+        raise ConfigError(f"data: no column contains text; the columns are {', '.join(names)}")
     return max(texts, key=lambda name: sum(len(str(row.values.get(name))) for row in rows))
 
 
-def _all(rows: Iterable[Row], name: str, holds: Callable[[Any], bool]) -> bool:
-    return all(holds(row.values.get(name)) for row in rows)
+def _all(rows: Iterable[Row], name: str, predicate: Callable[[Any], bool]) -> bool:
+    return all(predicate(row.values.get(name)) for row in rows)
