@@ -1,1 +1,1 @@
-"""`raflora demo` and `raflora local`: a whole federation as processes of this machine."""
+"""`raflora demo` and `raflora local`: a complete federation as processes on one machine."""

@@ -1,6 +1,7 @@
-"""`raflora demo`: a real federation on this machine, with nothing to download or to configure.
+"""`raflora demo`: a real federation on one machine, with no downloads and no configuration.
 
-One coordinator and five worker processes speak gRPC over loopback; then the same again with the rank-agnostic average.
+A coordinator and five worker processes communicate over gRPC on the loopback interface. A second federation then
+repeats the run with rank-agnostic averaging (FlexLoRA) for comparison.
 """
 
 import json
@@ -34,7 +35,7 @@ _NEEDED = ("torch", "transformers", "peft", "accelerate", "sklearn")
 
 @dataclass(frozen=True)
 class Wishes:
-    """What of the demonstration is wanted."""
+    """Options that select the optional parts of the demo."""
 
     compare: bool = True
     keep: bool = False
@@ -42,18 +43,24 @@ class Wishes:
 
 async def demo(
     *,
-    rounds: PositiveInt = 12,
-    out: Path = Path("runs/demo"),
-    seed: NonNegativeInt = 0,
-    keep: bool = False,
-    comparison: Annotated[bool, Parameter(negative="--no-comparison")] = True,
-    format: Literal["text", "json"] = "text",
+    rounds: Annotated[PositiveInt, Parameter(help="The number of training rounds.")] = 12,
+    out: Annotated[
+        Path, Parameter(help="The output folder: a new one, or that of an earlier demo, which is replaced.")
+    ] = Path("runs/demo"),
+    seed: Annotated[NonNegativeInt, Parameter(help="The random seed for the data split and for training.")] = 0,
+    keep: Annotated[bool, Parameter(help="Keep the state folders of the coordinator and the workers.")] = False,
+    comparison: Annotated[
+        bool, Parameter(negative="--no-comparison", help="Also run a FlexLoRA baseline (rank-agnostic averaging).")
+    ] = True,
+    format: Annotated[
+        Literal["text", "json"],
+        Parameter(help="With json, the results go to standard output and progress to standard error."),
+    ] = "text",
 ) -> int:
-    """Runs a federation of five unequal sites on this machine: about two minutes on two cores, nothing to download.
+    """Run a demo federation of five sites on this machine.
 
-    Settings, logs, results and the trained adapter go to --out, a new folder or an earlier demo's, which is replaced.
-    --keep leaves the processes' state there as well. --no-comparison leaves out the second federation, which averages
-    without regard to ranks. With --format json the results go to standard output and the screen to standard error.
+    The sites train at different LoRA ranks. The demo takes about two minutes on two CPU cores and downloads nothing.
+    Settings, logs, results and the trained adapter are written to --out.
     """
     missing = [name for name in _NEEDED if find_spec(name) is None]
     if missing:
@@ -63,9 +70,7 @@ async def demo(
         setting = Setting(out, rounds, seed)
         check = await until_told_to_end(
             run_demo(setting, Wishes(comparison, keep), screen),
-            lambda: screen.say(
-                f"Interrupted; every process that was started has been ended. Their logs: {setting.folder}"
-            ),
+            lambda: screen.say(f"Interrupted. All child processes were stopped. Logs: {setting.folder}"),
         )
     if format == "json":
         print(json.dumps(json.loads(setting.results.read_text(encoding="utf-8"))))
@@ -73,18 +78,18 @@ async def demo(
 
 
 async def run_demo(setting: Setting, wishes: Wishes, screen: LocalScreen) -> Check:
-    """The whole demonstration. Raises ConfigError, or Failed if a part of it does not do its work in time."""
+    """Run the demo. Raises ConfigError, or Failed if a step fails or times out."""
     started = time.monotonic()
     prepare(setting)
     files = write_settings(setting, METHOD)
     screen.say(*_introduction(setting))
     async with nurseries(setting.folder, *files.tasks) as loaded:
-        screen.title(f"A federation with raFLoRA, {setting.rounds} rounds")
+        screen.title(f"Training with raFLoRA for {setting.rounds} rounds")
         story = await run_federation(METHOD, files, screen, export=Export(setting.adapter), loaded=loaded)
         stories, all_files = [story], [files]
         if wishes.compare:
             rival_files = replace(write_settings(setting, RIVAL), worker_overrides=("home=off",))
-            screen.title("The same again, but averaged as FlexLoRA does, without regard to ranks")
+            screen.title("Baseline: the same federation with FlexLoRA (rank-agnostic averaging)")
             stories.append(await run_federation(RIVAL, rival_files, screen, loaded=loaded))
             all_files.append(rival_files)
         check = await _checked(setting, story, screen, loaded)
@@ -95,7 +100,7 @@ async def run_demo(setting: Setting, wishes: Wishes, screen: LocalScreen) -> Che
             forget_state(each)
     _show_adapter(setting, check, screen)
     screen.say("", f"Settings, logs and results: {setting.folder}   ({human_seconds(time.monotonic() - started)})")
-    screen.say("Next, with your own model and data: `raflora docs data-and-models`")
+    screen.say("Next, use your own model and data: `raflora docs data-and-models`")
     return check
 
 
@@ -103,26 +108,33 @@ def _introduction(setting: Setting) -> Sequence[str | Text]:
     sites = len(setting.sites)
     ranks = ", ".join(str(site.rank) for site in setting.sites)
     return (
-        Text(f"{sites} sites fine-tune one model together, each at the LoRA rank that it can afford.", style="bold"),
-        f"A coordinator and {sites} workers run here as processes of their own and speak gRPC; ranks {ranks}.",
-        "The model, a small vision transformer, learned handwritten digits upright. The sites' cameras hang sideways",
-        "and see negatives; each site has other digits, and no image leaves its site. Only LoRA factors do.",
-        "In every round a site downloads the whole adapter (what is above its rank frozen, in under 3 bits a number),",
-        "trains the ranks that it can afford, and uploads those alone.",
-        "Energy, below, is how much of the adapter's effect lies in which ranks.",
+        Text(f"{sites} sites fine-tune one model together, each at a LoRA rank it can afford.", style="bold"),
+        "",
+        f"Setup   A coordinator and {sites} worker processes on this machine, connected by gRPC.",
+        f"Ranks   {ranks}",
+        "Model   A small vision transformer, pretrained on upright handwritten digits.",
+        "Data    Digits that are rotated and inverted, with a different class mix at",
+        "        each site (non-IID). Only adapter updates leave a site, never images.",
+        "Rounds  Each site downloads the full adapter, trains the ranks it can afford",
+        "        and uploads only its update. The higher ranks stay frozen and are",
+        "        quantized to under 3 bits per parameter.",
+        "Energy  The share of the adapter's effect that lies in each range of ranks.",
     )
 
 
 def _show_outcome(stories: Sequence[Story], check: Check, screen: LocalScreen) -> None:
-    screen.title("Accuracy after the last round: what each site has")
-    screen.say(accuracy_table(stories), f"The base model alone names {percent(check.base_accuracy)}.")
+    screen.title("Test accuracy at each site after the last round")
+    screen.say(accuracy_table(stories), f"Base model without an adapter: {percent(check.base_accuracy)}")
     if stories[0].gains:
-        screen.title("Was it worth it? What each site gained, on its test digits")
+        screen.title("Test accuracy compared with local-only training")
         screen.say(
             gains_table(stories[0].gains),
-            "Alone: as many steps without the others. Together: the federation's adapter. Then at home: some more",
-            "steps on the site's own digits. All are tested on the same digits, also on those that a site hardly",
-            "has: where the steps at home forget them, it keeps the federation's adapter.",
+            "",
+            "local-only    trained for the same number of steps on the site's data only",
+            "global        the federation's adapter",
+            "personalized  the global adapter, fine-tuned further on the site's data",
+            "All three use the same test set, including digits that are rare at the site.",
+            "If fine-tuning forgets those digits, the site keeps the global adapter.",
         )
     screen.title("Energy per rank partition after the last round")
     screen.say(energies(stories))
@@ -131,24 +143,24 @@ def _show_outcome(stories: Sequence[Story], check: Check, screen: LocalScreen) -
 
 
 def _comparison(ours: Story, rivals: Story) -> Sequence[str]:
-    """What the two columns mean, and what they do not."""
+    """Return the lines that interpret the energy comparison of the two methods."""
     one, other = ours.rounds[-1], rivals.rounds[-1]
     smallest = one.partitions[0].high
     shares = (
-        f"Above rank {smallest} lies {percent(1 - one.rho)} of {name_of(ours)}'s energy and {percent(1 - other.rho)} "
-        f"of {name_of(rivals)}'s"
+        f"Energy above rank {smallest}: {percent(1 - one.rho)} with {name_of(ours)}, {percent(1 - other.rho)} "
+        f"with {name_of(rivals)}."
     )
     if 1 - other.rho > (1 - one.rho) / 2:
-        return (f"{shares}; a few more rounds show where the two go.",)
+        return (shares, "Run more rounds to see how the two methods develop.")
     return (
-        f"{shares}: that is rank collapse.",
-        "What only the sites of higher rank could learn is averaged away.",
-        f"Under {name_of(rivals)} a site has the ranks that it trains; under {name_of(ours)} every site has them all.",
+        shares,
+        "This is rank collapse: what only higher-rank sites can learn is averaged away.",
+        f"With {name_of(rivals)} a site gets only the ranks it trains; with {name_of(ours)} it gets all.",
     )
 
 
 async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: ForkServers) -> Check:
-    """Loads the exported folder in a fresh process and compares with what the largest site measured."""
+    """Evaluate the exported adapter in a fresh process, for comparison with the highest-rank site's result."""
     screen.waiting("loading the exported adapter with PEFT in a fresh process")
     largest = [e for e in story.rounds[-1].evaluations if e.lora_rank == setting.global_rank]
     if not largest:
@@ -156,7 +168,9 @@ async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: 
     arguments = (str(setting.adapter), str(setting.test_data), "--base", str(setting.base_model))
     log = setting.folder / "check.log"
     module = ("-m", "raflora.simulation.check_adapter")
-    printed = await output_of("the check", *module, *arguments, log=log, seconds=CHECK_SECONDS, nursery=loaded.trainers)
+    printed = await output_of(
+        "the adapter check", *module, *arguments, log=log, seconds=CHECK_SECONDS, nursery=loaded.trainers
+    )
     found = json.loads(printed)
     return Check(
         reported_accuracy=largest[0].metrics["accuracy"],
@@ -168,13 +182,13 @@ async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: 
 
 
 def _show_adapter(setting: Setting, check: Check, screen: LocalScreen) -> None:
-    screen.title(f"The adapter is a stock PEFT folder: {setting.adapter}")
+    screen.title(f"Exported a standard PEFT adapter: {setting.adapter}")
     for line in check.load:
         screen.quote(f"  {line}")
     verdict = Text("OK", style="bold green") if check.agrees else Text("MISMATCH", style="bold red")
     screen.say(
         Text(
-            f"Loaded so in a fresh process it names {percent(check.loaded_accuracy)} of {check.num_examples} test "
-            f"digits;\nthe worker of rank {setting.global_rank} reported {percent(check.reported_accuracy)}: "
+            f"Loaded this way in a fresh process, it scores {percent(check.loaded_accuracy)} on {check.num_examples} "
+            f"test images.\nThe rank-{setting.global_rank} worker reported {percent(check.reported_accuracy)}: "
         ).append(verdict)
     )

@@ -1,6 +1,6 @@
-"""What a demonstration leaves for other programs: results.json, plain numbers of every round.
+"""The demo's machine-readable output: results.json, with the metrics of every round.
 
-`python -m benchmarks.collapse_picture` draws it.
+`python -m benchmarks.collapse_picture` plots this file.
 """
 
 import json
@@ -21,22 +21,22 @@ _LIBRARIES = ("raflora", "torch", "transformers", "peft", "grpcio", "numpy", "sc
 
 @dataclass(frozen=True)
 class Check:
-    """The exported folder, loaded with stock PEFT in a process that knows nothing of the federation."""
+    """The result of loading the exported adapter with plain PEFT, in a process independent of the federation."""
 
-    reported_accuracy: float  # by the worker of the global rank, in the last round
+    reported_accuracy: float  # reported in the last round by the worker that trains the global rank
     loaded_accuracy: float
-    base_accuracy: float  # of the base model alone, on the same examples
+    base_accuracy: float  # of the base model without an adapter, on the same examples
     num_examples: int
-    load: tuple[str, ...]  # the lines of Python that load it
+    load: tuple[str, ...]  # the Python lines that load the adapter
 
     @property
     def agrees(self) -> bool:
-        """Whether both are the same share of the same examples, to within float noise."""
+        """Whether the reported and loaded accuracies match, up to floating-point error."""
         return abs(self.reported_accuracy - self.loaded_accuracy) * self.num_examples < 0.01
 
 
 def results_of(setting: Setting, stories: Sequence[Story], check: Check) -> dict[str, Any]:
-    """Everything that was measured, ready for JSON."""
+    """Return all measurements as a JSON-serializable dictionary."""
     return {
         "made": datetime.now(UTC).isoformat(timespec="seconds"),
         "versions": {"python": platform.python_version(), **_versions()},
@@ -50,7 +50,7 @@ def results_of(setting: Setting, stories: Sequence[Story], check: Check) -> dict
 
 
 def write_results(results: dict[str, Any], path: Path) -> None:
-    """As indented JSON."""
+    """Write the results as indented JSON."""
     path.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n", encoding="utf-8")
 
 

@@ -1,6 +1,6 @@
-"""What the demonstration runs: five unequal sites, their data and the settings files of every process.
+"""The demo's setup: five sites with heterogeneous ranks, their data, and a settings file for every process.
 
-Everything is written below one folder, so that a reader can look at it, and start the same processes by hand.
+All files are written under one folder, so that users can inspect them and start the same processes by hand.
 """
 
 import json
@@ -12,15 +12,15 @@ from raflora.cli.one_machine.federation import Files
 from raflora.common.errors import ConfigError
 from raflora.simulation.data import digits
 
-MARKER = "made-by-raflora-demo"  # only a folder that holds this file is ever cleared
+MARKER = "made-by-raflora-demo"  # a folder is only ever cleared if it contains this file
 _DOWNLOAD = {"raflora": 'download = "whole"\ncore = true', "flexlora": 'download = "slice"'}
 _SHRINKAGE = {"raflora": 'shrinkage = "sqrt-share"', "flexlora": ""}
-MIXTURE = 1.0  # Dirichlet's alpha: each site sees some digits often and others hardly ever
+MIXTURE = 1.0  # Dirichlet alpha: each site sees some digits often and others rarely
 
 
 @dataclass(frozen=True)
 class DemoSite:
-    """One worker: what it is called and the largest rank that it can train."""
+    """A demo worker: its name and the largest rank that it can train."""
 
     name: str
     rank: int
@@ -37,7 +37,7 @@ FIVE_SITES = (
 
 @dataclass(frozen=True)
 class Setting:
-    """One demonstration."""
+    """The parameters and file paths of one demo run."""
 
     folder: Path
     rounds: int
@@ -46,45 +46,45 @@ class Setting:
 
     @property
     def global_rank(self) -> int:
-        """Of the global adapter: the largest rank that anybody trains."""
+        """The rank of the global adapter, which is the largest rank of any site."""
         return max(site.rank for site in self.sites)
 
     @property
     def base_model(self) -> Path:
-        """The frozen model's folder."""
+        """The folder of the frozen base model."""
         return self.folder / "base-model"
 
     @property
     def test_data(self) -> Path:
-        """What every worker evaluates on."""
+        """The test split, shared by all workers."""
         return self.folder / "data" / "test.jsonl"
 
     @property
     def adapter(self) -> Path:
-        """Where the trained adapter goes."""
+        """The output folder of the trained adapter."""
         return self.folder / "adapter"
 
     @property
     def results(self) -> Path:
-        """Where what was measured goes."""
+        """The path of results.json."""
         return self.folder / "results.json"
 
     def train_data(self, site: DemoSite) -> Path:
-        """What one worker alone sees."""
+        """Return the path of a site's private training data."""
         return self.folder / "data" / f"{site.name}.jsonl"
 
 
 def prepare(setting: Setting) -> None:
-    """Makes the folder, or clears one that an earlier demonstration made; writes base model and data.
+    """Create the output folder, or clear that of an earlier demo, and write the base model and the data.
 
-    Raises ConfigError if the folder holds something else, or if scikit-learn, whose digits these are, is missing.
+    Raises ConfigError if the folder contains other files, or if scikit-learn, which provides the digits, is missing.
     """
     folder = setting.folder
     if folder.exists() and not folder.is_dir():
-        raise ConfigError(f"--out {folder}: is a file, a folder is expected")
+        raise ConfigError(f"--out {folder}: is a file; expected a folder")
     if folder.is_dir() and any(folder.iterdir()):
         if not (folder / MARKER).is_file():
-            raise ConfigError(f"--out {folder}: holds files of something else; name a new folder")
+            raise ConfigError(f"--out {folder}: contains files that are not from a demo; choose a new folder")
         shutil.rmtree(folder)
     try:
         parts = digits.sites_for([site.name for site in setting.sites], alpha=MIXTURE, seed=setting.seed)
@@ -100,7 +100,7 @@ def prepare(setting: Setting) -> None:
 
 
 def write_settings(setting: Setting, method: str) -> Files:
-    """The settings files of one federation; two methods' files differ in the method and what goes with it alone."""
+    """Write one federation's settings files. They differ between methods only in method-specific settings."""
     folder = setting.folder.absolute() / method
     folder.mkdir()
     coordinator = folder / "coordinator.toml"
@@ -113,17 +113,17 @@ def write_settings(setting: Setting, method: str) -> Files:
 
 
 def forget_state(files: Files) -> None:
-    """Deletes journals, blobs and part files; settings and logs stay."""
+    """Delete journals, blobs and partial downloads. Settings and logs are kept."""
     for state in files.folder.glob("*-state"):
         shutil.rmtree(state)
 
 
 def _coordinator_settings(setting: Setting, method: str, folder: Path) -> str:
     return f"""\
-# The coordinator: opens rounds, hands out rank slices, merges what comes back.
+# The coordinator opens rounds, distributes rank slices and aggregates the updates.
 name = {_quoted(f"demo-{method}")}
 state_dir = {_quoted(folder / "coordinator-state")}
-log_format = "json" # the demonstration finds the port in it
+log_format = "json" # the demo reads the port from the log
 
 [server]
 listen = "127.0.0.1:0" # any free port
@@ -148,7 +148,7 @@ seed = {setting.seed}
 [aggregation]
 method = {_quoted(method)}
 {_SHRINKAGE[method]}
-max_change = 4.0 # times what is usual; an update that changes more is clipped
+max_change = 4.0 # updates larger than this multiple of the typical update are clipped
 
 [training]
 learning_rate = 4e-3
@@ -160,14 +160,14 @@ batch_size = 32
 
 def _worker_settings(setting: Setting, site: DemoSite, folder: Path) -> str:
     return f"""\
-# The worker of one site: trains its own data at its own rank.
+# This worker trains on one site's data, at that site's rank.
 name = {_quoted(site.name)}
 rank = {site.rank}
 state_dir = {_quoted(folder / f"{site.name}-state")}
-threads = 1 # {len(setting.sites)} of them share this machine
-home = "afterwards" # an adapter of its own, and what it gained over training alone
+threads = 1 # {len(setting.sites)} workers share this machine
+home = "afterwards" # after the last round, personalize and compare with local-only training
 
-# The coordinator's address is given on the command line: its port is known only once it listens.
+# The coordinator's address is passed on the command line, because its port is chosen at startup.
 
 [model]
 path = {_quoted(setting.base_model.absolute())}
@@ -181,5 +181,5 @@ test = {_quoted(setting.test_data.absolute())}
 
 
 def _quoted(text: str | Path) -> str:
-    """A TOML string; JSON's escapes are TOML's."""
+    """Quote a TOML string. JSON escapes are also valid in TOML."""
     return json.dumps(str(text), ensure_ascii=False)

@@ -1,7 +1,7 @@
-"""One federation on this machine from its first process to its last round, followed as any observer would.
+"""Running one federation on this machine, from starting its processes to the end of its last round.
 
-What is known of it comes over gRPC from the coordinator; the children's logs are read only for its port and when
-something fails.
+Progress comes from the coordinator over gRPC, as for any other observer. The logs of the child processes are read only
+to find the coordinator's port and to report failures.
 """
 
 import asyncio
@@ -26,14 +26,14 @@ from raflora.worker.personalization.history import recall
 from raflora.worker.personalization.pipeline import Gain, last_gain
 from raflora.worker.supervision.supervisor import SCRIPT_ENDS_SECONDS
 
-LISTEN_SECONDS = 60.0  # for the coordinator to take calls
-JOIN_SECONDS = 300.0  # from one worker that joins to the next: torch and the model, on a machine that is slow and busy
-STILLNESS_SECONDS = 300.0  # without any change in a federation that has begun
-GOODBYE_SECONDS = 60.0  # for workers that know that the federation is over
-HOME_FACTOR = 4.0  # times what the rounds took: the most that sites may train on at home
-EXPORT_SECONDS = 300.0  # with a model to look into it loads torch first
+LISTEN_SECONDS = 60.0  # for the coordinator to start accepting calls
+JOIN_SECONDS = 300.0  # between two joins; covers loading torch and the model on a slow, busy machine
+STILLNESS_SECONDS = 300.0  # without any progress, once training has started
+GOODBYE_SECONDS = 60.0  # for workers to exit after the federation has finished
+HOME_FACTOR = 4.0  # time limit for personalization, as a multiple of the duration of the rounds
+EXPORT_SECONDS = 300.0  # the export imports torch if it has to inspect a base model
 _CALL_SECONDS = 30.0
-_LOOK_SECONDS = 0.2  # between two looks at the status
+_LOOK_SECONDS = 0.2  # between status polls
 _PAGE = 100
 
 Status = status_pb2.FederationStatus
@@ -41,72 +41,72 @@ Status = status_pb2.FederationStatus
 
 @dataclass(frozen=True)
 class Files:
-    """One federation's settings files, and the folder for its processes' logs: NAME.log for each."""
+    """One federation's settings files, and the folder in which each process writes NAME.log."""
 
     folder: Path
-    coordinator: Path  # its settings file
-    workers: Mapping[str, Path]  # theirs, by name
-    coordinator_overrides: tuple[str, ...] = ()  # KEY=VALUE, on top of its file
-    worker_overrides: tuple[str, ...] = ()  # likewise, of each
-    tasks: tuple[str, ...] = ()  # what the workers train, as settings call it; it lets them start faster
-    states: Mapping[str, Path] = field(default_factory=dict)  # state folders of workers that train on at home, by name
+    coordinator: Path  # the coordinator's settings file
+    workers: Mapping[str, Path]  # the workers' settings files, by name
+    coordinator_overrides: tuple[str, ...] = ()  # KEY=VALUE, applied on top of the coordinator's file
+    worker_overrides: tuple[str, ...] = ()  # KEY=VALUE, applied on top of each worker's file
+    tasks: tuple[str, ...] = ()  # the workers' model.task values, preloaded for a faster start
+    states: Mapping[str, Path] = field(default_factory=dict)  # state folders of the workers that personalize, by name
 
 
 @dataclass(frozen=True)
 class Export:
-    """Where the trained adapter goes, and what its base model is loaded from."""
+    """The destination of the trained adapter, and the source of its base model."""
 
     folder: Path
-    base_model: str = ""  # a folder or a hub id; empty: the name that the federation has for it
-    worker: Path | None = None  # the settings of a site that trained, which say how a language model was asked
+    base_model: str = ""  # a folder or Hub ID; empty means the federation's name for the model
+    worker: Path | None = None  # a training site's settings file, which defines a language model's prompt format
 
 
 class Audience(Protocol):
-    """Who is told while a federation runs."""
+    """A receiver of progress events from a running federation."""
 
     def listens(self, address: str) -> None:
-        """The coordinator answers there."""
+        """Report that the coordinator accepts calls at `address`."""
 
     def waiting(self, sentence: str) -> None:
-        """What is waited for before the first round."""
+        """Report what the run is waiting for before the first round."""
 
     def joined(self, client: status_pb2.ClientSummary) -> None:
-        """A worker is here."""
+        """Report that a worker has joined."""
 
     def begins(self, status: Status) -> None:
-        """All are here, the first round is open."""
+        """Report that all workers have joined and the first round is open."""
 
     def failed(self, assignment: status_pb2.AssignmentStatus) -> None:
-        """A worker could not do its task; it may be given it again."""
+        """Report that a worker failed its task. The task may be assigned to it again."""
 
     def moves(self, status: Status) -> None:
-        """The state again, several times a second."""
+        """Report the current status. Called several times per second."""
 
     def at_home(self) -> None:
-        """All rounds are over; the sites train for themselves."""
+        """Report that all rounds are finished and the sites are personalizing their adapters."""
 
     def round_ended(self, summary: status_pb2.RoundSummary, status: Status) -> None:
-        """A round is published and evaluated."""
+        """Report that a round has been published and evaluated."""
 
 
 @dataclass
 class Story:
-    """What happened in one federation."""
+    """The record of one federation run."""
 
     method: str
     clients: list[status_pb2.ClientSummary] = field(default_factory=list)
-    rounds: list[status_pb2.RoundSummary] = field(default_factory=list)  # of this run, not of earlier ones
+    rounds: list[status_pb2.RoundSummary] = field(default_factory=list)  # of this run only
     forecast: status_pb2.CollapseForecast = field(default_factory=status_pb2.CollapseForecast)
-    start_seconds: float = 0.0  # until all had joined: imports, mostly
+    start_seconds: float = 0.0  # until all workers had joined; mostly import time
     total_seconds: float = 0.0
-    ending: Status = field(default_factory=Status)  # the last look at it
-    was_over: bool = False  # before anybody could train
-    loading: tuple[str, ...] = ()  # lines of Python, and warnings, of what was exported
-    gains: Mapping[str, Gain] = field(default_factory=dict)  # of the sites that can say what they gained, by name
+    ending: Status = field(default_factory=Status)  # the final status
+    was_over: bool = False  # the federation had already finished before this run
+    loading: tuple[str, ...] = ()  # the export's Python loading lines and warnings
+    gains: Mapping[str, Gain] = field(default_factory=dict)  # by site name, for the sites that measured a gain
 
     @property
     def last_round(self) -> status_pb2.RoundSummary:
-        """The newest one, also if an earlier run had trained it; empty if there is none."""
+        """The latest round, even if an earlier run trained it. Empty if there is none."""
         return self.rounds[-1] if self.rounds else self.ending.last_round
 
 
@@ -119,15 +119,15 @@ async def run_federation(
     join_seconds: float = JOIN_SECONDS,
     loaded: ForkServers | None = None,
 ) -> Story:
-    """One coordinator and its workers as processes, until the last round is evaluated and all of them are gone.
+    """Run a coordinator and its workers as processes, until the last round is evaluated and all of them have exited.
 
-    With `export` the adapter is fetched with `raflora export`. `loaded` are nurseries that several federations share;
-    else it has its own. Raises Failed if a process fails or nothing happens for too long.
+    If `export` is given, the adapter is fetched with `raflora export`. `loaded` lets several federations share fork
+    servers; without it, this run starts its own. Raises Failed if a process fails or progress stalls.
     """
     started = time.monotonic()
-    story = Story(method)
-    own = nullcontext(loaded) if loaded else nurseries(files.folder, *files.tasks)
-    async with own as there, Children(there) as children:
+    record = Story(method)
+    context = nullcontext(loaded) if loaded else nurseries(files.folder, *files.tasks)
+    async with context as servers, Children(servers) as children:
         audience.waiting("starting the coordinator")
         coordinator = await children.start(
             "the coordinator",
@@ -136,10 +136,10 @@ async def run_federation(
             log=files.folder / "coordinator.log",
         )
         address = await _address_of(coordinator)
-        story.ending = await _status_at(address)
-        story.was_over = story.ending.phase == status_pb2.PHASE_FINISHED
+        record.ending = await _status_at(address)
+        record.was_over = record.ending.phase == status_pb2.PHASE_FINISHED
         audience.listens(address)
-        started_here = {} if story.was_over else files.workers
+        started_here = {} if record.was_over else files.workers
         workers = [
             await children.start(
                 f"worker {name}",
@@ -153,50 +153,52 @@ async def run_federation(
             )
             for name, settings in started_here.items()
         ]
-        if not story.was_over:
-            scene = _Scene(address, children, len(workers), _rounds_ended(story.ending), started, join_seconds)
-            await _Follower(scene, story, audience).follow()
+        if not record.was_over:
+            run = _Scene(address, children, len(workers), _rounds_ended(record.ending), started, join_seconds)
+            await _Follower(run, record, audience).follow()
         if export is not None:
-            story.loading = await exported(export, address, files.folder / "export.log", there.roles)
-        story.total_seconds = time.monotonic() - started
+            record.loading = await exported(export, address, files.folder / "export.log", servers.roles)
+        record.total_seconds = time.monotonic() - started
         if workers and files.states:
             audience.at_home()
-        # A script of a site's own may still look at its result; others train alone what they have trained together.
-        rounds = story.last_round.round / max(1, len(story.rounds))
-        home_seconds = HOME_FACTOR * rounds * story.total_seconds
+        # A custom script may still be processing its result. Other workers repeat all rounds as a local-only baseline.
+        rounds = record.last_round.round / max(1, len(record.rounds))
+        home_seconds = HOME_FACTOR * rounds * record.total_seconds
         script_seconds = SCRIPT_ENDS_SECONDS if CUSTOM in files.tasks else 0.0
         await wait_for(workers, GOODBYE_SECONDS + script_seconds + home_seconds)
-        story.gains = gains_in(files.states)
+        record.gains = gains_in(files.states)
         await end([coordinator])
-    return story
+    return record
 
 
 def gains_in(states: Mapping[str, Path]) -> Mapping[str, Gain]:
-    """What the sites gained by the newest adapter that each was handed, and not by one of an earlier run."""
-    said = {name: newest_gain(folder) for name, folder in states.items()}
-    return {name: gain for name, gain in said.items() if gain is not None and gain.num_records}
+    """Return each site's gain for the latest adapter that it received, ignoring gains from earlier runs."""
+    gains = {name: newest_gain(folder) for name, folder in states.items()}
+    return {name: gain for name, gain in gains.items() if gain is not None and gain.num_records}
 
 
 def newest_gain(state_dir: Path) -> Gain | None:
-    """What was said of the newest adapter that this site was handed, with numbers or without; None if nothing was."""
+    """Return the gain recorded for this site's latest adapter, which may have no metrics, or None if there is none."""
     past = recall(state_dir)
     return None if past is None else last_gain(state_dir, past)
 
 
 async def exported(export: Export, address: str, log: Path, nursery: Path | None = None) -> tuple[str, ...]:
-    """The lines that load what `raflora export` made, and what it warns of. Raises Failed."""
+    """Run `raflora export` and return its loading lines and warnings. Raises Failed if the export fails."""
     command = ["-m", "raflora.cli.main", "export", str(export.folder), "--coordinator", address, "--format", "json"]
     if export.base_model:
         command += ["--model", export.base_model]
     if export.worker is not None:
         command += ["--worker", str(export.worker)]
     if (export.folder / RECORD_FILE).is_file():
-        command.append("--overwrite")  # of an earlier export, and of nothing else
+        command.append("--overwrite")  # only an earlier export is ever overwritten
     try:
-        said = json.loads(await output_of("raflora export", *command, log=log, seconds=EXPORT_SECONDS, nursery=nursery))
+        report = json.loads(
+            await output_of("raflora export", *command, log=log, seconds=EXPORT_SECONDS, nursery=nursery)
+        )
     except Failed as error:
-        raise Failed(f"{error}\nThe adapter is trained and kept; the same command again only exports it.") from None
-    return (*said["load"], *said["warnings"])
+        raise Failed(f"{error}\nThe trained adapter is saved. Rerun the command to retry only the export.") from None
+    return (*report["load"], *report["warnings"])
 
 
 async def _status_at(address: str) -> Status:
@@ -206,129 +208,129 @@ async def _status_at(address: str) -> Status:
 
 
 async def _address_of(coordinator: Child) -> str:
-    """Where it listens, from its log. Raises Failed if it ends or says nothing."""
+    """Read the coordinator's address from its log. Raises Failed if it exits or does not log an address in time."""
     deadline = time.monotonic() + LISTEN_SECONDS
     while time.monotonic() < deadline:
         for line in coordinator.log.read_text(encoding="utf-8", errors="replace").splitlines():
             if '"event": "listening"' in line:
                 return str(json.loads(line)["address"])
         if coordinator.has_ended:
-            raise coordinator.failure(f"ended with exit code {coordinator.process.returncode} before it listened")
+            raise coordinator.failure(f"exited with code {coordinator.process.returncode} before it started listening")
         await asyncio.sleep(_LOOK_SECONDS)
-    raise coordinator.failure(f"did not listen within {LISTEN_SECONDS:g} s")
+    raise coordinator.failure(f"did not start listening within {LISTEN_SECONDS:g} s")
 
 
 @dataclass(frozen=True)
 class _Scene:
-    """The processes of one federation."""
+    """The processes and time limits of one federation run."""
 
-    address: str  # the coordinator's
+    address: str  # of the coordinator
     children: Children
     num_workers: int
-    rounds_before: int  # that an earlier run had ended
-    started: float  # by time.monotonic
-    join_seconds: float  # without anybody who joins
+    rounds_before: int  # rounds that earlier runs completed
+    started: float  # from time.monotonic()
+    join_seconds: float  # the longest wait for the next worker to join
 
 
 class _Follower:
-    """Asks the coordinator how things stand and tells the audience what is new."""
+    """A poller of the coordinator's status that reports changes to a `ProgressListener`."""
 
-    def __init__(self, scene: _Scene, story: Story, audience: Audience) -> None:
-        self._scene = scene
-        self._story = story
-        self._audience = audience
+    def __init__(self, run: _Scene, record: Story, audience: Audience) -> None:
+        self._run = run
+        self._record = record
+        self._listener = audience
         self._changed_at = time.monotonic()
-        self._standing: tuple[object, ...] = ()
-        self._has_moved = False  # a round may be open from an earlier run while the workers still load
-        self._told_failures: set[tuple[object, ...]] = set()
+        self._progress: tuple[object, ...] = ()
+        self._has_progressed = False  # a round from an earlier run may be open while the workers are still loading
+        self._reported_failures: set[tuple[object, ...]] = set()
 
     async def follow(self) -> None:
-        """Until the federation is finished. Raises Failed."""
-        connection = Connection(coordinator=self._scene.address, timeout_seconds=_CALL_SECONDS)
+        """Poll until the federation is finished. Raises Failed if a process fails or progress stalls."""
+        connection = Connection(coordinator=self._run.address, timeout_seconds=_CALL_SECONDS)
         try:
             async with reach(connection) as channel:
                 stub = status_pb2_grpc.StatusServiceStub(channel)
                 while True:
                     answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=_CALL_SECONDS)
-                    await self._tell(stub, answer.status)
+                    await self._report(stub, answer.status)
                     if answer.status.phase == status_pb2.PHASE_FINISHED:
-                        self._story.ending = answer.status
+                        self._record.ending = answer.status
                         return
-                    self._scene.children.check()
-                    self._check_that_it_moves(answer.status)
+                    self._run.children.check()
+                    self._check_progress(answer.status)
                     await asyncio.sleep(_LOOK_SECONDS)
         except Unavailable:
-            # Its own last words say more than a connection that is gone.
+            # If the coordinator crashed, the end of its log is more useful than a connection error.
             await asyncio.sleep(_LOOK_SECONDS)
-            self._scene.children.check()
+            self._run.children.check()
             raise
 
-    async def _tell(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
-        story = self._story
-        if status.clients_known > len(story.clients):
-            await self._tell_who_joined(stub)
-        if not story.start_seconds:
-            if not status.assignments and _rounds_ended(status) == self._scene.rounds_before:
-                expected = self._scene.num_workers
+    async def _report(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
+        record = self._record
+        if status.clients_known > len(record.clients):
+            await self._report_joins(stub)
+        if not record.start_seconds:
+            if not status.assignments and _rounds_ended(status) == self._run.rounds_before:
+                expected = self._run.num_workers
                 left = max(0, expected - status.clients_connected)
-                self._audience.waiting(
-                    f"{left} of {expected} workers are still preparing model and data; their logs say how far"
+                self._listener.waiting(
+                    f"{left} of {expected} workers are still loading the model and data; see their logs"
                 )
                 return
-            story.start_seconds = time.monotonic() - self._scene.started
-            story.forecast = status.forecast
-            self._audience.begins(status)
-        await self._tell_of_rounds(stub, status)
-        self._tell_of_failures(status)
-        self._audience.moves(status)
+            record.start_seconds = time.monotonic() - self._run.started
+            record.forecast = status.forecast
+            self._listener.begins(status)
+        await self._report_rounds(stub, status)
+        self._report_failures(status)
+        self._listener.moves(status)
 
-    async def _tell_who_joined(self, stub: "status_pb2_grpc.StatusServiceAsyncStub") -> None:
-        known = {client.client_id for client in self._story.clients}
+    async def _report_joins(self, stub: "status_pb2_grpc.StatusServiceAsyncStub") -> None:
+        known = {client.client_id for client in self._record.clients}
         page = await stub.ListClients(status_pb2.ListClientsRequest(page_size=_PAGE), timeout=_CALL_SECONDS)
         for client in page.clients:
             if client.client_id not in known:
-                self._story.clients.append(client)
-                self._audience.joined(client)
+                self._record.clients.append(client)
+                self._listener.joined(client)
 
-    async def _tell_of_rounds(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
+    async def _report_rounds(self, stub: "status_pb2_grpc.StatusServiceAsyncStub", status: Status) -> None:
         ended = _rounds_ended(status)
-        told = self._story.rounds[-1].round if self._story.rounds else self._scene.rounds_before
-        if ended <= told:
+        reported = self._record.rounds[-1].round if self._record.rounds else self._run.rounds_before
+        if ended <= reported:
             return
-        request = status_pb2.ListRoundsRequest(page_size=_PAGE, after_round=told)
+        request = status_pb2.ListRoundsRequest(page_size=_PAGE, after_round=reported)
         page = await stub.ListRounds(request, timeout=_CALL_SECONDS)
         for summary in page.rounds:
             if summary.round <= ended:
-                self._story.rounds.append(summary)
-                self._audience.round_ended(summary, status)
+                self._record.rounds.append(summary)
+                self._listener.round_ended(summary, status)
 
-    def _tell_of_failures(self, status: Status) -> None:
+    def _report_failures(self, status: Status) -> None:
         for assignment in status.assignments:
             failure = (status.round, status.phase, assignment.client_id, assignment.failures)
-            if assignment.failures and failure not in self._told_failures:
-                self._told_failures.add(failure)
-                self._audience.failed(assignment)
+            if assignment.failures and failure not in self._reported_failures:
+                self._reported_failures.add(failure)
+                self._listener.failed(assignment)
 
-    def _check_that_it_moves(self, status: Status) -> None:
+    def _check_progress(self, status: Status) -> None:
         if status.paused:
             raise Failed(f"the federation paused itself: {status.explanation}")
         now = time.monotonic()
-        standing = (status.clients_known, status.phase, status.round, _steps_done(status))
-        if standing != self._standing:
-            self._has_moved = bool(self._standing)
-            self._standing, self._changed_at = standing, now
-        has_begun = self._story.start_seconds and self._has_moved
+        progress = (status.clients_known, status.phase, status.round, _steps_done(status))
+        if progress != self._progress:
+            self._has_progressed = bool(self._progress)
+            self._progress, self._changed_at = progress, now
+        has_begun = self._record.start_seconds and self._has_progressed
         if has_begun and now - self._changed_at > STILLNESS_SECONDS:
-            raise Failed(f"nothing has happened for {STILLNESS_SECONDS:g} s: {status.explanation}")
-        if not has_begun and now - self._changed_at > self._scene.join_seconds:
+            raise Failed(f"no progress for {STILLNESS_SECONDS:g} s: {status.explanation}")
+        if not has_begun and now - self._changed_at > self._run.join_seconds:
             raise Failed(
-                f"nobody has joined for {self._scene.join_seconds:g} s: {status.explanation}; the workers' logs say "
-                "what they do; loading a model that must be fetched first takes longer: --join-seconds"
+                f"no worker has joined for {self._run.join_seconds:g} s: {status.explanation}; check the workers' "
+                "logs, and increase --join-seconds if the model must be downloaded first"
             )
 
 
 def _rounds_ended(status: Status) -> int:
-    # The round that is being evaluated is published, but it has no accuracy yet.
+    # A round under evaluation is already published, but has no accuracy yet.
     return status.last_round.round - (status.phase == status_pb2.PHASE_EVALUATING)
 
 

@@ -1,6 +1,8 @@
-"""Coordinators and workers that start at once, for several on one machine: `raflora` with these verbs loaded.
+"""A fork server that preloads the `coordinator` and `worker` commands, so that local processes start quickly.
 
-python -P -m raflora.cli.one_machine.fork_server FD     # a listening socket; common/system/fork_server.py says how it is used
+    python -P -m raflora.cli.one_machine.fork_server FD
+
+FD is a listening socket. See common/system/fork_server.py for the protocol.
 """
 
 import socket
@@ -11,7 +13,7 @@ from raflora.common.system.fork_server import serve
 
 
 def main() -> int:
-    """Imports what both need, and lives on as each of them. gRPC is not in use before the fork."""
+    """Import both commands, then run the requested command in each forked child. gRPC is not used before the fork."""
     listener, environment = socket.socket(fileno=int(sys.argv[1])), read_at_import()
     quiet_grpc_core()
     import raflora.cli.run.coordinator  # noqa: PLC0415

@@ -1,6 +1,7 @@
-"""The two nurseries of a federation on this machine: one forks coordinators and workers, the other one trainers.
+"""The two fork servers of a local federation: one for coordinators and workers, and one for trainers.
 
-They save time and nothing else: where one does not start, or ends, processes start by themselves. Their logs say why.
+They only reduce startup time. If a fork server fails to start or exits, processes start normally, and the fork server's
+log gives the reason.
 """
 
 import asyncio
@@ -17,16 +18,16 @@ from raflora.common.settings import environment_alone, trainers_nursery
 
 @asynccontextmanager
 async def nurseries(logs: Path, *tasks: str) -> AsyncIterator[ForkServers]:
-    """Both, while they still import: who asks them waits. They end with this context, and what they forked does too.
+    """Start both fork servers and yield their sockets immediately. Clients wait until the imports have finished.
 
-    Trainers of `tasks` start fastest.
+    The servers and their forked processes stop when the context exits. Trainers for `tasks` start fastest.
     """
-    with tempfile.TemporaryDirectory(prefix="raflora-", ignore_cleanup_errors=True) as folder:  # for this user alone
+    with tempfile.TemporaryDirectory(prefix="raflora-", ignore_cleanup_errors=True) as folder:  # private to this user
         async with Children() as children:
             roles = await _begun(
                 children, "raflora.cli.one_machine.fork_server", Path(folder, "roles"), logs / "nursery.log"
             )
-            trainers = trainers_nursery() or await _begun(  # of whoever started us
+            trainers = trainers_nursery() or await _begun(  # reuse the parent process's server if there is one
                 children,
                 "raflora.worker.trainer.fork_server",
                 Path(folder, "trainers"),
@@ -40,16 +41,16 @@ async def _begun(children: Children, module: str, path: Path, log: Path, *tasks:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         try:
             listener.bind(str(path))
-        except OSError:  # the folder for temporary files has too long a name for a socket
+        except OSError:  # the temporary folder's path is too long for a Unix socket
             return None
         listener.listen()
         await children.run(
             module,
             (sys.executable, "-P", "-m", module, str(listener.fileno()), *tasks),
             log,
-            stdin=asyncio.subprocess.PIPE,  # its end is the nursery's, also if this process is killed
+            stdin=asyncio.subprocess.PIPE,  # the server exits when this pipe closes, even if this process is killed
             pass_fds=(listener.fileno(),),
-            # pyarrow's allocator would keep a thread, and who has one cannot be forked safely.
+            # pyarrow's allocator would start a background thread, which makes forking unsafe.
             env=environment_alone(JE_ARROW_MALLOC_CONF="background_thread:false"),
         )
     return path

@@ -1,4 +1,4 @@
-"""`raflora local`: a whole federation on this machine from its settings files, on one screen."""
+"""`raflora local`: run a complete federation on one machine from its settings files, in a single terminal."""
 
 import json
 import math
@@ -27,68 +27,71 @@ from raflora.v1 import status_pb2
 from raflora.worker.config import WorkerConfig
 from raflora.worker.personalization.messages import reason_in
 
-_SHOWN_METRICS = 4  # columns that fit beside site and rank
+_SHOWN_METRICS = 4  # metric columns that fit next to site and rank
 
 
 @dataclass(frozen=True)
 class Places:
-    """Where what a federation leaves behind goes."""
+    """The output folders of a local federation."""
 
     logs: Path
     adapter: Path | None
 
 
 async def local(
-    federation: Annotated[Path, Parameter(help="federation.toml, as `raflora coordinator` takes it.")],
+    federation: Annotated[Path, Parameter(help="The coordinator's settings file (federation.toml).")],
     /,
-    *workers: Annotated[Path, Parameter(name="WORKERS", help="A worker.toml for each site, as `raflora worker` has.")],
-    logs: Annotated[Path, Parameter(help="The folder that gets a log of each process.")] = Path("runs/local"),
-    export_to: Annotated[Path | None, Parameter(help="Write the trained adapter there, as `raflora export` does.")] = (
-        None
-    ),
+    *workers: Annotated[Path, Parameter(name="WORKERS", help="One worker settings file (worker.toml) per site.")],
+    logs: Annotated[Path, Parameter(help="The folder for the log file of each process.")] = Path("runs/local"),
+    export_to: Annotated[
+        Path | None, Parameter(help="Export the trained adapter to this folder, as `raflora export` does.")
+    ] = None,
     script: Annotated[
-        Path | None, Parameter(help="Your own training code, which every site then runs (docs/python.md).")
+        Path | None, Parameter(help="A custom training script for every site to run. See `raflora docs python`.")
     ] = None,
     join_seconds: Annotated[
-        PositiveFloat, Parameter(help="Give up when nobody has joined for so long; a model may have to be fetched.")
+        PositiveFloat, Parameter(help="Fail if no worker joins for this many seconds. Allow time for model downloads.")
     ] = 1800.0,
     set_: Annotated[
-        tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides a key of FEDERATION; repeatable.")
+        tuple[str, ...], Parameter(name="--set", help="Override a setting of FEDERATION as KEY=VALUE. Repeatable.")
     ] = (),
     format: Annotated[
-        Format, Parameter(help="json: the last round on standard output, the screen on standard error.")
+        Format, Parameter(help="With json, the last round goes to standard output and progress to standard error.")
     ] = "table",
 ) -> int:
-    """Starts the coordinator of FEDERATION and a worker for each file of WORKERS here, and follows them.
+    """Run a coordinator and its workers on this machine.
 
-    For trying a federation where everything is on one machine; nobody else can reach it. What stands in the files is
-    used as it is, but the coordinator takes a free port. Relative paths in them begin at the working directory. Run
-    again after an interruption it goes on where it was.
+    Starts the coordinator from FEDERATION and one worker per file in WORKERS, and shows their progress. Use it to try
+    out a federation; other machines cannot connect. The settings are used as written, except that the coordinator
+    listens on a free port. Relative paths are resolved from the working directory. After an interruption, run the same
+    command again to resume.
     """
     config = settings_of(CoordinatorConfig, federation, overrides=set_)
     if config.server.identity is not None or config.server.tls is not None:
-        raise ConfigError(f"{federation}: raflora local speaks in the clear here; take [server.identity] out")
+        raise ConfigError(f"{federation}: raflora local runs without TLS; remove [server.identity]")
     if not workers:
-        raise ConfigError(f"no workers: after {federation} give a worker.toml for each site")
-    own_code = () if script is None else (f"trainer.script={json.dumps(str(script))}",)
-    names, training, base_model = _names(workers, own_code)
+        raise ConfigError(f"no workers: pass one worker.toml per site after {federation}")
+    script_overrides = () if script is None else (f"trainer.script={json.dumps(str(script))}",)
+    names, training, base_model = _names(workers, script_overrides)
     if len(training) < config.rounds.min_clients:
-        raise ConfigError(f"{len(training)} workers that train, but rounds.min_clients is {config.rounds.min_clients}")
+        raise ConfigError(
+            f"found {len(training)} training workers, but rounds.min_clients is {config.rounds.min_clients}"
+        )
     files, places = _files(logs, federation, names, config.model.task, set_), Places(logs, export_to)
-    sites = [settings_of(WorkerConfig, file, overrides=own_code) for file in workers]
+    sites = [settings_of(WorkerConfig, file, overrides=script_overrides) for file in workers]
     states = {site.name: site.state_dir for site in sites if trains_on_at_home(site)}
-    files = replace(files, worker_overrides=(*own_code, *_side_by_side(sites)), states=states)
+    files = replace(files, worker_overrides=(*script_overrides, *_side_by_side(sites)), states=states)
     export = None if export_to is None else Export(export_to, base_model, training[0])
     with LocalScreen(stdout_console() if format == "table" else stderr_console(), logs) as screen:
         rounds, number = counted(config.rounds.num_rounds, "round"), counted(len(names), "worker")
         screen.title(f"{config.name}: {rounds}, {number}, logs in {logs}")
         story = await until_told_to_end(
             run_federation(config.aggregation.method, files, screen, export=export, join_seconds=join_seconds),
-            lambda: screen.say(f"Interrupted; every process that was started has been ended. Their logs: {logs}"),
+            lambda: screen.say(f"Interrupted. All child processes were stopped. Logs: {logs}"),
         )
         _show(story, screen, why_untold(sites, story, logs))
         if lacks_evaluations(config, story):
-            screen.say("", f"No evaluation succeeded, so nobody knows how good the adapter is; why: {logs}/*.log")
+            screen.say("", f"No evaluation succeeded, so the adapter's quality is unknown. See {logs}/*.log")
         _show_adapter(story, export_to, screen)
     if format == "json":
         print(json.dumps(as_json(config.name, story, places), indent=2, allow_nan=False))
@@ -97,12 +100,12 @@ async def local(
 
 def _show_adapter(story: Story, folder: Path | None, screen: LocalScreen) -> None:
     if folder is None:
-        screen.say("", "The same command with --export-to FOLDER writes the adapter as a PEFT folder.")
+        screen.say("", "To export the adapter as a PEFT folder, rerun with --export-to FOLDER.")
         return
-    screen.title(f"The adapter is a stock PEFT folder: {folder}")
+    screen.title(f"Exported a standard PEFT adapter: {folder}")
     for line in story.loading:
         screen.quote(f"  {line}")
-    screen.say("", f"Another rank, merged, for vLLM: raflora export --from {folder} --help")
+    screen.say("", f"For another rank, a merged model or vLLM: raflora export --from {folder} --help")
 
 
 def _files(logs: Path, federation: Path, workers: Mapping[str, Path], task: str, overrides: Sequence[str]) -> Files:
@@ -111,9 +114,9 @@ def _files(logs: Path, federation: Path, workers: Mapping[str, Path], task: str,
 
 
 def _names(files: Sequence[Path], overrides: Sequence[str]) -> tuple[Mapping[str, Path], Sequence[Path], str]:
-    """The workers' files by name, those of them that train, and where the first one has the base model from.
+    """Return the workers' files by name, the files of the training workers, and the first worker's base model.
 
-    Names and state folders must differ: ConfigError.
+    Raises ConfigError unless all names and state folders are distinct.
     """
     named: dict[str, Path] = {}
     states: dict[Path, Path] = {}
@@ -121,10 +124,10 @@ def _names(files: Sequence[Path], overrides: Sequence[str]) -> tuple[Mapping[str
     for file in files:
         config = settings_of(WorkerConfig, file, overrides=overrides)
         if not config.name:
-            raise ConfigError(f"{file}: a name is needed, because all workers are on one machine")
+            raise ConfigError(f"{file}: a name is required, because all workers run on one machine")
         other = named.get(config.name) or states.get(config.state_dir.absolute())
         if other is not None:
-            raise ConfigError(f"{file}: has the name or the state_dir of {other}; give every worker its own")
+            raise ConfigError(f"{file}: has the same name or state_dir as {other}; both must be unique per worker")
         named[config.name] = states[config.state_dir.absolute()] = file
         if not config.evaluator:
             training.append(file)
@@ -133,24 +136,26 @@ def _names(files: Sequence[Path], overrides: Sequence[str]) -> tuple[Mapping[str
 
 
 def _side_by_side(sites: Sequence[WorkerConfig]) -> tuple[str, ...]:
-    """One federation's sites share a GPU as far as its memory goes, unless their files speak of turns.
+    """Return the worker overrides for running all sites on one machine.
 
-    Then no site trains for itself while others train for all. Own code does so only where its file asks for it.
+    The sites use a GPU concurrently, as far as its memory allows, unless a file configures [turns]. Personalization is
+    deferred until after the last round, so that it does not compete with federated training, unless a file sets `home`
+    or a custom script is used. A custom script personalizes only if its settings request it.
     """
     turns = () if any(site.turns.model_fields_set for site in sites) else ("turns.wait=never",)
-    is_said = any("home" in site.model_fields_set or site.trainer.script for site in sites)
-    return (*turns, *(() if is_said else ("home=afterwards",)))
+    is_explicit = any("home" in site.model_fields_set or site.trainer.script for site in sites)
+    return (*turns, *(() if is_explicit else ("home=afterwards",)))
 
 
 def trains_on_at_home(site: WorkerConfig) -> bool:
-    """Whether it makes an adapter of its own after the rounds; own code does so only where its file asks for it."""
+    """Return whether the site personalizes after the rounds. A custom script does so only on explicit request."""
     if site.evaluator or site.home == "off":
         return False
     return site.home != "auto" or not site.trainer.script
 
 
 def why_untold(sites: Sequence[WorkerConfig], story: Story, logs: Path) -> Mapping[str, str]:
-    """Why the other sites that train do not say what they gained, by name; nothing if no site was asked."""
+    """Return, by name, why each remaining training site reported no gain. Empty if no site personalizes."""
     if not any(map(trains_on_at_home, sites)):
         return {}
     silent = [site for site in sites if not site.evaluator and site.name not in story.gains]
@@ -159,13 +164,13 @@ def why_untold(sites: Sequence[WorkerConfig], story: Story, logs: Path) -> Mappi
 
 def _why_untold(site: WorkerConfig, logs: Path) -> str:
     if not trains_on_at_home(site):
-        return "not asked for it (home in its settings)"
+        return "personalization is not enabled (the home setting)"
     gain = newest_gain(site.state_dir)
-    return f"{logs / site.name}.log says why not" if gain is None else reason_in(gain.sentence)
+    return f"see {logs / site.name}.log" if gain is None else reason_in(gain.sentence)
 
 
 def lacks_evaluations(config: CoordinatorConfig, story: Story) -> bool:
-    """Whether evaluations were due in the rounds that were followed and none came."""
+    """Return whether evaluations were due during this run and none of them succeeded."""
     every, last = config.rounds.evaluate_every, config.rounds.num_rounds
     due = [one for one in story.rounds if every and (one.round % every == 0 or one.round == last)]
     return bool(due) and not any(one.evaluations for one in due)
@@ -175,20 +180,20 @@ def _show(story: Story, screen: LocalScreen, untold: Mapping[str, str]) -> None:
     if story.was_over:
         screen.say(
             "",
-            "This federation was over already and nothing was trained now. With more rounds.num_rounds, or after an "
-            "early stop with more evaluation.patience, it goes on; a new one needs a new state_dir.",
+            "This federation had already finished, so nothing was trained. To continue it, increase rounds.num_rounds "
+            "(or evaluation.patience after an early stop). To start over, use a new state_dir.",
         )
     last = story.last_round
     if not last.round:
         return
     if last.evaluations:
-        screen.title("The last adapter on each site's test data, as that site has it")
+        screen.title("Evaluation of the final adapter on each site's test data")
         screen.say(metrics_table(last))
     if story.gains or untold:
-        screen.title("Was it worth it? What each site gained, on its held-out records")
+        screen.title("Comparison with local-only training, on each site's test data")
     if story.gains:
-        screen.say(gains_table(story.gains), "Each site's own adapter lies in its state_dir, below home.")
-    screen.say(*(Text(f"{plain(site)} has no answer: {plain(why)}") for site, why in sorted(untold.items())))
+        screen.say(gains_table(story.gains), "Each site's personalized adapter is in home/ under its state_dir.")
+    screen.say(*(Text(f"No comparison for {plain(site)}: {plain(why)}") for site, why in sorted(untold.items())))
     screen.title("Energy per rank partition after the last round")
     ending = plain(story.ending.explanation)
     if story.rounds:
@@ -199,7 +204,7 @@ def _show(story: Story, screen: LocalScreen, untold: Mapping[str, str]) -> None:
 
 
 def metrics_table(summary: status_pb2.RoundSummary) -> Table:
-    """A row a site, a column a metric."""
+    """Return a table with one row per site and one column per metric."""
     names = sorted({name for evaluation in summary.evaluations for name in evaluation.metrics})[:_SHOWN_METRICS]
     table = open_table()
     table.add_column("site")
@@ -212,7 +217,7 @@ def metrics_table(summary: status_pb2.RoundSummary) -> Table:
 
 
 def as_json(federation: str, story: Story, places: Places) -> dict[str, Any]:
-    """The last round for machines, also if an earlier run had trained it: each site's metrics and the energies."""
+    """Return the last round's metrics and energies for JSON output, even if an earlier run trained that round."""
     last = story.last_round
     return {
         "federation": federation,
@@ -248,5 +253,5 @@ def _by_rank(summary: status_pb2.RoundSummary) -> list[status_pb2.EvaluationSumm
 
 
 def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
-    """What JSON has no number for is null."""
+    """Replace NaN and infinity, which JSON cannot represent, with None."""
     return {name: value if math.isfinite(value) else None for name, value in sorted(metrics.items())}

@@ -1,7 +1,7 @@
-"""The child processes of a federation on this machine: each with a log file, watched while they run, ended with it.
+"""Child processes of a local federation. Each has a log file, is monitored, and is stopped when the run ends.
 
-That holds for an error and for Ctrl-C. If the command itself is killed (SIGKILL), its nurseries kill what they forked.
-Only processes that were started here are ever signalled.
+Children are also stopped after an error or Ctrl-C. If the command itself receives SIGKILL, its fork servers kill the
+processes that they forked. Signals are only ever sent to processes that were started here.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ from raflora.common.system.processes import how_it_ended, signal_all
 Result = TypeVar("Result")
 
 LAST_LINES = 12
-GOODBYE_SECONDS = 15.0  # between asking a process to end and ending it
+GOODBYE_SECONDS = 15.0  # between SIGTERM and SIGKILL
 _REAP_SECONDS = 5.0
-_LAST_BYTES = 16 << 10  # of a log, when its last lines are looked for
+_LAST_BYTES = 16 << 10  # read from the end of a log to find its last lines
 
 
 @dataclass(frozen=True)
 class Child:
-    """One process and where its words go."""
+    """A child process and its log file."""
 
     name: str
     process: asyncio.subprocess.Process
@@ -38,37 +38,37 @@ class Child:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it is gone."""
+        """Whether the process has exited."""
         return self.process.returncode is not None
 
     def failure(self, what: str) -> Failed:
-        """What happened to it, in a sentence, and the end of its log."""
+        """Return an error that describes what happened to the process and quotes the end of its log."""
         return Failed("\n".join([f"{self.name} {what}; the end of its log ({self.log}):", *last_lines(self.log)]))
 
     def signal(self, kind: signal.Signals) -> None:
-        """Sends a signal to its process group, if it is still there."""
+        """Send a signal to the process group, unless the process has exited."""
         if not self.has_ended:
             signal_all(self.process.pid, kind)
 
     def check(self) -> None:
-        """Raises Failed if it has failed."""
+        """Raise Failed if the process has exited with an error."""
         if self.process.returncode:
             raise self.failure(how_it_ended(self.process.returncode))
 
 
 @dataclass(frozen=True)
 class ForkServers:
-    """Their sockets; None where there is none."""
+    """The socket paths of the fork servers. None means that the server is not available."""
 
     roles: Path | None = None
     trainers: Path | None = None
 
 
 class Children:
-    """Processes that do not outlive this context: asked to end first, killed if they do not."""
+    """A context manager for child processes. On exit it terminates them, and kills any that do not stop."""
 
     def __init__(self, nurseries: ForkServers = ForkServers()) -> None:
-        self._nurseries = nurseries
+        self._fork_servers = nurseries
         self._children: list[Child] = []
 
     async def __aenter__(self) -> Self:
@@ -80,37 +80,37 @@ class Children:
         try:
             await end(reversed(self._children))
         finally:
-            for child in self._children:  # also when a second Ctrl-C ends the patience above
+            for child in self._children:  # also runs if a second Ctrl-C interrupts the graceful shutdown
                 child.signal(signal.SIGKILL)
 
     async def start(self, name: str, *arguments: str, log: Path) -> Child:
-        """Starts `raflora ARGUMENTS`; standard output and error go to the log."""
-        # -P: a worker.py beside the settings is not the product's
-        command = through(self._nurseries.roles, (sys.executable, "-P", "-m", "raflora.cli.main", *arguments))
-        return await self.run(name, command, log, env=environment_for_sites(self._nurseries.trainers))
+        """Start `raflora ARGUMENTS`, with standard output and standard error redirected to the log."""
+        # -P prevents a worker.py in the working directory from shadowing an installed module.
+        command = through(self._fork_servers.roles, (sys.executable, "-P", "-m", "raflora.cli.main", *arguments))
+        return await self.run(name, command, log, env=environment_for_sites(self._fork_servers.trainers))
 
     async def run(self, name: str, command: Sequence[str], log: Path, **options: Any) -> Child:
-        """Starts any command; `options` are those of a subprocess, and may send its output elsewhere."""
+        """Start any command. `options` are passed to the subprocess and can redirect its output."""
         with log.open("wb") as sink:
-            usual: dict[str, Any] = {"stdin": asyncio.subprocess.DEVNULL, "stdout": sink, "stderr": sink}
-            # In a session of its own: Ctrl-C reaches us alone, and we end them in order.
-            process = await asyncio.create_subprocess_exec(*command, start_new_session=True, **usual | options)
+            defaults: dict[str, Any] = {"stdin": asyncio.subprocess.DEVNULL, "stdout": sink, "stderr": sink}
+            # With a new session, Ctrl-C reaches only this process, which then stops the children in order.
+            process = await asyncio.create_subprocess_exec(*command, start_new_session=True, **defaults | options)
         self._children.append(Child(name, process, log))
         return self._children[-1]
 
     def check(self) -> None:
-        """Raises Failed if one of them has failed."""
+        """Raise Failed if any child has exited with an error."""
         for child in self._children:
             child.check()
 
 
 async def until_told_to_end(work: Coroutine[Any, Any, Result], on_interrupt: Callable[[], None]) -> Result:
-    """The work's result; SIGTERM and a closed terminal end it as Ctrl-C does, with every child process."""
+    """Return the result of `work`. SIGTERM and SIGHUP cancel it like Ctrl-C, which also stops its child processes."""
     running = asyncio.create_task(work)
-    told: list[str] = []
+    received: list[str] = []
 
     def stop(kind: signal.Signals) -> None:
-        told.append(kind.name)
+        received.append(kind.name)
         running.cancel()
 
     loop = asyncio.get_running_loop()
@@ -119,14 +119,14 @@ async def until_told_to_end(work: Coroutine[Any, Any, Result], on_interrupt: Cal
     try:
         return await running
     except asyncio.CancelledError:
-        if told:
-            raise Failed(f"ended by {told[0]}; every process that was started has been ended") from None
+        if received:
+            raise Failed(f"received {received[0]}; all child processes were stopped") from None
         on_interrupt()
         raise
 
 
 async def end(children: Iterable[Child]) -> None:
-    """Asks all to end and waits for them; who does not listen is killed."""
+    """Terminate the children and wait for them. Kill any that do not exit in time."""
     listed = list(children)
     for child in listed:
         if child.process.stdin is not None:
@@ -140,17 +140,17 @@ async def end(children: Iterable[Child]) -> None:
 
 
 async def wait_for(children: Iterable[Child], seconds: float) -> None:
-    """Waits until all have ended by themselves and well. Raises Failed for one that has not."""
+    """Wait until all children exit successfully. Raises Failed if one fails or is still running."""
     listed = list(children)
     await _all_ended(listed, seconds)
     for child in listed:
         if not child.has_ended:
-            raise child.failure(f"should have ended by now, but still runs after {seconds:g} s")
+            raise child.failure(f"should have exited, but is still running after {seconds:g} s")
         child.check()
 
 
 async def output_of(name: str, *arguments: str, log: Path, seconds: float, nursery: Path | None = None) -> str:
-    """Runs `python ARGUMENTS` to its end; what it printed, while its complaints go to the log. Raises Failed."""
+    """Run `python ARGUMENTS` and return its standard output. Standard error goes to the log. Raises Failed."""
     async with Children() as children:
         command = through(nursery, (sys.executable, "-P", *arguments))
         child = await children.run(name, command, log, stdout=asyncio.subprocess.PIPE)
@@ -163,7 +163,7 @@ async def output_of(name: str, *arguments: str, log: Path, seconds: float, nurse
 
 
 def last_lines(log: Path) -> list[str]:
-    """The end of a log, indented; one line that says so if there is none."""
+    """Return the last lines of a log, indented, or a placeholder if the log is empty or unreadable."""
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - _LAST_BYTES))

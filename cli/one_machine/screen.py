@@ -1,6 +1,6 @@
-"""A federation on this machine as it is shown: lines that stay, and on a terminal a region below them that moves.
+"""The display of a local federation: permanent lines and, on a terminal, a live region below them.
 
-Without a terminal (a pipe, a CI log) the moving part is left out and the bars follow each round as a line.
+Without a terminal (in a pipe or a CI log) there is no live region, and the energy bars follow each round on one line.
 """
 
 from collections.abc import Sequence
@@ -30,7 +30,7 @@ _METHOD_NAMES = {"raflora": "raFLoRA", "flexlora": "FlexLoRA"}
 
 
 class LocalScreen(LiveScreen):
-    """Tells what happens; an Audience of the federation. Use as a context: it gives the terminal back."""
+    """The `ProgressListener` that prints to the console. Use it as a context manager to restore the terminal."""
 
     def __init__(self, console: Console, logs: Path | None = None) -> None:
         self._live = Live(console=console, refresh_per_second=_PER_SECOND, transient=True)
@@ -41,22 +41,22 @@ class LocalScreen(LiveScreen):
         self._logs = logs
 
     def say(self, *lines: RenderableType) -> None:
-        """Lines that stay; a terminal that is too narrow gets them wrapped at words."""
+        """Print permanent lines, word-wrapped if the terminal is too narrow."""
         for line in lines:
             self._console.print(line, soft_wrap=isinstance(line, str | Text) and not self._console.is_terminal)
         self._console.file.flush()
 
     def quote(self, line: str) -> None:
-        """A line that somebody may copy: never broken by us."""
+        """Print a line without inserting line breaks, so that it can be copied."""
         self._console.print(line, soft_wrap=True)
 
     def title(self, text: str) -> None:
-        """The start of a part."""
+        """Print a section heading."""
         self._energies = Text()
         self.say("", Text(text, style="bold"))
 
     def waiting(self, sentence: str) -> None:
-        """What is waited for, while there is no round to show."""
+        """Show what the run is waiting for while no round is open."""
         self._live.update(Spinner("dots", Text(sentence, style="dim")))
         first_words = sentence.lstrip("0123456789 ")
         if not self._console.is_terminal and first_words != self._waited_for:
@@ -64,42 +64,42 @@ class LocalScreen(LiveScreen):
         self._waited_for = first_words
 
     def listens(self, address: str) -> None:
-        """Where others may look on."""
-        self.say(Text(f"Look on from another terminal: raflora status --watch --coordinator {address}", style="dim"))
+        """Print the command that monitors this federation."""
+        self.say(Text(f"Monitor from another terminal: raflora status --watch --coordinator {address}", style="dim"))
 
     def joined(self, client: status_pb2.ClientSummary) -> None:
-        """A worker is here."""
+        """Print the worker that joined."""
         self._evaluators += client.evaluates_only
         self.say(Text("  ").append(joined_line(client)))
 
     def begins(self, status: status_pb2.FederationStatus) -> None:
-        """All are here."""
+        """Print the rank collapse forecast once all workers have joined."""
         self._waited_for = ""
         if status.method == "raflora" and status.forecast.sentence:
-            self.say(Text(f"Forecast from the ranks alone: {plain(status.forecast.sentence)}.", style="cyan"))
+            self.say(Text(f"Forecast based on the ranks: {plain(status.forecast.sentence)}.", style="cyan"))
 
     def failed(self, assignment: status_pb2.AssignmentStatus) -> None:
-        """A task went wrong; the coordinator decides what comes of it."""
+        """Print a task failure. The coordinator decides how to handle it."""
         name, why = plain(assignment.client_id), plain(assignment.last_failure)
         where = "" if self._logs is None else f" ({self._logs / f'{name}.log'})"
-        self.say(Text(f"  {name} could not do its task: {why}{where}", style="yellow"))
+        self.say(Text(f"  {name} failed its task: {why}{where}", style="yellow"))
 
     def moves(self, status: status_pb2.FederationStatus) -> None:
-        """The open round and the newest energies."""
+        """Update the live region with the open round and the latest energies."""
         if status.assignments:
             self._live.update(Group(_progress_line(status), Text(), self._energies))
 
     def at_home(self) -> None:
-        """The last thing that is waited for."""
-        self.waiting("the sites train on at home, and alone, to see what they have gained")
+        """Show that the run is waiting for personalization, its last stage."""
+        self.waiting("the sites are training personalized adapters and local-only baselines")
 
     def round_ended(self, summary: status_pb2.RoundSummary, status: status_pb2.FederationStatus) -> None:
-        """One line, and its energies."""
+        """Print a round's summary line and show its energies."""
         self.say(_round_line(summary, status, status.clients_known - self._evaluators))
         for update in summary.contributions:
             if update.clipped:
                 change = told_change(plain(update.clipped_part), update.clipped)
-                self.say(Text(f"    an update of {plain(update.client_id)} was clipped: {change}", style="yellow"))
+                self.say(Text(f"    the update from {plain(update.client_id)} was clipped: {change}", style="yellow"))
         if summary.central_metrics:
             self.say(Text("    ").append_text(central_line(summary)))
         if self._console.is_terminal:
@@ -109,7 +109,7 @@ class LocalScreen(LiveScreen):
 
 
 def accuracy_table(stories: Sequence[Story]) -> Table:
-    """What each site measured of the last global adapter, as it has it; a column a federation."""
+    """Return each site's accuracy with its copy of the final global adapter, with one column per federation."""
     table = open_table()
     table.add_column("site")
     table.add_column("rank", justify="right")
@@ -123,7 +123,7 @@ def accuracy_table(stories: Sequence[Story]) -> Table:
 
 
 def energies(stories: Sequence[Story]) -> RenderableType:
-    """The last round's energies: one federation's bars, or two side by side."""
+    """Return the last round's energy bars, for one federation or for two side by side."""
     partitions = [story.last_round.partitions for story in stories]
     if len(stories) == 1:
         return energy_bars(partitions[0], _BARS_WIDTH)
@@ -131,12 +131,12 @@ def energies(stories: Sequence[Story]) -> RenderableType:
 
 
 def name_of(story: Story) -> str:
-    """The method as papers write it."""
+    """Return the method's name as it is spelled in papers."""
     return _METHOD_NAMES.get(story.method, story.method)
 
 
 def _progress_line(status: status_pb2.FederationStatus) -> Table:
-    """ "round 7/12  ━━━━━━━━╸        training  3 of 5 workers done"; a round is training, then evaluating."""
+    """Render "round 7/12  ━━━━━━━━╸    training  3 of 5 workers done". The bar spans training and evaluation."""
     workers = len(status.assignments)
     done = [1.0 if a.state == status_pb2.ASSIGNMENT_STATE_DONE else _part_done(a) for a in status.assignments]
     behind = workers if status.phase == status_pb2.PHASE_EVALUATING else 0
@@ -151,12 +151,12 @@ def _progress_line(status: status_pb2.FederationStatus) -> Table:
 
 
 def _part_done(assignment: status_pb2.AssignmentStatus) -> float:
-    # Never a whole: the update has to travel, too.
+    # Stay below 100% until the update has been uploaded.
     return 0.95 * assignment.step / assignment.total_steps if assignment.total_steps else 0.0
 
 
 def _round_line(summary: status_pb2.RoundSummary, status: status_pb2.FederationStatus, workers: int) -> Text:
-    width = len(str(status.num_rounds))  # all of it fits into 80 columns
+    width = len(str(status.num_rounds))  # the whole line fits in 80 columns
     seconds = summary.training_seconds + summary.aggregation_seconds + summary.evaluation_seconds
     return Text.assemble(
         (f"round {summary.round:>{width}}/{status.num_rounds}", "bold"),
@@ -171,17 +171,17 @@ def _round_line(summary: status_pb2.RoundSummary, status: status_pb2.FederationS
 
 
 def _measured(summary: status_pb2.RoundSummary) -> Sequence[tuple[str, str]]:
-    """What the evaluation of a round came to, in a word and a number; nothing if nobody evaluated."""
+    """Return the name and value of a round's evaluation metrics, or nothing if the round was not evaluated."""
     name, value = headline(summary)
     loss = eval_loss(summary)
     share = () if value == NOTHING else ((f"  {name.replace('_', ' ')} ", "dim"), (value, "bold green"))
-    # Of a language model the loss says more: an answer that is nearly right is wrong.
+    # For a language model the loss is more informative, because a nearly correct answer counts as wrong.
     is_enough = loss == NOTHING or (bool(share) and name == "accuracy")
     return share if is_enough else (*share, ("  loss ", "dim"), (loss, "bold green"))
 
 
 def _short_bars(partitions: Partitions) -> Text:
-    """All partitions on one line: "1-2 ███ 41 %  3-4 ██ 18 %"."""
+    """Render all partitions on one line: "1-2 ███ 41 %  3-4 ██ 18 %"."""
     bars = (
         f"{rank_range(p.low, p.high)} {energy_bar(p.energy_share, _SHORT_BAR_WIDTH)} {p.energy_share:>4.0%}"
         for p in partitions
