@@ -1,1 +1,1 @@
-"""`raflora status`, `rounds`, `clients` and `health`: how a running federation is."""
+"""`raflora status`, `rounds`, `clients` and `health`: monitoring of a running federation."""

@@ -1,17 +1,18 @@
-"""What follows from a status that does not say it itself: what to do about a warning, and who told no gain."""
+"""Information derived from a status: advice for its warnings, and the number of sites that report no gain."""
 
 from raflora.v1 import status_pb2
 
 _NOBODY = (
-    "Bring back a site of that rank, or `raflora evict` who stays away for good; until then the adapter keeps what it "
-    "has learnt there."
+    "Bring back a site of that rank, or run `raflora evict` for sites that will not return. Until then, the adapter "
+    "keeps what it has learned in those ranks."
 )
+# Both tables match on the wording of the coordinator's warnings (see coordinator/watching/warnings.py).
 _ADVICE = (
     ("the federation paused itself for good", ""),
-    ("the federation paused itself", "When the sites are back, `raflora resume` goes on."),
-    ("a worker could not join", "Mend it at that site: its log names the cause, `raflora doctor` there most causes."),
-    ("uploads are refused", "Free disk space, or start the coordinator again with a larger limits.disk_bytes."),
-    ("round ", "Free disk space; the coordinator tries again by itself at least once a minute."),
+    ("the federation paused itself", "When the sites are available again, run `raflora resume`."),
+    ("a worker could not join", "Check the log at that site. `raflora doctor` there also detects most causes."),
+    ("uploads are refused", "Free disk space, or restart the coordinator with a larger limits.disk_bytes."),
+    ("round ", "Free disk space. The coordinator retries automatically at least once a minute."),
     ("ranks ", _NOBODY),
     ("rank ", _NOBODY),
 )
@@ -29,13 +30,13 @@ _SAYS_WHAT_TO_DO = (
 
 
 def advice_for(warning: str) -> str:
-    """What to do; nothing if the warning says it."""
+    """Return advice for a coordinator warning, or an empty string if the warning already includes advice."""
     if any(words in warning for words in _SAYS_WHAT_TO_DO):
         return ""
     return next((advice for beginning, advice in _ADVICE if warning.startswith(beginning)), "")
 
 
 def silent_sites(status: status_pb2.FederationStatus) -> int:
-    """How many that train tell no gain: they cannot, or may not, or do not know it yet."""
+    """Count the training sites that report no gain, because it is unmeasurable, private or not yet known."""
     evaluators = sum(evaluation.central for evaluation in status.last_round.evaluations)
     return max(0, status.clients_known - evaluators - status.gains.sites)

@@ -1,4 +1,4 @@
-"""`raflora clients`: every client that ever joined."""
+"""`raflora clients`: list every client that has joined."""
 
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
@@ -10,18 +10,21 @@ from raflora.v1 import status_pb2, status_pb2_grpc
 
 
 async def clients(*, format: Format = "table", connection: Connection = Connection()) -> None:
-    """Lists the clients: ranks, examples, membership, last failure."""
+    """List the clients that have joined.
+
+    Shows each client's rank, number of examples, membership state and last failure.
+    """
     listing = await list_clients(connection)
     if format == "json":
         print_json(listing)
     elif not listing.clients:
-        print("nobody has joined yet; `raflora status` says what the federation waits for")
+        print("no clients have joined yet; run `raflora status` to see what the federation is waiting for")
     else:
         print_screen(clients_table(listing.clients))
 
 
 async def list_clients(connection: Connection) -> status_pb2.ListClientsResponse:
-    """All pages as one."""
+    """Fetch all pages of clients and combine them into one response."""
     listing = status_pb2.ListClientsResponse(more=True)
     async with reach(connection) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
@@ -32,7 +35,7 @@ async def list_clients(connection: Connection) -> status_pb2.ListClientsResponse
                 timeout=connection.timeout_seconds,
             )
             if page.more and not (page.clients and page.clients[-1].client_id > after):
-                raise RafloraError(f"coordinator {connection.address}: a page of clients that does not advance")
+                raise RafloraError(f"coordinator {connection.address}: pagination of clients does not advance")
             listing.clients.extend(page.clients)
             listing.more = page.more
     return listing

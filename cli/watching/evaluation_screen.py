@@ -1,6 +1,6 @@
-"""How well the adapter does, as a person sees it: federated, by rank, central, and which round was the best.
+"""The display of evaluation results: federated, per-rank and central metrics, and the best round.
 
-Pure functions from status messages to rich renderables; everything fits 80 columns.
+Pure functions from status messages to rich renderables. All output fits in 80 columns.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,12 +13,12 @@ from raflora.cli.support.output import open_table
 from raflora.common.telemetry.metric_names import LOSS, SCORES, SHARES
 from raflora.v1 import status_pb2
 
-_MOST_LEVELS = 8  # of ranks in one line
+_MOST_LEVELS = 8  # ranks shown on one line
 
 
 def headline(summary: status_pb2.RoundSummary) -> tuple[str, str]:
-    """The name and the value of the share of right answers that the clients measured; "-" if they measured none."""
-    if not summary.federated_metrics:  # of a coordinator that does not tell them
+    """Return the name and formatted value of the clients' main score, such as accuracy. The value is "-" if absent."""
+    if not summary.federated_metrics:  # the coordinator does not report this field
         is_measured = any(not evaluation.central for evaluation in summary.evaluations)
         return "accuracy", percent(summary.accuracy) if is_measured else NOTHING
     name = _share_in(summary.federated_metrics) or "accuracy"
@@ -26,13 +26,13 @@ def headline(summary: status_pb2.RoundSummary) -> tuple[str, str]:
 
 
 def headline_names(summaries: Iterable[status_pb2.RoundSummary]) -> list[str]:
-    """What `headline` found in these rounds, each name once; usually one, and none where only a loss was measured."""
+    """Return the distinct `headline` names of these rounds: usually one, or none if only the loss was measured."""
     found = [headline(summary) for summary in summaries]
     return list(dict.fromkeys(name for name, value in found if value != NOTHING))
 
 
 def eval_loss(summary: status_pb2.RoundSummary) -> str:
-    """The clients' loss; "-" if they measured none."""
+    """Return the clients' formatted evaluation loss, or "-" if it was not measured."""
     if not summary.federated_metrics:
         is_measured = any(not evaluation.central for evaluation in summary.evaluations)
         return decimals(summary.eval_loss) if is_measured else NOTHING
@@ -40,14 +40,14 @@ def eval_loss(summary: status_pb2.RoundSummary) -> str:
 
 
 def value_of(metrics: Mapping[str, float], name: str) -> str:
-    """One metric as people read it, wherever they do: a share in percent, else decimals; "-" if it was not measured."""
+    """Format a metric for display: proportions as percentages, others as decimals, and "-" if it is missing."""
     if name not in metrics:
         return NOTHING
     return percent(metrics[name]) if name in SHARES else decimals(metrics[name])
 
 
 def evaluation_lines(summary: status_pb2.RoundSummary, *, is_one_model: bool = False) -> list[Text]:
-    """What the round's line does not say: each rank's score, unless all have the same model, and the evaluators'."""
+    """Return the per-rank scores, unless all clients have the same model, and the central evaluators' scores."""
     lines = []
     if len(summary.rank_levels) > 1 and not is_one_model:
         name = _common_name(summary.rank_levels)
@@ -59,17 +59,17 @@ def evaluation_lines(summary: status_pb2.RoundSummary, *, is_one_model: bool = F
 
 
 def central_line(summary: status_pb2.RoundSummary) -> Text:
-    """What the evaluators measured."""
+    """Render the metrics of the central evaluators."""
     return Text.assemble(("central  ", "dim"), _all_of(summary.central_metrics))
 
 
 def best_line(status: status_pb2.FederationStatus) -> Text:
-    """Which adapter is the best so far, in what, and how long the federation goes on without a better one."""
+    """Render the best round so far, its metric, and the number of evaluations without improvement."""
     best = status.best
     metric = plain(best.metric)
     value = value_of({metric: best.value}, metric)
-    # Not since that round: of equal values the one with the lower loss is the best.
-    so_many = (
+    # The count can start before the best round, because ties in the metric go to the round with the lower loss.
+    count = (
         f"{best.evaluations_since} of {best.patience}"
         if best.patience
         else counted(best.evaluations_since, "evaluation")
@@ -80,12 +80,12 @@ def best_line(status: status_pb2.FederationStatus) -> Text:
         f", {plain(best.source)} {metric} ",
         (value, "bold green"),
         f" on {counted(best.num_examples, 'example')}" if best.num_examples else "",
-        f", {so_many} without a better value",
+        f", {count} without improvement",
     )
 
 
 def evaluations_table(summaries: Iterable[status_pb2.RoundSummary]) -> Table | None:
-    """A row for every evaluated round; None if no round has more to say than the table of rounds."""
+    """Return one row per evaluated round, or None if this table would add nothing to the table of rounds."""
     evaluated = [summary for summary in summaries if summary.evaluations]
     if not any(len(s.rank_levels) > 1 or s.central_metrics for s in evaluated):
         return None
@@ -107,9 +107,9 @@ def evaluations_table(summaries: Iterable[status_pb2.RoundSummary]) -> Table | N
 
 
 def _common_name(levels: Sequence[status_pb2.RankLevelSummary]) -> str:
-    """What the ranks are compared in: a share of right answers if one was measured, else the loss."""
-    told = {name for level in levels for name in level.metrics}
-    return next((name for name in SCORES if name in told), LOSS)
+    """Return the metric for comparing ranks: a score such as accuracy if one was measured, otherwise the loss."""
+    measured = {name for level in levels for name in level.metrics}
+    return next((name for name in SCORES if name in measured), LOSS)
 
 
 def _levels(levels: Sequence[status_pb2.RankLevelSummary], name: str) -> str:
@@ -118,7 +118,7 @@ def _levels(levels: Sequence[status_pb2.RankLevelSummary], name: str) -> str:
 
 
 def _all_of(metrics: Mapping[str, float]) -> str:
-    """The share of right answers and the loss; whatever else there is if there is neither."""
+    """Format the main score and the loss, or up to two other metrics if both are missing."""
     names = [name for name in (_share_in(metrics), LOSS) if name in metrics] or sorted(metrics)[:2]
     return ", ".join(f"{plain(name)} {value_of(metrics, name)}" for name in names)
 

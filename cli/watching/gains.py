@@ -1,4 +1,4 @@
-"""What sites gained over training alone, as people read it."""
+"""The display of each site's gain over local-only training."""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -10,75 +10,75 @@ from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import open_table
 from raflora.v1 import status_pb2
 
-_KEPT = {"alone": "alone", "together": "together", "home": "then at home"}  # the column of what a site keeps
+_KEPT = {"alone": "local-only", "together": "global", "home": "personalized"}  # column heading by Gain.kept value
 
 
 def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
-    """ "Gain over training alone: +4.1 points; 7 of 10 sites better off, 1 worse off, 2 too close to tell".
+    """Render "Gain over local-only training: +4.1 points; 7 of 10 sites better, 1 worse, 2 inconclusive".
 
-    `silent` sites tell no gain.
+    `silent` is the number of sites that report no gain.
     """
     unclear = gains.sites - gains.better - gains.worse
     parts = [
-        f"{gains.better} of {counted(gains.sites, 'site')} better off",
-        *([f"{gains.worse} worse off"] if gains.worse else []),
-        *([f"{unclear} too close to tell"] if unclear else []),
-        *([f"{silent} more did not say"] if silent else []),
+        f"{gains.better} of {counted(gains.sites, 'site')} better",
+        *([f"{gains.worse} worse"] if gains.worse else []),
+        *([f"{unclear} inconclusive"] if unclear else []),
+        *([f"{silent} more did not report"] if silent else []),
     ]
     return Text.assemble(
-        ("Gain over training alone: ", "dim"), (f"{100 * gains.mean:+.1f} points", "bold"), f"; {', '.join(parts)}"
+        ("Gain over local-only training: ", "dim"), (f"{100 * gains.mean:+.1f} points", "bold"), f"; {', '.join(parts)}"
     )
 
 
 class Told(Protocol):
-    """What a site gained, from its own file or from the coordinator."""
+    """A site's gain, read from the site's own file or from the coordinator."""
 
     @property
     def alone(self) -> float:
-        """A share of its held-out records."""
+        """The local-only baseline's score, as a fraction of the site's test records."""
         ...
 
     @property
     def together(self) -> float:
-        """Likewise."""
+        """The global adapter's score on the same records."""
         ...
 
     @property
     def home(self) -> float:
-        """Likewise."""
+        """The personalized adapter's score on the same records."""
         ...
 
     @property
     def give_or_take(self) -> float:
-        """Of the gain."""
+        """The half-width of the gain's 95% confidence interval."""
         ...
 
     @property
     def kept(self) -> str:
-        """Which of the three the site goes on with."""
+        """Which of the three adapters the site keeps."""
         ...
 
 
 def gain_words(gain: Told) -> str:
-    """ "+4.1 ± 2.0", in points."""
+    """Format a gain in percentage points, such as "+4.1 ± 2.0"."""
     federated = gain.together if gain.kept == "together" else gain.home
-    # Of the shares as they stand beside it, so that a reader's own subtraction agrees.
+    # Subtract the rounded scores, so that the gain matches the numbers displayed next to it.
     return f"{round(100 * federated, 1) - round(100 * gain.alone, 1):+.1f} ± {100 * gain.give_or_take:.1f}"
 
 
 def gain_of(client: status_pb2.ClientSummary) -> str:
-    """The same; "-" if the site does not tell."""
+    """Format a client's gain, or return "-" if the site does not report one."""
     return gain_words(client.gain) if client.HasField("gain") else NOTHING
 
 
 def gains_table(gains: Mapping[str, Told]) -> Table:
-    """The three numbers of each site, by name, and how much better than alone the one is that it keeps."""
+    """Return a table of each site's three scores and the gain of the kept adapter over the local-only baseline."""
     table = open_table()
     table.add_column("site")
-    for column in ("alone", "together", "then at home"):
+    for column in ("local-only", "global", "personalized"):
         table.add_column(column, justify="right")
     table.add_column("keeps")
-    table.add_column("gain over alone", justify="right")
+    table.add_column("gain (points)", justify="right")
     for site, gain in sorted(gains.items()):
         shares = map(percent, (gain.alone, gain.together, gain.home))
         better = "0.0" if gain.kept == "alone" else gain_words(gain)

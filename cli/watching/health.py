@@ -1,4 +1,4 @@
-"""`raflora health`: 0 if the coordinator serves, or if a worker is alive; else 1. Made for container health checks."""
+"""`raflora health`: a container health check. Exits with 0 if the coordinator or worker is healthy, otherwise 1."""
 
 import time
 from pathlib import Path
@@ -18,20 +18,21 @@ from raflora.worker.auth.identity import is_alive
 async def health(
     *,
     worker: Annotated[
-        Path | None, Parameter(help="A worker's state_dir: is that worker alive? Asks no coordinator.")
+        Path | None, Parameter(help="Check the worker with this state_dir, without contacting the coordinator.")
     ] = None,
     max_age: Annotated[
-        PositiveFloat, Parameter(help="Seconds since the coordinator last answered the worker.")
+        PositiveFloat, Parameter(help="With --worker: the maximum seconds since the coordinator's last response.")
     ] = 120.0,
     connection: Connection = Connection(),
 ) -> None:
-    """Asks whether the coordinator serves (grpc.health.v1), or with --worker whether a worker is alive.
+    """Check the health of a coordinator or worker.
 
-    Exit code 0: yes; 1: no, also if nobody answers.
+    Queries the coordinator's grpc.health.v1 service or, with --worker, checks whether a worker is alive. The exit code
+    is 0 if it is healthy, and 1 if it is unhealthy or unreachable.
     """
     if worker is not None:
         if not is_alive(worker, max_age, time.time()):
-            raise Failed(f"worker {worker.absolute()}: the coordinator has not answered it for {max_age:g} s")
+            raise Failed(f"worker {worker.absolute()}: no response from the coordinator in the last {max_age:g} s")
         print("alive")
         return
     try:
@@ -42,9 +43,9 @@ async def health(
     except ConfigError:
         raise
     except RafloraError as error:
-        # A health check knows yes and no only: container engines reserve the other codes.
+        # A health check must exit with 0 or 1, because container engines reserve the other codes.
         raise Failed(sentence_of(error)) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
         word = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
-        raise Failed(f"coordinator {connection.address} says {word}")
+        raise Failed(f"coordinator {connection.address} reports {word}")
     print("serving")

@@ -1,4 +1,4 @@
-"""`raflora rounds`: every finished round."""
+"""`raflora rounds`: list the finished rounds."""
 
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
@@ -8,16 +8,19 @@ from raflora.common.errors import RafloraError
 from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
-PAGE_SIZE = 100  # the most that the coordinator gives at once
+PAGE_SIZE = 100  # the coordinator's maximum page size
 
 
 async def rounds(*, format: Format = "table", connection: Connection = Connection()) -> None:
-    """Lists the finished rounds: evaluation, energy, contributors, bytes, seconds."""
+    """List the finished rounds.
+
+    Shows each round's evaluation metrics, energy, contributors, bytes transferred and duration.
+    """
     listing = await list_rounds(connection)
     if format == "json":
         print_json(listing)
     elif not listing.rounds:
-        print("no round is finished yet; `raflora status` says what the federation waits for")
+        print("no round has finished yet; run `raflora status` to see what the federation is waiting for")
     else:
         print_screen(rounds_table(listing.rounds))
         evaluations = evaluations_table(listing.rounds)
@@ -27,7 +30,7 @@ async def rounds(*, format: Format = "table", connection: Connection = Connectio
 
 
 async def list_rounds(connection: Connection) -> status_pb2.ListRoundsResponse:
-    """All pages as one."""
+    """Fetch all pages of rounds and combine them into one response."""
     listing = status_pb2.ListRoundsResponse(more=True)
     async with reach(connection) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
@@ -38,7 +41,7 @@ async def list_rounds(connection: Connection) -> status_pb2.ListRoundsResponse:
                 timeout=connection.timeout_seconds,
             )
             if page.more and not (page.rounds and page.rounds[-1].round > after):
-                raise RafloraError(f"coordinator {connection.address}: a page of rounds that does not advance")
+                raise RafloraError(f"coordinator {connection.address}: pagination of rounds does not advance")
             listing.rounds.extend(page.rounds)
             listing.more = page.more
     return listing

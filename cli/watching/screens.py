@@ -1,7 +1,7 @@
-"""The federation as a person sees it: from status messages to rich renderables.
+"""Rendering of status messages as rich renderables, shared by all commands.
 
-Pure functions; nothing here prints, reads a clock or knows a connection. Strings from the wire always pass `plain`.
-All verbs share them.
+All functions are pure: they do not print, read a clock or use a connection. Strings from the network are always
+sanitized with `plain`.
 """
 
 import math
@@ -25,17 +25,17 @@ from raflora.v1 import status_pb2
 BAR_WIDTH = 40
 _STEPS_WIDTH = 16
 _COMPARISON_WIDTH = 24
-_ID_WIDTH = 24  # of a client's name, before it is folded
-_REASON_WIDTH = 40  # at least, or the reason is not shown
-_FAILURE_WIDTH = 30  # at least, before others go
-_ANY_WIDTH = 10_000  # asks what a table would like to have
+_ID_WIDTH = 24  # longer client names are wrapped
+_REASON_WIDTH = 40  # minimum; with less space the rank reason is hidden
+_FAILURE_WIDTH = 30  # minimum; other columns are dropped to keep it
+_ANY_WIDTH = 10_000  # effectively unlimited, for measuring a table's natural width
 _FULL, _SLIVER = "█", "▏"
 
 Partitions = Sequence[status_pb2.RankPartition]
 
 
 def status_screen(status: status_pb2.FederationStatus, notice: str = "") -> Group:
-    """Everything at a glance; `notice` is about the connection, not the federation ("reconnecting ...")."""
+    """Render the full status. `notice` is a message about the connection, such as "reconnecting ..."."""
     parts: list[RenderableType] = [federation_header(status)]
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in status.warnings]
     if notice:
@@ -68,7 +68,7 @@ def status_screen(status: status_pb2.FederationStatus, notice: str = "") -> Grou
 
 
 def federation_header(status: status_pb2.FederationStatus) -> Text:
-    """Two lines: what federation this is, and where it stands."""
+    """Render two lines: the federation's description and its current state."""
     about = [plain(status.federation), plain(status.task), plain(status.base_model), plain(status.method)]
     if status.global_rank:
         about.append(f"global rank {status.global_rank}")
@@ -79,12 +79,12 @@ def federation_header(status: status_pb2.FederationStatus) -> Text:
 
 
 def standing_line(status: status_pb2.FederationStatus) -> Text:
-    """ "round 3/20  training  2 of 3 updates, quorum 2, deadline in 42 s"."""
+    """Render "round 3/20  training  2 of 3 updates, quorum 2, deadline in 42 s"."""
     line = Text(f"round {status.round}/{status.num_rounds}", style="not bold")
     explanation = Text(plain(status.explanation))
     marks = {phase_name(status.phase): "green"} | ({"paused": "bold yellow"} if status.paused else {})
     for mark, style in marks.items():
-        if explanation.plain.startswith(mark):  # "finished: 3 of 3 rounds are published" says it already
+        if explanation.plain.startswith(mark):  # "finished: ..." already names the phase
             explanation.stylize(style, 0, len(mark))
         else:
             line.append(f"  {mark}", style=style)
@@ -92,15 +92,15 @@ def standing_line(status: status_pb2.FederationStatus) -> Text:
 
 
 def phase_name(phase: status_pb2.Phase) -> str:
-    """PHASE_WAITING_FOR_CLIENTS -> "waiting for clients"; a number that this version does not know stays one."""
+    """Format a phase: PHASE_WAITING_FOR_CLIENTS becomes "waiting for clients". Unknown phases show their number."""
     if phase not in status_pb2.Phase.values():
         return f"phase {phase}"
     return status_pb2.Phase.Name(phase).removeprefix("PHASE_").replace("_", " ").lower()
 
 
 def assignments_table(assignments: Iterable[status_pb2.AssignmentStatus]) -> Table:
-    """The open round: one row a client, with a bar of its steps."""
-    table = _table("client", ">rank", "activity", "progress", ">loss", ">silent", "last failure")
+    """Render the open round, with one row and one progress bar per client."""
+    table = _table("client", ">rank", "activity", "progress", ">loss", ">last seen", "last failure")
     for assignment in assignments:
         silent = human_seconds(assignment.silent_seconds)
         table.add_row(
@@ -116,9 +116,10 @@ def assignments_table(assignments: Iterable[status_pb2.AssignmentStatus]) -> Tab
 
 
 def energy_bars(partitions: Partitions, width: int = BAR_WIDTH, *, rounds: int = 0) -> Group:
-    """One bar a rank partition; a full bar is all of the energy. "1-2   ████  41.0 %  5 clients".
+    """Render one bar per rank partition, such as "1-2   ████  41.0 %  5 clients". A full bar is 100% of the energy.
 
-    `rounds` are all there were: what nobody trained in any of them is missed by nobody.
+    `rounds` is the number of rounds so far. It distinguishes ranks that were never trained from ranks that lost their
+    clients.
     """
     names = [rank_range(p.low, p.high) for p in partitions]
     longest = max(map(len, names), default=0)
@@ -135,7 +136,7 @@ def energy_bars(partitions: Partitions, width: int = BAR_WIDTH, *, rounds: int =
 
 
 def energy_bar(share: float, width: int) -> str:
-    """A bar of exactly `width` cells; whatever is above zero shows at least a sliver."""
+    """Render a bar of exactly `width` cells. Any share above zero is visible."""
     if not math.isfinite(share):
         return " " * width
     cells = round(min(max(share, 0.0), 1.0) * width)
@@ -144,7 +145,7 @@ def energy_bar(share: float, width: int) -> str:
 
 
 def energy_comparison(left_title: str, left: Partitions, right_title: str, right: Partitions) -> Table:
-    """Two methods' energies side by side, partition by partition; the two must have the same partitions."""
+    """Render the energies of two methods side by side. Both must have the same partitions."""
     table = _table(">ranks", left_title, ">", right_title, ">")
     for one, other in zip(left, right, strict=True):
         table.add_row(
@@ -158,23 +159,23 @@ def energy_comparison(left_title: str, left: Partitions, right_title: str, right
 
 
 def spectrum_line(summary: status_pb2.RoundSummary) -> Text:
-    """How the energy is spread, in one line."""
+    """Render a one-line summary of the energy spectrum."""
     return Text(
         f"rho {summary.rho:.3f} (share within the smallest rank)  effective rank {summary.effective_rank:.1f}  "
         f"99 % of the energy in {counted(summary.rank_99, 'direction')}  "
-        f"{percent(summary.energy_lost)} lost by truncation"
+        f"{percent(summary.energy_lost)} lost to truncation"
     )
 
 
 def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
-    """A finished round in one line."""
+    """Render a finished round on one line."""
     width = len(str(num_rounds))
     name, value = headline(summary)
     loss = eval_loss(summary)
-    has_loss_alone = value == NOTHING and loss != NOTHING  # a language model's accuracy is not missing: it has none
+    has_only_loss = value == NOTHING and loss != NOTHING  # language models have no accuracy, so omit it
     return Text.assemble(
         (f"round {summary.round:>{width}}/{num_rounds}", "bold"),
-        *([] if has_loss_alone else [(f"  {name} ", "dim"), (value, "bold green")]),
+        *([] if has_only_loss else [(f"  {name} ", "dim"), (value, "bold green")]),
         ("  loss ", "dim"),
         loss,
         ("  rho ", "dim"),
@@ -191,7 +192,7 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
 
 
 def joined_line(client: status_pb2.ClientSummary) -> Text:
-    """A worker that has joined: name, rank, examples, what one download costs it."""
+    """Render a worker that has joined: its name, rank, number of examples and download size."""
     granted = f"rank {client.lora_rank}"
     if client.max_rank != client.lora_rank:
         granted += f" of {client.max_rank}"
@@ -205,30 +206,31 @@ def joined_line(client: status_pb2.ClientSummary) -> Text:
 
 
 def traffic_line(status: status_pb2.FederationStatus) -> Text:
-    """Who is here and what has moved since the coordinator started."""
+    """Render the connected clients and the traffic since the coordinator started."""
     clients = counted(status.clients_known, "client")
-    if status.phase != status_pb2.PHASE_FINISHED:  # then the workers have ended, as they should
-        unheard = f", {status.clients_unheard} not heard of since the start" if status.clients_unheard else ""
+    if status.phase != status_pb2.PHASE_FINISHED:  # workers are expected to disconnect after the last round
+        unheard = f", {status.clients_unheard} not seen since startup" if status.clients_unheard else ""
         clients = f"{status.clients_connected} of {clients} connected{unheard}"
     uptime = human_seconds(status.uptime_seconds) + (f", {status.standbys} on standby" if status.standbys else "")
     return Text(
         f"{clients}  "
-        f"adapter bytes: up {human_bytes(status.bytes_received)}, down {human_bytes(status.bytes_sent)}  "
-        f"coordinator {plain(status.software_version)} up {uptime}{_versions(status)}"
+        f"adapter traffic: up {human_bytes(status.bytes_received)}, down {human_bytes(status.bytes_sent)}  "
+        f"coordinator {plain(status.software_version)}, uptime {uptime}{_versions(status)}"
     )
 
 
 def _versions(status: status_pb2.FederationStatus) -> str:
-    """The clients' versions, if they have not all the coordinator's, and who has an older one."""
+    """Format the clients' versions and the outdated clients, unless all run the coordinator's version."""
     versions = [plain(version) for version in status.client_versions]
     older = f" (to upgrade: {named(status.outdated_clients)})" if status.outdated_clients else ""
     return "" if versions in ([], [status.software_version]) else f"  workers {', '.join(versions)}{older}"
 
 
 def rounds_table(summaries: Sequence[status_pb2.RoundSummary]) -> RenderableType:
-    """Finished rounds; contributors stand as ranks:clients, seconds as training + aggregation + evaluation.
+    """Render the finished rounds.
 
-    The share of right answers has the name of what was measured, and a column for each where that changed.
+    Contributors are shown as ranks:clients, and seconds as training + aggregation + evaluation. The score column is
+    named after its metric. If the metric changed between rounds, each metric gets a column.
     """
     return _Fitting(partial(_rounds_without, summaries), ("up", "down", "effective rank", "rho", "seconds"))
 
@@ -260,26 +262,26 @@ def _rounds_without(summaries: Sequence[status_pb2.RoundSummary], left_out: Cont
 
 
 def clients_table(clients: Iterable[status_pb2.ClientSummary]) -> RenderableType:
-    """Every client that ever joined; why it has its rank becomes whose decision it was where that is too long."""
+    """Render every client that has joined. On a narrow screen, "granted by" replaces the full rank reason."""
     return _Fitting(
         partial(_clients_without, tuple(clients)),
-        ("why this rank", "slice", "memory", "silent", "version", "device", "largest", "granted by", "examples"),
+        ("rank reason", "slice", "memory", "last seen", "version", "device", "max rank", "granted by", "examples"),
     )
 
 
 @dataclass(frozen=True)
 class _Fitting:
-    """A table with as many columns as there is room for."""
+    """A table that drops columns until it fits the available width."""
 
-    without: Callable[[Container[str]], Table]  # these columns
-    order: tuple[str, ...]  # in which they go
+    without: Callable[[Container[str]], Table]  # builds the table without the given columns
+    order: tuple[str, ...]  # the order in which columns are dropped
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """As rich asks for it."""
+        """Yield the table with the most columns that fits (rich's console protocol)."""
         for count in range(len(self.order) + 1):
             table = self.without(self.order[:count])
             for column in table.columns:
-                if column.no_wrap:  # rich would cut a number's unit off
+                if column.no_wrap:  # otherwise rich would truncate a number's unit
                     column.min_width = max(map(cell_len, (str(column.header), *map(str, column.cells))))
             if console.measure(table, options=options.update(width=_ANY_WIDTH)).minimum <= options.max_width:
                 break
@@ -293,17 +295,17 @@ def _clients_without(clients: Sequence[status_pb2.ClientSummary], left_out: Cont
     rows = [_client_cells(client) for client in clients] or [_client_cells(status_pb2.ClientSummary())]
     shown = [name for name in rows[0] if name.removeprefix(">") not in left_out]
     if not any(client.claimed_epsilon for client in clients):
-        shown.remove("claims")
+        shown.remove("DP claim")
     if not any(client.HasField("gain") for client in clients):
         shown.remove(">gain")
     if "version" in shown and not any(client.software_version for client in clients):
         shown.remove("version")
-    if "why this rank" in shown:
+    if "rank reason" in shown:
         shown.remove("granted by")
     table = _table(*shown)
     widths = {
         "client": min(max(map(len, ("client", *(client.client_id for client in clients)))), _ID_WIDTH),
-        "why this rank": _REASON_WIDTH,
+        "rank reason": _REASON_WIDTH,
         "last failure": min(max(map(len, ("last failure", *(c.last_failure for c in clients)))), _FAILURE_WIDTH),
     }
     for column in table.columns:
@@ -315,11 +317,11 @@ def _clients_without(clients: Sequence[status_pb2.ClientSummary], left_out: Cont
 
 
 def _client_cells(client: status_pb2.ClientSummary) -> Mapping[str, str | Text]:
-    """One client's row, by heading."""
+    """Return the cells of one client's row, by column heading."""
     return {
         "client": plain(client.client_id),
         ">rank": str(client.lora_rank),
-        ">largest": str(client.max_rank),
+        ">max rank": str(client.max_rank),
         "membership": _membership(client),
         ">examples": str(client.num_examples),
         ">rounds": str(client.rounds_contributed),
@@ -327,10 +329,10 @@ def _client_cells(client: status_pb2.ClientSummary) -> Mapping[str, str | Text]:
         "version": plain(client.software_version) or NOTHING,
         ">memory": human_bytes(client.memory_bytes) if client.memory_bytes else NOTHING,
         ">slice": human_bytes(client.slice_bytes),
-        ">silent": human_seconds(client.silent_seconds),
+        ">last seen": human_seconds(client.silent_seconds),
         "granted by": _granted_by(client.rank_reason),
-        "why this rank": plain(client.rank_reason) or NOTHING,
-        "claims": f"epsilon {client.claimed_epsilon:g}" if client.claimed_epsilon else NOTHING,
+        "rank reason": plain(client.rank_reason) or NOTHING,
+        "DP claim": f"epsilon {client.claimed_epsilon:g}" if client.claimed_epsilon else NOTHING,
         ">gain": gain_of(client),
         "last failure": Text(plain(client.last_failure), style="red"),
     }
@@ -345,7 +347,7 @@ def _membership(client: status_pb2.ClientSummary) -> Text:
 
 
 def _granted_by(rank_reason: str) -> str:
-    """Whose decision a rank was: the first word of the reason is the policy's."""
+    """Return the source of a client's rank. The first word of the rank reason names the policy."""
     if not rank_reason:
         return NOTHING
     word = plain(rank_reason).replace(":", " ").split()[0]
@@ -353,7 +355,7 @@ def _granted_by(rank_reason: str) -> str:
 
 
 def _table(*headings: str) -> Table:
-    """An open table; a heading that begins with > is a column of numbers."""
+    """Return a borderless table. A heading that starts with ">" marks a right-aligned numeric column."""
     table = open_table()
     for heading in headings:
         numbers = heading.startswith(">")
@@ -385,8 +387,8 @@ def _owners(partition: status_pb2.RankPartition, rounds: int) -> str:
     if partition.contributors:
         return counted(partition.contributors, "client")
     if 0 < rounds <= partition.rounds_uncovered:
-        return "no client has trained them"
-    return f"nobody for {counted(partition.rounds_uncovered, 'round')}"
+        return "never trained"
+    return f"no clients for {counted(partition.rounds_uncovered, 'round')}"
 
 
 def _colour(partition: status_pb2.RankPartition) -> str:

@@ -1,4 +1,4 @@
-"""`raflora status`: the federation as it stands, once or live."""
+"""`raflora status`: show the state of the federation, once or continuously."""
 
 import asyncio
 import sys
@@ -20,15 +20,16 @@ from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import fetch_status, messages_of, reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 
-WATCH_SILENCE_SECONDS = 30.0  # the coordinator speaks at least every ten
+WATCH_SILENCE_SECONDS = 30.0  # the coordinator sends a message at least every 10 seconds
 FIRST_RETRY_SECONDS = 0.5
 LONGEST_RETRY_SECONDS = 15.0
 
 
 async def status(*, watch: bool = False, format: Format = "table", connection: Connection = Connection()) -> None:
-    """Shows where the federation stands: the open round, energies, accuracy, forecast.
+    """Show the status of a federation.
 
-    With --watch it stays and follows until the federation is finished, also through a restart of the coordinator.
+    Shows the open round, the energy per rank partition, the accuracy and the rank collapse forecast. With --watch,
+    the display updates until the federation is finished, and reconnects if the coordinator restarts.
     """
     if watch:
         await watch_status(connection, _view_for(format, stdout_console()))
@@ -41,22 +42,22 @@ async def status(*, watch: bool = False, format: Format = "table", connection: C
 
 
 class View(Protocol):
-    """Where a watched status goes."""
+    """An output for the status updates of --watch."""
 
     def show(self, status: status_pb2.FederationStatus) -> None:
-        """The newest state."""
+        """Show the latest status."""
 
     def lost(self, sentence: str) -> None:
-        """The connection is gone; what was shown last still stands."""
+        """Report a lost connection. The last status remains displayed."""
 
     def close(self) -> None:
-        """Nothing more will come."""
+        """Finish the output."""
 
 
 async def watch_status(connection: Connection, view: View) -> None:
-    """Shows every change until the federation is finished.
+    """Show every status change until the federation is finished.
 
-    Raises Unavailable if the coordinator was never reached; once it was, it is tried again for ever.
+    Raises Unavailable if the first connection fails. After a successful connection, it retries indefinitely.
     """
     retry_seconds, was_reached = FIRST_RETRY_SECONDS, False
     try:
@@ -81,7 +82,7 @@ async def watch_status(connection: Connection, view: View) -> None:
 
 
 class LiveView:
-    """One screen of a terminal, drawn again after each change."""
+    """A terminal view that is redrawn after each change."""
 
     def __init__(self, console: Console) -> None:
         self._live = Live(console=console, auto_refresh=False)
@@ -89,28 +90,28 @@ class LiveView:
         self._live.start()
 
     def show(self, status: status_pb2.FederationStatus) -> None:
-        """Draws it."""
+        """Redraw the screen."""
         self._last = status
         self._live.update(status_screen(status), refresh=True)
 
     def lost(self, sentence: str) -> None:
-        """Keeps the last screen and says why it is old."""
+        """Keep the last status on screen, with a notice that explains why it is stale."""
         self._live.update(status_screen(self._last, notice=sentence), refresh=True)
 
     def close(self) -> None:
-        """Leaves the last screen where it is."""
+        """Stop updating and leave the last status on screen."""
         self._live.stop()
 
 
 class LineView:
-    """A line for each change that matters, for logs and pipes; seconds that pass are none."""
+    """A view for logs and pipes that prints one line per significant change. Elapsed time is not a change."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
         self._last = status_pb2.FederationStatus()
 
     def show(self, status: status_pb2.FederationStatus) -> None:
-        """Prints the newest finished round, its evaluation and the new standing, if they are new."""
+        """Print the latest finished round, its evaluation and the current state, if they have changed."""
         self._show_evaluation(status)
         if status.last_round.round != self._last.last_round.round or _standing(status) != _standing(self._last):
             if status.last_round.round != self._last.last_round.round:
@@ -122,7 +123,7 @@ class LineView:
         self._last = status
 
     def _show_evaluation(self, status: status_pb2.FederationStatus) -> None:
-        """A round is published first and evaluated after: then it is told once more, with its scores."""
+        """Print a round again, with its scores, once the evaluation that follows its publication has finished."""
         now, before = status.last_round, self._last.last_round
         if now.round == before.round and len(now.evaluations) and not len(before.evaluations):
             for line in (round_line(now, status.num_rounds), *evaluation_lines(now, is_one_model=status.whole_adapter)):
@@ -131,11 +132,11 @@ class LineView:
                 self._print(best_line(status))
 
     def lost(self, sentence: str) -> None:
-        """Says so, once an attempt."""
+        """Print the connection error, once per attempt."""
         self._print(sentence)
 
     def close(self) -> None:
-        """Has nothing to give back."""
+        """Do nothing, because this view holds no resources."""
 
     def _print(self, line: Text | str) -> None:
         self._console.print(line, soft_wrap=True)
@@ -143,18 +144,18 @@ class LineView:
 
 
 class JsonView:
-    """Every message as one line of JSON; what is not JSON goes to standard error."""
+    """A view that prints each status as one line of JSON. All other output goes to standard error."""
 
     def show(self, status: status_pb2.FederationStatus) -> None:
-        """Prints it."""
+        """Print the status as JSON."""
         print_json(status, indent=None)
 
     def lost(self, sentence: str) -> None:
-        """Says so beside the stream."""
+        """Print the connection error to standard error."""
         print(sentence, file=sys.stderr, flush=True)
 
     def close(self) -> None:
-        """Has nothing to give back."""
+        """Do nothing, because this view holds no resources."""
 
 
 def _view_for(format: Format, console: Console) -> View:
