@@ -1,1 +1,1 @@
-"""`raflora export` and `raflora evaluate`: what came out of a federation."""
+"""`raflora export` and `raflora evaluate`: export and benchmark a trained adapter."""

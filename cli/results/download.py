@@ -1,6 +1,6 @@
-"""The published adapter from the coordinator onto this disk: resumed at its offset, checked by its digest.
+"""Resumable download of the published adapter from the coordinator, verified by its digest.
 
-The bytes wait in a hidden file named after their digest, so the next run of a command goes on where this one stopped.
+Partial data is kept in a hidden file named after the digest, so that the next run resumes where this one stopped.
 """
 
 import asyncio
@@ -21,22 +21,22 @@ from raflora.common.transport.connection import messages_of, reach
 from raflora.common.transport.transfer import Expected, PartFile, check_digest
 from raflora.v1 import status_pb2, status_pb2_grpc
 
-RETRY_SECONDS = (0.0, 1.0, 2.0, 4.0, 8.0)  # after so many failures in a row without a new byte it is over
+RETRY_SECONDS = (0.0, 1.0, 2.0, 4.0, 8.0)  # one delay per consecutive failure without progress; then give up
 _WIRE_DTYPES = {"F32": WireDtype.FLOAT32, "BF16": WireDtype.BFLOAT16, "F16": WireDtype.FLOAT16}
 
 
 @dataclass(frozen=True)
 class Download:
-    """An adapter's bytes on disk, whole and of the announced digest."""
+    """A completely downloaded adapter file that matches its announced digest."""
 
     header: status_pb2.AdapterHeader
     path: Path
 
 
 async def fetch_adapter(connection: Connection, rank: int, *, beside: Path, best: bool = False) -> Download:
-    """The newest adapter (or the best) cut to `rank` (0: uncut), in a hidden file beside a path.
+    """Download the latest or best adapter, truncated to `rank` (0 for all ranks), to a hidden file next to `beside`.
 
-    Raises Unavailable, CorruptTransfer, Failed, or what the coordinator says (NothingPublished, WrongRank).
+    Raises Unavailable, CorruptTransfer, Failed, or the coordinator's error (NothingPublished, WrongRank).
     """
     header = await _announced(connection, rank, best=best)
     check_digest(header.digest, whose="published adapter")
@@ -64,18 +64,18 @@ async def fetch_adapter(connection: Connection, rank: int, *, beside: Path, best
 
 
 def read_adapter(download: Download) -> Adapter:
-    """The adapter in the file, as a client that multiplies by the header's scaling uses it.
+    """Decode the downloaded adapter. The caller must apply the scaling from the header.
 
-    Raises Failed if the file is not what its header says.
+    Raises Failed if the file does not match its header.
     """
     try:
         return decode(download.path.read_bytes(), _layout_of(download), whose="published adapter")
     except (InvalidRequest, SafetensorError) as error:
-        raise Failed(f"the coordinator sent something else than its header says: {error}") from None
+        raise Failed(f"the adapter from the coordinator does not match its header: {error}") from None
 
 
 async def _announced(connection: Connection, rank: int, *, best: bool) -> status_pb2.AdapterHeader:
-    """What the adapter is; its bytes are asked for in a call of their own, which can be repeated."""
+    """Fetch only the adapter's header. The data is requested in a separate call, which can be retried."""
     request = status_pb2.FetchAdapterRequest(lora_rank=rank, best=best)
     async with reach(connection) as channel, aclosing(_parts(channel, connection, request)) as parts:
         async for part in parts:
@@ -86,11 +86,11 @@ async def _announced(connection: Connection, rank: int, *, best: bool) -> status
 
 
 async def _fill(part: PartFile, connection: Connection, request: status_pb2.FetchAdapterRequest) -> None:
-    """Appends what the coordinator sends; every wait for a chunk is bounded, and so is their sum (by the size)."""
+    """Append the coordinator's chunks to the file. Each wait has a timeout, and the size bounds the number of waits."""
     offset = request.offset
     async with reach(connection) as channel, aclosing(_parts(channel, connection, request)) as messages:
         async for message in messages:
-            part.append(offset, message.data)  # a header carries none
+            part.append(offset, message.data)  # empty for a header message
             offset += len(message.data)
 
 
@@ -101,18 +101,18 @@ def _parts(
 
 
 def _layout_of(download: Download) -> Layout:
-    """Shapes and dtype from the file, names from the header; decode then holds the file to all of them."""
+    """Build the layout from the file's shapes and dtype and the header's names. `decode` validates against it."""
     with safe_open(download.path, framework="numpy") as file:
         slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
         shapes = {name: tuple(found.get_shape()) for name, found in slices.items()}
         dtypes = {found.get_dtype() for found in slices.values()}
     if len(dtypes) != 1 or not dtypes <= _WIRE_DTYPES.keys():
-        raise AdapterMismatch(f"numbers of the types {sorted(dtypes)}; one of {sorted(_WIRE_DTYPES)} is expected")
+        raise AdapterMismatch(f"found the dtypes {sorted(dtypes)}; expected exactly one of {sorted(_WIRE_DTYPES)}")
     modules = []
     for name in download.header.modules:
         lora_A, lora_B = shapes.pop(name_of_lora_A(name), ()), shapes.pop(name_of_lora_B(name), ())
         if len(lora_A) != 2 or len(lora_B) != 2:
-            raise AdapterMismatch(f"{name}: lora_A {lora_A} and lora_B {lora_B}; two matrices are expected")
+            raise AdapterMismatch(f"{name}: found lora_A {lora_A} and lora_B {lora_B}; expected two matrices")
         modules.append(ModuleShape(name, out_features=lora_B[0], in_features=lora_A[1]))
     tensors = [TensorShape(name, shape) for name, shape in shapes.items()]
     spec = AdapterSpec(tuple(modules), tuple(tensors))

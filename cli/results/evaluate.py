@@ -1,4 +1,4 @@
-"""`raflora evaluate`: standard benchmarks of an exported adapter, through lm-eval. Speaks to no coordinator."""
+"""`raflora evaluate`: run lm-eval benchmarks on an exported adapter. No coordinator is needed."""
 
 import json
 import math
@@ -34,59 +34,59 @@ _LANGUAGE_MODEL = "causal-lm"
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Base:
-    """The base model under the adapter, and how it is loaded."""
+    """Options for loading the adapter's base model."""
 
     model: str | None = None
-    """A local folder or a hub id: the very model that was trained on; unset: the one that raflora.json names."""
+    """The exact base model used in training, as a folder or Hub ID. Default: the model named in raflora.json."""
     revision: str | None = None
-    """A hub commit of it."""
+    """The Hub revision (commit) of the base model."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
-    """Of the weights in memory; auto: as their files have it."""
+    """The dtype in which to load the weights. auto uses the dtype of the model files."""
     device: str = "auto"
-    """"cpu", "cuda", "cuda:1"; auto takes a GPU if there is one."""
+    """The device, such as cpu, cuda or cuda:1. auto uses a GPU if one is available."""
     offline: bool = False
-    """Touch no network: model and data sets must be on this machine."""
+    """Do not use the network. The model and datasets must be available locally."""
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Asking:
-    """How the tasks are asked."""
+    """Options for running the benchmark tasks."""
 
     include_path: Path | None = None
-    """A folder with task descriptions of your own, whose Python functions are run."""
+    """A folder with custom task definitions. Python code in it is executed."""
     num_fewshot: UInt32 | None = None
-    """Solved examples before each question; unset: what each task says."""
+    """The number of few-shot examples. Default: each task's own setting."""
     limit: PositiveInt | None = None
-    """So many examples of each task: for a try, not for a figure to quote."""
+    """The maximum number of examples per task. Use it for quick tests, not for reported results."""
     batch_size: PositiveInt = 8
-    """Examples at one time."""
+    """The number of examples per batch."""
     chat: bool = False
-    """Put each question through the tokenizer's chat template."""
+    """Apply the tokenizer's chat template to each prompt."""
 
 
 def evaluate(
-    folder: Annotated[Path, Parameter(help="An adapter or a merged model that `raflora export` wrote.")],
+    folder: Annotated[Path, Parameter(help="An adapter or merged model written by `raflora export`.")],
     /,
     *,
     tasks: Annotated[
         tuple[str, ...],
-        Parameter(consume_multiple=True, help="lm-eval's names, also of groups, with commas or spaces between them."),
+        Parameter(consume_multiple=True, help="lm-eval task or group names, separated by commas or spaces."),
     ],
     base: Base = Base(),
     asking: Asking = Asking(),
-    out: Annotated[Path | None, Parameter(help="A file that gets the scores as JSON, too.")] = None,
-    format: Annotated[Format, Parameter(help="What is printed.")] = "table",
+    out: Annotated[Path | None, Parameter(help="Also write the scores to this file as JSON.")] = None,
+    format: Annotated[Format, Parameter(help="The output format.")] = "table",
 ) -> None:
-    """Evaluates what `raflora export` wrote into FOLDER on benchmarks of lm-eval.
+    """Evaluate an exported adapter on lm-eval benchmarks.
 
-    The base model must have the weights that the folder's raflora.json names: their digest is compared. A merged
-    model needs none.
+    The digest of the base model's weights must match the digest in FOLDER's raflora.json. A merged model does not
+    need a base model.
     """
     if any(find_spec(name) is None for name in _NEEDED):
         raise Failed('`raflora evaluate` needs lm-eval; install it with: pip install "raflora[evaluation]"')
     if asking.include_path is not None and not asking.include_path.is_dir():
-        raise ConfigError(f"--include-path {asking.include_path}: is no folder")
+        raise ConfigError(f"--include-path {asking.include_path}: is not a folder")
     names = _names_in(tasks)
     origin = _origin_of(folder)
     base_model = _base_of(folder, origin, base)
@@ -108,7 +108,7 @@ def evaluate(
         offline=base.offline,
     )
     try:
-        with redirect_stdout(sys.stderr):  # what libraries print is not the result
+        with redirect_stdout(sys.stderr):  # keep library output out of the results
             scores = run_benchmark(benchmark)
     except BenchmarkFailed as error:
         raise Failed(str(error)) from None
@@ -124,33 +124,33 @@ def evaluate(
 def _names_in(tasks: tuple[str, ...]) -> tuple[str, ...]:
     names = tuple(name for given in tasks for name in given.split(",") if name)
     if not names:
-        raise ConfigError("--tasks: name at least one task of lm-eval, such as gsm8k")
+        raise ConfigError("--tasks: specify at least one lm-eval task, such as gsm8k")
     return names
 
 
 def _origin_of(folder: Path) -> Origin | None:
-    """What the folder says of itself; None for a PEFT folder of somebody else. Raises ConfigError."""
+    """Return the folder's provenance record, or None for a third-party PEFT folder. Raises ConfigError."""
     if not (folder / RECORD_FILE).is_file():
         return None
     origin = read_origin(folder)
     if origin.task != _LANGUAGE_MODEL:
         raise ConfigError(
-            f"{folder}: its task is {origin.task!r}, and lm-eval evaluates language models ({_LANGUAGE_MODEL!r}) only"
+            f"{folder}: its task is {origin.task!r}, but lm-eval only evaluates language models ({_LANGUAGE_MODEL!r})"
         )
     return origin
 
 
 def _base_of(folder: Path, origin: Origin | None, base: Base) -> str:
-    """A folder or a hub id, empty for a merged model. Raises ConfigError if it cannot be told."""
+    """Return the base model's folder or Hub ID, or "" for a merged model. Raises ConfigError if it is unknown."""
     if _is_merged(folder):
         if base.model or base.revision:
-            raise ConfigError(f"{folder}: is a whole model with the adapter in it; leave --model and --revision out")
+            raise ConfigError(f"{folder}: is a merged model and needs no base model; omit --model and --revision")
         return ""
     if origin is None:
         if not base.model:
-            raise ConfigError(f"{folder}: has no {RECORD_FILE} that names the base model; give --model BASE")
+            raise ConfigError(f"{folder}: has no {RECORD_FILE} that names the base model; pass --model BASE")
         print(
-            f"warning: {plain(str(folder))} has no {RECORD_FILE}, so nobody can tell whether it was trained on "
+            f"warning: {plain(str(folder))} has no {RECORD_FILE}; cannot verify that it was trained on "
             f"{plain(base.model)}",
             file=sys.stderr,
         )
@@ -158,26 +158,26 @@ def _base_of(folder: Path, origin: Origin | None, base: Base) -> str:
     named = base.model or origin.base_model
     if not base.model and not is_hub_id(named) and not Path(named).is_dir():
         raise ConfigError(
-            f"{folder}: was trained on {plain(named)!r}, which is neither a folder here nor a hub id; give --model BASE"
+            f"{folder}: was trained on {plain(named)!r}, which is not a local folder or a Hub ID; pass --model BASE"
         )
     return named
 
 
 def _is_merged(folder: Path) -> bool:
-    """Whether it is a model of its own. Raises ConfigError if it is no adapter either."""
+    """Return whether the folder is a merged model. Raises ConfigError if it is not an adapter either."""
     missing = [name for name in (CONFIG_FILE, WEIGHTS_FILE) if not (folder / name).is_file()]
     if len(missing) == 2 and (folder / _MODEL_CONFIG).is_file():
         return True
     if missing:
         raise ConfigError(
             f"{folder}: neither an adapter ({' and '.join(missing)} missing) nor a merged model (with "
-            f"{_MODEL_CONFIG}); `raflora export FOLDER` writes either"
+            f"{_MODEL_CONFIG}); create one with `raflora export FOLDER`"
         )
     return False
 
 
 def report_of(benchmark: "Benchmark", scores: "list[Score]") -> dict[str, Any]:
-    """The scores for machines, with what was asked; a value that is no finite number is null."""
+    """Return the scores and benchmark options for JSON output. Non-finite values become None."""
     return {
         "folder": str(benchmark.folder),
         "base_model": benchmark.base_model or None,
@@ -192,8 +192,8 @@ def report_of(benchmark: "Benchmark", scores: "list[Score]") -> dict[str, Any]:
 
 
 def screen_of(benchmark: "Benchmark", scores: "list[Score]") -> Table:
-    """The scores for people."""
-    limited = f", at most {benchmark.limit} examples of each task" if benchmark.limit else ""
+    """Render the scores as a table."""
+    limited = f", at most {benchmark.limit} examples per task" if benchmark.limit else ""
     on = f" on {plain(benchmark.base_model)}" if benchmark.base_model else ", merged"
     table = Table(title=f"{plain(str(benchmark.folder))}{on}{limited}")
     for name in ("task", "metric", "filter"):

@@ -1,6 +1,8 @@
-"""`raflora export`: the published adapter as a stock PEFT folder, padded, or merged into its base model.
+"""`raflora export`: save the published adapter as a standard PEFT folder, or merge it into its base model.
 
-Only --merged needs torch. What is asked of the coordinator is what any observer may ask.
+Only --merged needs torch, and observer access to the coordinator is sufficient. Files are written to a staging folder
+and moved into place once they are complete. A language model's prompt format is read from one site's settings and,
+where those leave it open, from that site's data.
 """
 
 import json
@@ -56,9 +58,9 @@ from raflora.worker.trainer.tasks.language.conversations import format_of, is_ch
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 _READ_BYTES = 1 << 20
-_WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # in the order in which one is shown
-# What an export of another kind would leave behind: transformers loads an adapter that lies beside a model, and one
-# file of weights rather than shards.
+_WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # the first one found is hashed
+# Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
+# would prefer a leftover single weights file to new shards.
 _OF_AN_EXPORT = (
     *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE),
     *("config.json", "generation_config.json", "model*.safetensors", "model.safetensors.index.json"),
@@ -68,51 +70,51 @@ _OF_AN_EXPORT = (
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Form:
-    """What the folder will hold."""
+    """Options for the contents of the exported folder."""
 
     rank: UInt32 = 0
-    """Cut to so many directions; 0: all of them."""
+    """Truncate the adapter to this rank. 0 keeps the full rank."""
     pad_to: UInt32 = 0
-    """Pad with zeros to this rank, for software that takes certain ranks only."""
+    """Pad the adapter with zeros to this rank, for software that supports only certain ranks."""
     for_: Annotated[Literal["vllm"] | None, Parameter(name="--for")] = None
-    """Check that vLLM takes it, pad it to one of vLLM's ranks, print the command that serves it."""
+    """Check compatibility with vLLM, pad to a rank that vLLM supports, and print the serve command."""
     merged: bool = False
-    """The whole model with the adapter in its weights, instead of the adapter; needs torch and --model."""
+    """Export the full model with the adapter merged into its weights. Requires torch and --model."""
     with_client_names: bool = False
-    """Name the clients in the model card; without it they are only counted."""
+    """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
-    """A site's worker.toml, for a language model: how it was asked in training, and so how --for vllm asks it."""
+    """A site's worker.toml, which provides a language model's prompt format, including for --for vllm."""
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Base:
-    """The base model: a name to load it by, and how it is loaded for --merged."""
+    """Options that identify the base model and control how --merged loads it."""
 
     model: str | None = None
-    """A local folder or a hub id: the very model that the federation trained on, as FOLDER is to name it (no paths)."""
+    """The exact base model used in training, as a folder or Hub ID. FOLDER records its name, never a local path."""
     revision: str | None = None
-    """A hub commit of it."""
+    """The Hub revision (commit) of the base model."""
     dtype: Dtype = "auto"
-    """Of the merged weights; auto: as the base model's files have it."""
+    """The dtype of the merged weights. auto uses the dtype of the base model's files."""
     offline: bool = False
-    """Touch no network when loading it."""
+    """Load the base model without using the network."""
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Hub:
-    """Where else the folder goes."""
+    """Options for uploading the folder to the Hugging Face Hub."""
 
     push_to: str | None = None
-    """USER/REPOSITORY on the Hugging Face hub, with your own login."""
+    """Upload to USER/REPOSITORY on the Hugging Face Hub, using your login."""
     private: bool = False
-    """A new repository there is private."""
+    """Make the Hub repository private if it is newly created."""
 
 
 @dataclass(frozen=True)
 class Published:
-    """An adapter as it came, with what is known of it."""
+    """A loaded adapter, with its scaling and provenance."""
 
     adapter: Adapter
     scaling: float
@@ -120,23 +122,24 @@ class Published:
 
 
 async def export(
-    folder: Annotated[Path, Parameter(help="Where the weights, a model card and raflora.json go: a new folder.")],
+    folder: Annotated[Path, Parameter(help="A new folder for the weights, the model card and raflora.json.")],
     /,
     *,
     form: Form = Form(),
-    best: Annotated[bool, Parameter(help="The best adapter so far instead of the newest.")] = False,
+    best: Annotated[bool, Parameter(help="Export the best adapter so far instead of the latest.")] = False,
     from_: Annotated[
-        Path | None, Parameter(name="--from", help="A folder that was exported before, instead of a coordinator.")
+        Path | None, Parameter(name="--from", help="Read a previously exported folder instead of a coordinator.")
     ] = None,
     base: Base = Base(),
     hub: Hub = Hub(),
-    overwrite: Annotated[bool, Parameter(help="Write into FOLDER although it holds files; others' stay.")] = False,
-    format: Annotated[Format, Parameter(help="What is printed.")] = "table",
+    overwrite: Annotated[bool, Parameter(help="Allow a non-empty FOLDER. Unrelated files in it are kept.")] = False,
+    format: Annotated[Format, Parameter(help="The output format.")] = "table",
     connection: Connection = Connection(),
 ) -> None:
-    """Writes the published adapter into FOLDER, so that `PeftModel.from_pretrained(base, FOLDER)` loads it.
+    """Export the adapter as a PEFT folder.
 
-    A download that breaks off goes on where it was when the command is run again. docs/export.md shows each kind.
+    Load the result with `PeftModel.from_pretrained(base, FOLDER)`. If the download is interrupted, run the command
+    again to resume it. See `raflora docs export` for all export formats.
     """
     _check_flags(form, best=best, from_=from_, base=base, hub=hub)
     folder = free_folder(folder, overwrite=overwrite)
@@ -167,20 +170,20 @@ async def export(
 
 
 def _check_flags(form: Form, *, best: bool, from_: Path | None, base: Base, hub: Hub) -> None:
-    """Raises ConfigError or Failed for what cannot be meant or done, before anybody is asked."""
+    """Validate the options before any network request. Raises ConfigError or Failed."""
     if best and from_ is not None:
-        raise ConfigError("--best asks the coordinator, and --from asks none; leave one out")
+        raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
     if form.merged and base.model is None:
         raise ConfigError("--merged needs --model BASE, the folder or hub id of the base model")
     if form.merged and form.pad_to:
         raise ConfigError("--pad-to is for adapters; a merged model has no rank to pad")
     if not form.merged and (base.revision or base.offline or base.dtype != "auto"):
-        raise ConfigError("--revision, --dtype and --offline say how the base model is loaded; they go with --merged")
+        raise ConfigError("--revision, --dtype and --offline control how the base model is loaded and require --merged")
     if form.for_ == "vllm" and form.pad_to not in (0, *ACCEPTED_RANKS):
         ranks = ", ".join(str(rank) for rank in ACCEPTED_RANKS)
-        raise ConfigError(f"--pad-to {form.pad_to}: vLLM takes the ranks {ranks}; leave --pad-to out")
+        raise ConfigError(f"--pad-to {form.pad_to}: vLLM supports the ranks {ranks}; omit --pad-to")
     if hub.private and hub.push_to is None:
-        raise ConfigError("--private is for --push-to")
+        raise ConfigError("--private requires --push-to")
     if form.merged and (find_spec("torch") is None or find_spec("peft") is None):
         raise Failed('--merged needs torch and peft; install them with: pip install "raflora[worker]"')
     if hub.push_to is not None:
@@ -190,13 +193,13 @@ def _check_flags(form: Form, *, best: bool, from_: Path | None, base: Base, hub:
 def _check_form(form: Form, origin: Origin) -> None:
     if form.merged and origin.task == FEATURES:
         raise Failed(
-            f"--merged: a base model of the task {FEATURES!r} is of a type that plain transformers does not know, "
-            "merged or not; export the adapter and load it with the lines that are printed"
+            f"--merged: transformers cannot load the model type of the task {FEATURES!r}, merged or not; "
+            "export the adapter and load it with the printed code"
         )
     if form.merged and origin.task == OWN_CODE:
         raise Failed(
-            "--merged: only the sites' own code knows how this base model is loaded; export the adapter, load it as "
-            "printed, and save what model.merge_and_unload() gives"
+            "--merged: only the sites' custom training script can load this base model; export the adapter, load it "
+            "with the printed code, and save the result of model.merge_and_unload()"
         )
     if form.for_ == "vllm" and not form.merged:
         check_served(origin)
@@ -215,8 +218,8 @@ async def _from_coordinator(connection: Connection, form: Form, *, best: bool, b
         answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)
     if best and not answer.status.HasField("best"):
         raise Failed(
-            f"--best: coordinator {connection.address} (version {plain(answer.status.software_version)}) knows of no "
-            "best adapter and sent its newest; leave --best out"
+            f"--best: coordinator {connection.address} (version {plain(answer.status.software_version)}) has no "
+            "best adapter and sent the latest one; omit --best"
         )
     rounds = await list_rounds(connection)
     header = download.header
@@ -225,15 +228,15 @@ async def _from_coordinator(connection: Connection, form: Form, *, best: bool, b
 
 
 def _from_folder(folder: Path, rank: int) -> Published:
-    """An adapter that was exported before. Raises ConfigError or WrongRank."""
+    """Load a previously exported adapter. Raises ConfigError or WrongRank."""
     origin = read_origin(folder)
     try:
         adapter, scaling = read_peft_folder(folder)
     except AdapterMismatch as error:
         raise ConfigError(f"--from {error}") from None
-    known = min(adapter.rank, origin.rank)  # what was padded has no more directions than before
+    known = min(adapter.rank, origin.rank)  # zero padding does not add directions
     if rank > known:
-        raise WrongRank(f"rank {rank}: the adapter in {folder} has the ranks 1 to {known}")
+        raise WrongRank(f"rank {rank}: the adapter in {folder} supports ranks 1 to {known}")
     adapter = _first(adapter, rank or known)
     return Published(adapter, scaling, replace(origin, rank=adapter.rank))
 
@@ -244,7 +247,7 @@ def _first(adapter: Adapter, rank: int) -> Adapter:
 
 
 def _write(staging: Path, published: Published, form: Form, base: Base, place: Place) -> Edition:
-    """Fills the folder with weights."""
+    """Write the weights to the staging folder."""
     origin, adapter = published.origin, published.adapter
     written_rank = form.pad_to or (accepted_rank(adapter.rank) if form.for_ and not form.merged else adapter.rank)
     peft = staging / "adapter-to-merge" if form.merged else staging
@@ -273,7 +276,7 @@ def _write(staging: Path, published: Published, form: Form, base: Base, place: P
 
 
 def _name_of(model: str, origin: Origin) -> str:
-    """What the folder calls the base model: a folder's name says less than the federation's, if that is the hub's."""
+    """Return the base model name to record. The federation's Hub ID is preferred to the name of a local folder."""
     folder = Path(model).expanduser()
     if not folder.is_dir():
         return public_name(model)
@@ -281,25 +284,25 @@ def _name_of(model: str, origin: Origin) -> str:
 
 
 def _answer_ends(origin: Origin, base: Base) -> Mapping[str, int]:
-    """The tokens that end an answer, where the base model's tokenizer is at hand; nothing is downloaded for it."""
+    """Return the stop tokens if the base model's tokenizer is available locally. Nothing is downloaded."""
     if origin.task != LANGUAGE_MODEL or base.model is None or find_spec("torch") is None or find_spec("peft") is None:
         return {}
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
-    silence_libraries()  # before the others bring them
-    from raflora.worker.trainer.model.merge import named_answer_ends  # noqa: PLC0415 - torch takes seconds
+    silence_libraries()  # must run before the next import loads them
+    from raflora.worker.trainer.model.merge import named_answer_ends  # noqa: PLC0415 - importing torch is slow
 
     return named_answer_ends(ModelConfig(path=base.model, revision=base.revision, offline=True))
 
 
 def _merge(peft: Path, into: Path, origin: Origin, base: Base) -> str:
-    """The merged model's dtype; the adapter's own folder is gone afterwards."""
+    """Merge the adapter into the base model, delete the adapter's folder, and return the merged model's dtype."""
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
-    silence_libraries()  # before the others bring them
-    from raflora.worker.trainer.model.merge import MergeOrder, merge  # noqa: PLC0415 - torch takes seconds and may not be installed
+    silence_libraries()  # must run before the next import loads them
+    from raflora.worker.trainer.model.merge import MergeOrder, merge  # noqa: PLC0415 - torch is slow and optional
 
-    order = MergeOrder(
+    request = MergeOrder(
         model=ModelConfig(
             path=base.model or "", revision=base.revision, dtype=base.dtype, offline=base.offline, device="cpu"
         ),
@@ -310,7 +313,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: Base) -> str:
         modules_to_save=origin.modules_to_save,
     )
     try:
-        dtype = merge(order, into)
+        dtype = merge(request, into)
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
     for path in peft.iterdir():
@@ -320,7 +323,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: Base) -> str:
 
 
 def _use(folder: Path, origin: Origin, edition: Edition, form: Form, base: Base) -> Use:
-    """How the folder is loaded and served."""
+    """Return the instructions for loading and serving the folder."""
     here = replace(edition.place, where=str(folder), base_model=base.model or origin.base_model)
     load = tuple(loading_lines(origin, here))
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
@@ -342,8 +345,8 @@ def _digest_of_file(path: Path) -> str:
 
 
 def asked_by(worker: Path) -> Asked:
-    """As the site with these settings puts its questions. Raises ConfigError if that cannot be told here."""
-    # What overrides the settings of a worker that runs here is not meant for this one.
+    """Return the prompt format of the site with this settings file. Raises ConfigError if it cannot be determined."""
+    # Environment overrides are meant for a worker on this machine, not for that site.
     config = settings_of(WorkerConfig, worker, environ={})
     data = config.data
     kind: str = data.format
@@ -351,16 +354,19 @@ def asked_by(worker: Path) -> Asked:
         try:
             kind = format_of(read_first(data, offline=config.model.offline), data)
         except DataError as error:
-            raise ConfigError(f"--worker {worker}: data.format is not set there, and its data: {error}") from None
+            raise ConfigError(f"--worker {worker}: data.format is not set and cannot be detected: {error}") from None
     return Asked(chat=is_chat(kind, data), prompt_template=data.prompt_template)
 
 
 def free_folder(folder: Path, *, overwrite: bool) -> Path:
-    """The folder's absolute path; the one around it is there. Raises ConfigError if something else is in it."""
+    """Create the folder's parent and return the folder's absolute path.
+
+    Raises ConfigError if the path is a file, or if the folder is not empty and `overwrite` is false.
+    """
     if folder.exists() and not folder.is_dir():
-        raise ConfigError(f"{folder}: is a file; name a folder")
+        raise ConfigError(f"{folder}: is a file; expected a folder")
     if folder.is_dir() and not overwrite and any(folder.iterdir()):
-        raise ConfigError(f"{folder}: holds files already; name another folder or pass --overwrite")
+        raise ConfigError(f"{folder}: is not empty; choose another folder or pass --overwrite")
     folder = folder.absolute()
     folder.parent.mkdir(parents=True, exist_ok=True)
     return folder
@@ -368,7 +374,7 @@ def free_folder(folder: Path, *, overwrite: bool) -> Path:
 
 @contextmanager
 def staged(folder: Path) -> Iterator[Path]:
-    """An empty folder beside it, whose content takes its place when the block ends well; nothing stays otherwise."""
+    """Yield an empty staging folder next to `folder`. Its contents are moved there on success, otherwise deleted."""
     staging = folder.with_name(f".{folder.name}.{secrets.token_hex(4)}")
     staging.mkdir()
     try:
@@ -379,7 +385,7 @@ def staged(folder: Path) -> Iterator[Path]:
 
 
 def files_in(folder: Path) -> list[str]:
-    """Every file in it, relative, with slashes, sorted."""
+    """Return the sorted relative POSIX paths of all files in the folder."""
     return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
 
 

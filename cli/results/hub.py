@@ -1,4 +1,4 @@
-"""An exported folder on the Hugging Face hub, with the user's own login. Sends only files that this export wrote."""
+"""Upload of an export to the Hugging Face Hub with the user's login. Only files written by the export are sent."""
 
 import re
 from collections.abc import Sequence
@@ -15,30 +15,30 @@ _MAX_SAID_CHARS = 300
 
 
 def check_can_push(repository: str) -> None:
-    """Before anything is made: raises ConfigError for a name that cannot be, Failed if nobody is logged in."""
+    """Check before exporting. Raises ConfigError for an invalid repository name, or Failed if not logged in."""
     if not _REPOSITORY.fullmatch(repository):
         raise ConfigError(f"--push-to {repository!r}: expected USER/REPOSITORY, for example ada/gsm8k-lora")
     if find_spec("huggingface_hub") is None:
         raise Failed('--push-to needs huggingface_hub; install it with: pip install "raflora[worker]"')
-    from huggingface_hub import constants, get_token  # noqa: PLC0415 - seldom needed, and may not be installed
+    from huggingface_hub import constants, get_token  # noqa: PLC0415 - rarely needed, and optional
 
     if constants.HF_HUB_OFFLINE:
-        raise Failed(f"--push-to {repository}: HF_HUB_OFFLINE is set; unset it or leave --push-to out")
+        raise Failed(f"--push-to {repository}: HF_HUB_OFFLINE is set; unset it or omit --push-to")
     if get_token() is None:
-        raise Failed(f"--push-to {repository}: nobody is logged in here; run `hf auth login`, or set HF_TOKEN")
+        raise Failed(f"--push-to {repository}: not logged in; run `hf auth login`, or set HF_TOKEN")
 
 
 def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) -> str:
-    """Makes the repository if there is none and uploads the files; returns its address. Raises Failed."""
+    """Create the repository if needed, upload the files, and return its URL. Raises Failed if the upload fails."""
     from huggingface_hub import HfApi  # noqa: PLC0415
     from huggingface_hub.errors import HfHubHTTPError  # noqa: PLC0415
     from huggingface_hub.utils.tqdm import disable_progress_bars  # noqa: PLC0415
 
     disable_progress_bars()
     api = HfApi(library_name="raflora")
-    # The HTTP library's own errors ("nobody answers"): which one it is depends on the hub library's version.
-    of_http = cast("tuple[type[Exception], ...]", HfHubHTTPError.__bases__)
-    expected: tuple[type[Exception], ...] = (*of_http, OSError, RuntimeError, ValueError)
+    # Also catch the HTTP library's connection errors. Which library that is depends on the huggingface_hub version.
+    http_errors = cast("tuple[type[Exception], ...]", HfHubHTTPError.__bases__)
+    expected: tuple[type[Exception], ...] = (*http_errors, OSError, RuntimeError, ValueError)
     try:
         # An existing repository keeps its visibility; a new one without --private has the account's default.
         address = api.create_repo(repository, private=private or None, exist_ok=True)
@@ -54,10 +54,10 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
 
 
 def _not_pushed(folder: Path, repository: str, error: Exception) -> Failed:
-    said = plain(" ".join(str(error).split()))[:_MAX_SAID_CHARS] or type(error).__name__
+    reason = plain(" ".join(str(error).split()))[:_MAX_SAID_CHARS] or type(error).__name__
     return Failed(
-        f"--push-to {repository}: the hub did not take it: {said}; the folder is whole, so "
-        f"`hf upload {repository} {folder}` can be tried later"
+        f"--push-to {repository}: the upload failed: {reason}; the local folder is complete, so you can retry with "
+        f"`hf upload {repository} {folder}`"
     )
 
 

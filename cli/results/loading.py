@@ -1,4 +1,4 @@
-"""The lines of Python that load what was exported, for every task. Pure text; nothing is loaded here."""
+"""Python snippets that load an exported model, for every task. This module only generates text."""
 
 import re
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ from pathlib import Path
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
 
-_OF_SOMEBODY = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # as nearly every model of the hub is called
+_OF_SOMEBODY = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
 _TEXTS = "sequence-classification"
 FEATURES = "feature-classification"
 OWN_CODE = "custom"
@@ -28,39 +28,39 @@ _PROCESSORS = {
 
 @dataclass(frozen=True)
 class Place:
-    """What to load and from where."""
+    """The locations from which a snippet loads the model."""
 
-    where: str  # a folder or a hub id
-    base_model: str  # a folder or a hub id; of no interest to a merged model
+    where: str  # a folder or Hub ID
+    base_model: str  # a folder or Hub ID; unused for a merged model
     merged: bool
 
 
 def is_of_hub(name: str) -> bool:
-    """Whether others can load a model by this name, too."""
+    """Return whether the name has the form USER/NAME, so that others can load the model from the Hub."""
     return _OF_SOMEBODY.fullmatch(name) is not None
 
 
 def unknown_base(name: str) -> Iterator[str]:
-    """A warning if the lines that are printed will hardly find the base model by this name."""
+    """Yield a warning if the printed snippet is unlikely to find the base model under this name."""
     if not is_of_hub(name) and not Path(name).expanduser().is_dir():
         yield (
-            f"warning: the base model is called {plain(name)!r}, which is neither a folder here nor a USER/NAME of the "
-            "hub; name it with --model, and the lines above, the model card and adapter_config.json will say so"
+            f"warning: the base model {plain(name)!r} is neither a local folder nor a Hub ID (USER/NAME); "
+            "pass --model to set it in the code above, the model card and adapter_config.json"
         )
 
 
 def loading_lines(origin: Origin, place: Place) -> list[str]:
-    """Lines that can be pasted into Python where transformers and, unless merged, PEFT are installed."""
+    """Return Python lines that load the export. They need transformers and, unless the model is merged, PEFT."""
     if origin.task == OWN_CODE:
         lines = ["from peft import PeftModel", f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})"]
-        return ["base = ...  # the model, as your own code loads it", *lines]
+        return ["base = ...  # load the base model as your training script does", *lines]
     if origin.task not in _AUTO_CLASSES and origin.task != FEATURES:
         return []
     return _merged_lines(origin, place) if place.merged else _adapter_lines(origin, place)
 
 
 def _ends(origin: Origin) -> Iterator[str]:
-    """A base model may end its texts otherwise than the answers that it was taught, and would go on after them."""
+    """Yield the line that sets the stop tokens. With its default EOS token, a base model may run past the answer."""
     if origin.answer_ends:
         yield f"base.generation_config.eos_token_id = {list(origin.answer_ends.values())}"
 
@@ -79,14 +79,14 @@ def _adapter_lines(origin: Origin, place: Place) -> list[str]:
     base = repr(plain(place.base_model))
     lines = ["from peft import PeftModel"]
     if origin.task == FEATURES:
-        # Its base model is of a type of our own, which no auto class knows.
-        lines.append("from raflora.worker.trainer.tasks.features import FeatureClassifier  # of raflora[worker]")
+        # This base model has a custom type that no Auto class supports.
+        lines.append("from raflora.worker.trainer.tasks.features import FeatureClassifier  # needs raflora[worker]")
         loader = "FeatureClassifier"
     else:
         loader = _AUTO_CLASSES[origin.task]
         names = [loader, _PROCESSORS[origin.task][1]]
         lines.append(f"from transformers import {', '.join(names)}")
-    # A head that was trained has the federation's classes; a frozen one has the checkpoint's own.
+    # A trained head has the federation's labels, whereas a frozen head keeps those of the checkpoint.
     trained = origin.labels and origin.modules_to_save
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
     lines += [
@@ -98,7 +98,7 @@ def _adapter_lines(origin: Origin, place: Place) -> list[str]:
         name, processor = _PROCESSORS[origin.task]
         lines.append(f"{name} = {processor}.from_pretrained({base})")
     if origin.task == _TEXTS:
-        # As in training: a base that was made to write, not to tell classes apart, has no padding token.
+        # As in training: a generative base model that is used as a classifier has no padding token.
         lines += [
             "tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token",
             "pad = getattr(base.config, 'pad_token_id', None)",

@@ -1,7 +1,7 @@
-"""Where an exported model comes from: gathered from the coordinator, kept beside the weights in raflora.json.
+"""The provenance record of an exported model, collected from the coordinator and saved as raflora.json.
 
-The record is what `raflora export --from FOLDER` needs to go on without a coordinator, and what the model card says.
-It names no site unless asked to.
+The record is the source of the model card, and lets `raflora export --from FOLDER` work without a coordinator. It
+contains site names only on request.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,17 +26,17 @@ _MAX_RECORD_BYTES = 16 << 20
 
 @dataclass(frozen=True)
 class Contributor:
-    """One client, as its last accepted update has it."""
+    """A client, as described by its last accepted update."""
 
     client_id: str
     lora_rank: int
     num_examples: int
-    updates: int  # that were accepted, one a round
+    updates: int  # accepted updates, at most one per round
 
 
 @dataclass(frozen=True)
 class Group:
-    """The contributors of one rank, counted."""
+    """Totals over the contributors of one rank."""
 
     lora_rank: int
     clients: int
@@ -46,7 +46,7 @@ class Group:
 
 @dataclass(frozen=True)
 class Level:
-    """The clients that were evaluated at one rank."""
+    """Evaluation results of the clients that evaluated at one rank."""
 
     lora_rank: int
     clients: int
@@ -56,17 +56,17 @@ class Level:
 
 @dataclass(frozen=True)
 class Measured:
-    """What the evaluation after one round said of its adapter."""
+    """Evaluation results of one round's adapter."""
 
     round: int
-    federated: Mapping[str, float]  # by num_examples, over the clients' own data
-    central: Mapping[str, float]  # over the evaluators' data
+    federated: Mapping[str, float]  # on the clients' data, weighted by num_examples
+    central: Mapping[str, float]  # on the evaluators' data
     levels: tuple[Level, ...] = ()
 
 
 @dataclass(frozen=True)
 class Best:
-    """The best round, and in what."""
+    """The best round and the metric by which it was selected."""
 
     round: int
     metric: str
@@ -76,15 +76,15 @@ class Best:
 
 @dataclass(frozen=True)
 class Asked:
-    """How a language model was asked in training, as a site's settings have it; no coordinator knows."""
+    """A language model's prompt format in training. It comes from a site's settings; the coordinator never has it."""
 
-    chat: bool  # through the chat template of the base model's tokenizer
-    prompt_template: str  # if not so: {prompt} stands for the question
+    chat: bool  # whether the chat template of the base model's tokenizer is applied
+    prompt_template: str  # used if `chat` is false; {prompt} is replaced by the question
 
 
 @dataclass(frozen=True)
 class Origin:
-    """Everything that an exported folder says about itself."""
+    """The provenance record of an exported folder."""
 
     federation: str
     base_model: str
@@ -94,19 +94,19 @@ class Origin:
     modules: tuple[str, ...]
     modules_to_save: tuple[str, ...]
     manifest_digest: str
-    adapter_digest: str  # of the global adapter, as status and rounds show it; empty: not known
+    adapter_digest: str  # of the global adapter, as shown by `status` and `rounds`; empty if unknown
     method: str
     round: int
     num_rounds: int
     global_rank: int
-    rank: int  # directions of the global adapter in the folder; zeros of padding are none
+    rank: int  # the number of the global adapter's directions in the folder, excluding zero padding
     software_version: str
     groups: tuple[Group, ...] = ()  # by rank, ascending
-    contributors: tuple[Contributor, ...] = ()  # empty unless names were asked for
-    measured: Measured | None = None  # the last evaluation of this adapter or of one before it
+    contributors: tuple[Contributor, ...] = ()  # empty unless names were requested
+    measured: Measured | None = None  # the latest evaluation of this adapter or an earlier one
     best: Best | None = None
-    answer_ends: Mapping[str, int] = field(default_factory=dict)  # tokens by their texts; empty: not known
-    asked: Asked | None = None  # None: not known
+    answer_ends: Mapping[str, int] = field(default_factory=dict)  # stop token IDs by token text; empty if unknown
+    asked: Asked | None = None  # None if unknown
 
 
 def origin_of(
@@ -116,7 +116,7 @@ def origin_of(
     *,
     with_client_names: bool,
 ) -> Origin:
-    """What the coordinator says of the adapter that it announced with `header`."""
+    """Build the record of the adapter with this `header` from the coordinator's status and rounds."""
     until = [summary for summary in rounds if summary.round <= header.round]
     evaluated = [summary for summary in until if summary.evaluations or summary.federated_metrics]
     contributors = _contributors(until)
@@ -145,7 +145,7 @@ def origin_of(
 
 
 def origin_of_published(published: "PublishedAdapter") -> Origin:
-    """What the coordinator itself can say while it exports: no clients and no evaluations."""
+    """Build the record for an export by the coordinator itself, which includes no clients or evaluations."""
     manifest = published.manifest
     return Origin(
         federation=manifest.federation,
@@ -167,12 +167,12 @@ def origin_of_published(published: "PublishedAdapter") -> Origin:
 
 
 def write_origin(folder: Path, origin: Origin) -> None:
-    """Beside the weights, replaced in one step."""
+    """Write raflora.json to the folder atomically."""
     write_durably(folder / RECORD_FILE, TypeAdapter(Origin).dump_json(origin, indent=2) + b"\n")
 
 
 def read_origin(folder: Path) -> Origin:
-    """What the folder says of itself. Raises ConfigError if it is not one that raflora exported."""
+    """Read the folder's raflora.json. Raises ConfigError if the folder is not a raflora export."""
     path = folder / RECORD_FILE
     try:
         with path.open("rb") as file:
@@ -180,11 +180,11 @@ def read_origin(folder: Path) -> Origin:
         return TypeAdapter(Origin).validate_json(content)
     except OSError as error:
         raise ConfigError(
-            f"{path}: cannot be read: {error.strerror}; --from takes a folder that `raflora export` "
-            "or a coordinator's export_dir wrote"
+            f"{path}: cannot be read: {error.strerror}; --from expects a folder written by `raflora export`, "
+            "or a coordinator's export_dir"
         ) from None
     except ValidationError as error:
-        raise ConfigError(f"{path}: is damaged: {_first_problem(error)}; export the folder anew") from None
+        raise ConfigError(f"{path}: is damaged: {_first_problem(error)}; export the folder again") from None
 
 
 def _first_problem(error: ValidationError) -> str:
@@ -216,9 +216,9 @@ def _groups(contributors: Sequence[Contributor]) -> tuple[Group, ...]:
 def _measured(summary: status_pb2.RoundSummary) -> Measured:
     federated = dict(summary.federated_metrics)
     if not federated:
-        said = {name for one in summary.evaluations for name in one.metrics}
+        reported = {name for one in summary.evaluations for name in one.metrics}
         known = {"accuracy": summary.accuracy, "eval_loss": summary.eval_loss}
-        federated = {name: value for name, value in known.items() if name in said}
+        federated = {name: value for name, value in known.items() if name in reported}
     levels = tuple(
         Level(level.lora_rank, level.clients, level.num_examples, dict(level.metrics)) for level in summary.rank_levels
     )

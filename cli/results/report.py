@@ -1,4 +1,4 @@
-"""What `raflora export` says of a folder that it made: lines for people, an object for machines. Pure functions."""
+"""The output of `raflora export`, as text or JSON. All functions are pure."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,26 +15,26 @@ _WEIGHTS = ".safetensors"
 
 @dataclass(frozen=True)
 class Use:
-    """How a folder is used, in lines that can be pasted."""
+    """Instructions for using an exported folder, as lines that can be pasted."""
 
-    load: tuple[str, ...]  # of Python
-    serve: tuple[str, ...] = ()  # of a shell; empty unless they were asked for
+    load: tuple[str, ...]  # Python code
+    serve: tuple[str, ...] = ()  # shell commands; empty unless requested
     warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Made:
-    """A folder, complete."""
+    """A completed export."""
 
     folder: Path
-    files: Sequence[str]  # relative, those that this export wrote
+    files: Sequence[str]  # relative paths of the files that this export wrote
     origin: Origin
     edition: Edition
     use: Use
 
 
 def lines_of(made: Made) -> list[str]:
-    """For people."""
+    """Return the lines of the text report."""
     origin, edition = made.origin, made.edition
     padded = "" if edition.written_rank == edition.rank else f", padded to {edition.written_rank}"
     size = human_bytes(sum(size for name, size in _sizes(made).items() if name.endswith(_WEIGHTS)))
@@ -49,21 +49,21 @@ def lines_of(made: Made) -> list[str]:
 
 
 def as_json(made: Made) -> dict[str, Any]:
-    """For machines; the digests are SHA-256, an empty one is not known."""
+    """Return the JSON report. Digests are SHA-256, and empty if unknown."""
     origin, edition = made.origin, made.edition
     return {
         "folder": str(made.folder),
         "federation": origin.federation,
         "round": origin.round,
         "rank": edition.rank,
-        "written_rank": edition.written_rank,  # with the zeros of padding
+        "written_rank": edition.written_rank,  # including zero padding
         "merged": edition.place.merged,
         "dtype": edition.dtype,
         "task": origin.task,
         "base_model": origin.base_model,
         "base_model_digest": origin.base_model_digest,
         "adapter_digest": origin.adapter_digest,  # of the global adapter, as `raflora rounds` shows it
-        "weights_digest": edition.weights_digest,  # of the file here
+        "weights_digest": edition.weights_digest,  # of the exported file
         "files": [{"name": name, "size_bytes": size} for name, size in _sizes(made).items()],
         "load": list(made.use.load),
         "serve": list(made.use.serve),
