@@ -1,1 +1,1 @@
-"""`raflora doctor`: is this machine, this site, this federation ready?"""
+"""`raflora doctor`: readiness checks for a machine, a site and a federation."""

@@ -1,4 +1,4 @@
-"""What `raflora doctor` finds, as values: a name, a verdict, what was found, and what to do about it."""
+"""The result types of `raflora doctor`. Each check has a name, a verdict, a finding and advice."""
 
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Verdict(StrEnum):
-    """How it stands."""
+    """The outcome of a check."""
 
     OK = "ok"
     WARNING = "warning"
@@ -15,36 +15,36 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True)
 class Check:
-    """One thing that was looked at."""
+    """The result of one check."""
 
     name: str
     verdict: Verdict
     found: str
-    advice: str = ""  # what to do; empty if nothing is to be done
+    advice: str = ""  # how to fix the problem; empty if no action is needed
 
 
 def ok(name: str, found: str) -> Check:
-    """Nothing to do."""
+    """Return a passed check."""
     return Check(name, Verdict.OK, found)
 
 
 def warning(name: str, found: str, advice: str = "") -> Check:
-    """Works, but perhaps not for long, or not as it was meant."""
+    """Return a warning: the setup works, but may fail later or not behave as intended."""
     return Check(name, Verdict.WARNING, found, advice)
 
 
 def failed(name: str, found: str, advice: str = "") -> Check:
-    """Does not work."""
+    """Return a failed check."""
     return Check(name, Verdict.FAILED, found, advice)
 
 
 def worst(checks: Iterable[Check]) -> Verdict:
-    """The verdict on the whole."""
+    """Return the most severe verdict among the checks."""
     found = {check.verdict for check in checks}
     return next((verdict for verdict in (Verdict.FAILED, Verdict.WARNING) if verdict in found), Verdict.OK)
 
 
 def as_json(checks: Iterable[Check]) -> dict[str, object]:
-    """For machines."""
+    """Return the overall verdict and the checks for JSON output."""
     listed = list(checks)
     return {"verdict": str(worst(listed)), "checks": [asdict(check) for check in listed]}

@@ -1,4 +1,4 @@
-"""Whether a site's records name the federation's classes, read as its worker reads them. Nothing is changed."""
+"""A read-only check that a site's labels match the federation's classes, using the worker's data readers."""
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -15,21 +15,21 @@ from raflora.worker.trainer.tasks.earlier_labels import read_as_before
 from raflora.worker.trainer.tasks.labels import LabelColumn
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
-_MOST_ROWS = 10_000  # of a file; the worker reads the rest
+_MOST_ROWS = 10_000  # per file; the remaining rows are checked only by the worker
 
 
 def unchecked_classes(config: WorkerConfig) -> Iterator[Check]:
-    """Before the coordinator says which classes there are; nothing where no records are read."""
+    """Yield a note that the labels cannot be checked before enrollment. Yields nothing for a custom script."""
     if not config.trainer.script:
         yield ok(
             "labels",
-            "not checked: the coordinator tells only workers with a certificate which there are; once this one has "
-            "started and has its own, `raflora doctor` holds the records against them",
+            "not checked: the coordinator reveals its labels only to workers with a certificate; start this worker "
+            "once to enroll it, then run `raflora doctor` again",
         )
 
 
 def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Iterator[Check]:
-    """Nothing where all is well, or only the worker's start can tell."""
+    """Yield label problems. Yields nothing if the labels are valid or can be checked only when the worker starts."""
     if task not in _TASKS or config.trainer.script:
         return
     data = config.data
@@ -46,7 +46,7 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
     try:
         _, numbers = read_as_before(read, labels, config.state_dir)
     except DataError as error:
-        yield failed("labels", plain(str(error)), "the worker refuses this record, too")
+        yield failed("labels", plain(str(error)), "fix this record; the worker would also reject it")
     else:
         if numbers:
             yield warning("labels", plain(numbers))

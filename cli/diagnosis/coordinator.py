@@ -1,4 +1,4 @@
-"""Checks of a coordinator's own machine: state folder, journal, port, authority. Nothing is changed."""
+"""Read-only checks of a coordinator's machine: state folder, journal, port and certificate authority (CA)."""
 
 import fcntl
 import os
@@ -29,18 +29,18 @@ from raflora.coordinator.stores.lock import LOCK_FILE
 from raflora.coordinator.stores.owner import OWNER_FILE
 
 _CONNECT_SECONDS = 3.0
-_START_DATABASE = "start it, or correct store.journal"
+_START_DATABASE = "start the database, or correct store.journal"
 
 
 def check_coordinator(config: CoordinatorConfig, now: float) -> Iterator[Check]:
-    """Everything that keeps a coordinator of these settings from serving on this machine."""
+    """Check everything that could prevent a coordinator with these settings from serving on this machine."""
     yield from check_disk("state_dir", config.state_dir)
     yield from check_private("state_dir", {"the journal": config.state_dir}, warning)
     holder = _holder_of(config.state_dir)
     if holder:
-        yield ok("lock", f"a coordinator runs on this state_dir (process {holder})")
+        yield ok("lock", f"a coordinator is running on this state_dir (process {holder})")
     else:
-        yield ok("lock", "no coordinator runs on this state_dir")
+        yield ok("lock", "no coordinator is running on this state_dir")
     is_one_here = yield from _journal(config)
     if config.store.blobs:
         yield _object_store(config.store.blobs)
@@ -53,7 +53,7 @@ def check_coordinator(config: CoordinatorConfig, now: float) -> Iterator[Check]:
 
 
 def _holder_of(state_dir: Path) -> str:
-    """The process that holds a state folder; empty if nobody does."""
+    """Return the ID of the process that holds the state folder's lock, or "" if it is not locked."""
     try:
         descriptor = os.open(state_dir / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -68,33 +68,33 @@ def _holder_of(state_dir: Path) -> str:
 
 
 def _journal(config: CoordinatorConfig) -> Generator[Check, None, bool]:
-    """Returns whether a coordinator of this federation has or wants the first place from this machine."""
+    """Check the journal. Return whether a coordinator on this machine holds or is waiting for the leader lock."""
     url = config.store.journal
     try:
         file = sqlite_file(url) if url else config.state_dir / "journal.sqlite"
         if file is not None:
             yield _journal_file(file)
             return False
-        with closing(LeaderLock(url, config.name, "")) as seat:
-            found = seat.look()
+        with closing(LeaderLock(url, config.name, "")) as lock:
+            found = lock.look()
     except RafloraError as error:
         yield failed("journal", str(error), _START_DATABASE if isinstance(error, Unavailable) else "")
         return False
-    tables = {0: "the first start can make its tables", SCHEMA_VERSION: "its tables are there"}
-    older = "the next start brings its tables forward; an older raflora cannot read them then"
-    yield ok("journal", f"{public_name(url)} answers, and {tables.get(found.schema, older)}")
-    others = f"; {found.others} more waiting to take over" if found.others else ""
+    tables = {0: "the first start can create its tables", SCHEMA_VERSION: "its tables exist"}
+    older = "the next start will migrate its tables; older raflora versions cannot read them after that"
+    yield ok("journal", f"{public_name(url)} is reachable, and {tables.get(found.schema, older)}")
+    others = f"; {found.others} more on standby" if found.others else ""
     if found.is_held:
-        yield ok("first place", f"{found.holder} serves{others}")
+        yield ok("first place", f"{found.holder} is the leader{others}")
     else:
-        last = f"; {found.holder} was the last to serve" if found.holder else ""
-        yield ok("first place", f"free for the next coordinator that starts{last}")
+        last = f"; the last leader was {found.holder}" if found.holder else ""
+        yield ok("first place", f"no leader; the next coordinator to start will take the leader lock{last}")
     return found.is_here
 
 
 def _journal_file(path: Path) -> Check:
     if not path.exists():
-        return ok("journal", f"{path.absolute()}: not there yet; the first start makes it")
+        return ok("journal", f"{path.absolute()}: does not exist yet; the first start creates it")
     advice = "stop the coordinator, keep the whole folder, and restore a backup"
     try:
         connection = sqlite3.connect(f"file:{quote(str(path.absolute()))}?mode=ro", uri=True, timeout=_CONNECT_SECONDS)
@@ -106,20 +106,20 @@ def _journal_file(path: Path) -> Check:
         return failed("journal", f"{path}: {error}", advice)
     if found != "ok":
         return failed("journal", f"{path}: {found}", advice)
-    return ok("journal", f"{path}: sound; a start also checks every entry's seal")
+    return ok("journal", f"{path}: intact; the coordinator also verifies every entry's seal at startup")
 
 
 def _object_store(url: str) -> Check:
-    """Only reads: whether the coordinator may write there, its start shows."""
+    """Check read access to the object store. Write access is tested only when the coordinator starts."""
     try:
         bucket = Bucket(url, logs=False, is_patient=False)
         bucket.connect()
         owner = bucket.read(OWNER_FILE)
     except RafloraError as error:
         return failed("store.blobs", str(error))
-    in_use = "holds a federation's adapters; the start checks that they are this one's"
+    in_use = "contains adapters; the coordinator verifies at startup that they belong to this federation"
     found = in_use if owner else "is empty; the first start claims it"
-    return ok("store.blobs", f"{url} answers and {found}")
+    return ok("store.blobs", f"{url} is reachable and {found}")
 
 
 def _spec(config: CoordinatorConfig, path: Path) -> Check:
@@ -127,13 +127,13 @@ def _spec(config: CoordinatorConfig, path: Path) -> Check:
         spec, digest = read_spec(config, path)
     except RafloraError as error:
         if (config.state_dir / "journal.sqlite").exists():
-            return warning("adapter.spec", str(error), "needed only if this federation is not founded yet")
-        return failed("adapter.spec", str(error), "`raflora spec MODEL --out FILE` makes it, where torch is")
+            return warning("adapter.spec", str(error), "needed only if this federation is not initialized yet")
+        return failed("adapter.spec", str(error), "run `raflora spec MODEL --out FILE` on a machine with torch")
     return ok("adapter.spec", f"{path}: {len(spec.modules)} modules, base model {digest[:12]}")
 
 
 def _port(listen: str, *, is_running: bool, is_one_here: bool) -> Check:
-    """`is_running`: on this state_dir, which one that waits for the first place has not taken yet."""
+    """Check that the port is free. `is_running` means that state_dir is locked, which a standby has not done yet."""
     if listen.startswith("unix:") or listen.endswith(":0"):
         return ok("port", listen)
     try:
@@ -147,45 +147,47 @@ def _port(listen: str, *, is_running: bool, is_one_here: bool) -> Check:
             candidate.bind((host, port))
     except OSError as error:
         if (is_running or is_one_here) and error.errno != 13:
-            return ok("port", f"{listen} is taken, by the coordinator that runs")
+            return ok("port", f"{listen} is in use by the running coordinator")
         return failed(
             "port",
-            f"{listen} cannot be taken: {error.strerror or error}",
-            "another program listens there, or this user may not, or the address is none of this machine's",
+            f"cannot bind {listen}: {error.strerror or error}",
+            "check that the port is unused, that this user may bind it, and that the address belongs to this machine",
         )
     if is_running:
-        return warning("port", f"nobody listens on {listen}, though a coordinator runs", "was it started otherwise?")
+        advice = "check whether it was started with different settings"
+        return warning("port", f"a coordinator is running, but nothing listens on {listen}", advice)
     return ok("port", f"{listen} is free")
 
 
 def _sites(config: CoordinatorConfig, authority: Path) -> Iterator[Check]:
-    """Whether as many are let in as rounds and masked sums need; at which ranks, the sites decide when they join."""
+    """Check that enough sites are admitted for rounds and secure aggregation. Ranks are known only after they join."""
     try:
         sites = [site for site in Registry(authority).sites() if not site.is_revoked]
     except RafloraError as error:
-        yield failed("sites", f"who is let in cannot be read: {error}", "restore the authority from a backup")
+        yield failed("sites", f"cannot read the admitted sites: {error}", "restore the CA folder from a backup")
         return
     workers = sum(max(site.token.workers, len(site.keys)) for site in sites)
-    found = f"{counted(len(sites), 'site')} with {counted(workers, 'worker')} let in"
-    more = f"let more sites in: raflora site add NAME --folder {authority}"
+    found = f"{counted(len(sites), 'site')} with {counted(workers, 'worker')} admitted"
+    more = f"admit more sites: raflora site add NAME --folder {authority}"
     if workers < config.rounds.min_clients:
-        yield warning("sites", f"{found}, but rounds.min_clients is {config.rounds.min_clients}: no round opens", more)
+        found += f", but rounds.min_clients is {config.rounds.min_clients}: no round can open"
+        yield warning("sites", found, more)
     else:
         yield ok("sites", found)
     fewest = config.aggregation.min_organisations
     if config.aggregation.masked and len(sites) < fewest:
-        yield warning("masked sums", f"none of fewer than {fewest} sites is opened", more)
+        yield warning("masked sums", f"secure aggregation needs at least {fewest} sites", more)
     elif config.aggregation.masked:
-        ask = "`raflora plan` and `raflora doctor --identity FOLDER` name ranks that too few train"
-        yield ok("masked sums", f"of {fewest} sites or more; {ask}")
+        hint = "`raflora plan` and `raflora doctor --identity FOLDER` list ranks that too few sites train"
+        yield ok("masked sums", f"secure aggregation over at least {fewest} sites; {hint}")
 
 
 def _security(server: ServerConfig, now: float) -> Iterator[Check]:
-    """Who would be let in; certificates and their dates."""
+    """Check the access control settings, and the certificates and their validity periods."""
     if server.identity is not None:
         yield from check_private(
             "authority",
-            {"the authority": server.identity.folder, "its key": server.identity.folder / "ca.key"},
+            {"the CA folder": server.identity.folder, "the CA key": server.identity.folder / "ca.key"},
         )
     if server.tls is not None:
         files = Tls(server.tls.ca_file, server.tls.certificate_file, server.tls.key_file)
@@ -198,8 +200,8 @@ def _security(server: ServerConfig, now: float) -> Iterator[Check]:
     if security.issuer is not None:
         authority = describe(security.issuer.authority.certificate)
         names = ", ".join(server.identity.names) if server.identity else ""
-        yield ok("authority", f"{authority.issuer}, until {moment(authority.not_after)}; its server is {names}")
+        yield ok("authority", f"{authority.issuer}, valid until {moment(authority.not_after)}; server names: {names}")
     if server.insecure and not is_loopback(server.listen):
-        yield warning("security", security.sentence, "`raflora init` makes a folder for [server.identity]")
+        yield warning("security", security.sentence, "run `raflora init` to create a folder for [server.identity]")
     else:
         yield ok("security", security.sentence)

@@ -1,4 +1,4 @@
-"""`raflora doctor`: looks at everything that can keep a worker or coordinator from working, and names the cause."""
+"""`raflora doctor`: check everything that can prevent a worker or coordinator from working, and name the cause."""
 
 import asyncio
 import json
@@ -55,17 +55,18 @@ _COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bol
 async def doctor(
     *,
     config: Annotated[
-        Path | None, Parameter(help="A worker's or coordinator's settings file, or a folder of them.")
+        Path | None, Parameter(help="A worker or coordinator settings file, or a folder of such files.")
     ] = None,
-    role: Annotated[Role | None, Parameter(help="Whose settings; unset: what the file looks like.")] = None,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    role: Annotated[Role | None, Parameter(help="The role of the settings. Default: detected from the file.")] = None,
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
     connection: Connection = Connection(),
 ) -> int:
-    """Checks versions, settings, address, DNS, TCP, TLS, identity, clock, disk, model, data and GPU; changes nothing.
+    """Diagnose setup and connection problems.
 
-    With --config for that role on this machine, else for the coordinator that the flags name. Exit code 1 if a check
-    failed; each says what to do.
+    Checks versions, settings, address, DNS, TCP, TLS, identity, clock, disk, model, data and GPU, without changing
+    anything. With --config, it checks that worker or coordinator on this machine. Otherwise, it checks the connection
+    to the coordinator given by the flags. Failed checks include advice, and make the exit code 1.
     """
     files = files_of([config]) if config is not None and config.is_dir() else (config,)
     checks = [check for file in files async for check in _checks(file, role, set_, connection)]
@@ -86,14 +87,14 @@ async def _checks(
             yield check
         return
     if replace(connection, timeout_seconds=Connection().timeout_seconds) != Connection():
-        raise ConfigError("the settings say how to connect; leave --coordinator, --identity and the TLS flags out")
+        raise ConfigError("the settings define the connection; omit --coordinator, --identity and the TLS flags")
     try:
         role = role or role_of(config)
         settings = _settings(role, config, overrides)
     except ConfigError as error:
         yield failed("settings", str(error), _advice(config))
         return
-    yield ok("settings", f"{config or 'the environment'}: a {role}'s")
+    yield ok("settings", f"{config or 'the environment'}: {role} settings")
     for check in check_versions(role):
         yield check
     if isinstance(settings, WorkerConfig):
@@ -106,34 +107,34 @@ async def _checks(
 
 def _advice(config: Path | None) -> str:
     if config is not None and not config.exists():
-        return "name the settings file with --config"
-    return "`raflora config worker` and `raflora config coordinator` list every key"
+        return "pass the settings file with --config"
+    return "`raflora config worker` and `raflora config coordinator` list all settings"
 
 
 def _settings(role: Role, config: Path | None, overrides: tuple[str, ...]) -> WorkerConfig | CoordinatorConfig:
-    """As the role itself would take them. Raises ConfigError."""
+    """Load the settings as the worker or coordinator would. Raises ConfigError if they are invalid."""
     if role == "coordinator":
         return load_settings(CoordinatorConfig, config, overrides=overrides)
-    set_up_logs("text", "error")  # who reads a policy file says so, which is no part of our answer
+    set_up_logs("text", "error")  # loading a policy file logs a message that does not belong in the report
     return with_policy_file(site_settings_of(config, overrides))
 
 
 async def _observer(connection: Connection) -> AsyncIterator[Check]:
-    """What a person with connection flags alone can know."""
+    """Run the checks that need only the connection flags."""
     try:
         identity, tls, address = connection.shown_identity, connection.tls, connection.address
     except ConfigError as error:
         yield failed("settings", str(error))
         return
-    looks_on = False
+    is_observer = False
     if identity is not None:
         for check in check_identity(identity, time.time()):
             yield check
-        looks_on = is_of_a_person(identity)
+        is_observer = is_of_a_person(identity)
     elif tls is not None:
         for check in check_certificate_files(tls, time.time()):
             yield check
-    async for check in check_ways(Target(address, tls, connection.timeout_seconds, looks_on=looks_on)):
+    async for check in check_ways(Target(address, tls, connection.timeout_seconds, looks_on=is_observer)):
         yield check
 
 
@@ -153,7 +154,7 @@ async def _worker(config: WorkerConfig, timeout_seconds: float) -> AsyncIterator
 
 
 def _credentials(config: WorkerConfig, timeout_seconds: float) -> tuple[list[Check], Target | None]:
-    """What the worker would show, and to whom; no target if it could show nothing."""
+    """Check the worker's credentials. Also return its connection target, or None if the credentials are unusable."""
     where, now = config.coordinator, time.time()
     folder = identity_in(config.state_dir)
     if where.tls is None and not where.insecure and folder.is_complete:
@@ -165,10 +166,10 @@ def _credentials(config: WorkerConfig, timeout_seconds: float) -> tuple[list[Che
         return [bad_token(error)], None
     if token is not None and (where.tls is not None or where.insecure):
         other = "[coordinator.tls]" if where.tls is not None else "insecure = true"
-        return [failed("identity", f"a join token and {other} contradict each other", "leave one out")], None
+        return [failed("identity", f"a join token and {other} contradict each other", "remove one of them")], None
     if token is not None:
         address = where.address if "address" in where.model_fields_set else token.address or where.address
-        checks = [check_join_token(token, now), ok("identity", "none yet; the join token will bring one")]
+        checks = [check_join_token(token, now), ok("identity", "none yet; the worker will enroll with the join token")]
         if where.join_token_file is not None:
             checks += check_private("join token", {"the token": where.join_token_file}, warning)
         return checks, Target(address, pem_of(token), timeout_seconds, is_join_token=True)
@@ -180,9 +181,9 @@ def _credentials(config: WorkerConfig, timeout_seconds: float) -> tuple[list[Che
     if tls is not None:
         return list(check_certificate_files(tls, now)), target
     if where.insecure:
-        advice = "only where a private network or a tunnel protects it"
-        return [warning("identity", "none: insecure = true, so everything goes in the clear", advice)], target
-    return [ok("identity", "none: a coordinator on this machine, in the clear")], target
+        advice = "use this only inside a private network or a tunnel"
+        return [warning("identity", "none: insecure = true, so all traffic is sent without TLS", advice)], target
+    return [ok("identity", "none: the coordinator is on this machine, without TLS")], target
 
 
 def _site(config: WorkerConfig) -> Iterator[Check]:
@@ -190,7 +191,7 @@ def _site(config: WorkerConfig) -> Iterator[Check]:
     if config.trainer.script == YOUR_SCRIPT:
         yield ok(
             "script",
-            "no [model] and [data]: right for a script that calls raflora.federate; `raflora worker` needs both",
+            "no [model] and [data]: fine for a script that calls raflora.federate, but `raflora worker` needs both",
         )
         return
     if config.trainer.script:
@@ -209,8 +210,8 @@ def _screen(checks: list[Check]) -> Table:
     table.add_column(no_wrap=True)
     table.add_column(overflow="fold")
     for check in checks:
-        said = Text(check.found)
+        details = Text(check.found)
         if check.advice:
-            said.append(f"\n-> {check.advice}", style="bold")
-        table.add_row(Text(str(check.verdict), style=_COLOURS[check.verdict]), Text(check.name), said)
+            details.append(f"\n-> {check.advice}", style="bold")
+        table.add_row(Text(str(check.verdict), style=_COLOURS[check.verdict]), Text(check.name), details)
     return table

@@ -1,4 +1,4 @@
-"""Who has this site's GPU now, and who waits for it: what the workers of one machine tell each other."""
+"""A check of GPU time-sharing: which worker on this machine is using each device, and which workers are waiting."""
 
 import os
 from time import monotonic
@@ -11,30 +11,30 @@ from raflora.worker.gpu_sharing.queue import Claim
 
 
 async def check_turns(config: WorkerConfig) -> list[Check]:
-    """A line for each device that these settings take turns on; none where nobody waits for anybody."""
+    """Return one check per time-shared device, or none if time-sharing does not apply."""
     return [_check(device) for device in await devices_of(config)]
 
 
 def _check(device: Device) -> Check:
     folder = device.queue.folder
-    there = next(path for path in (folder, *folder.parents) if path.exists())
-    if not os.access(there, os.W_OK | os.X_OK):
-        found = f"{device.name}: {there} cannot be written to by this user, so that nobody waits for anybody"
-        return warning("turns", found, "name a folder that all workers on it share in turns.folder")
+    existing = next(path for path in (folder, *folder.parents) if path.exists())
+    if not os.access(existing, os.W_OK | os.X_OK):
+        found = f"{device.name}: {existing} is not writable by this user, so GPU time-sharing is disabled"
+        return warning("turns", found, "set turns.folder to a folder shared by all workers on this device")
     return ok("turns", _told(device, monotonic()))
 
 
 def _told(device: Device, now: float) -> str:
     holder, waiting = device.queue.holder(), device.queue.waiting()
     if holder is None:
-        return f"{device.name}: nobody has it"
-    told = f"{device.name}: {_worker(holder)} has had it for {human_seconds(now - holder.since)}"
+        return f"{device.name}: not in use"
+    usage = f"{device.name}: in use by {_worker(holder)} for {human_seconds(now - holder.since)}"
     if not waiting:
-        return f"{told}; nobody waits"
+        return f"{usage}; no workers waiting"
     waits = (f"{_worker(claim)} for {human_seconds(now - claim.since)}" for claim in waiting)
-    return f"{told}; {counted(len(waiting), 'worker')} waiting: {', '.join(waits)}"
+    return f"{usage}; {counted(len(waiting), 'worker')} waiting: {', '.join(waits)}"
 
 
 def _worker(claim: Claim) -> str:
-    federation = f"of federation {plain(claim.federation)}, " if claim.federation else ""
+    federation = f"federation {plain(claim.federation)}, " if claim.federation else ""
     return f"the worker in {plain(claim.worker)} ({federation}process {claim.pid})"

@@ -1,6 +1,6 @@
-"""Checks of this machine: versions, disk, model, data, GPU, an authority's folder. No network; nothing is changed.
+"""Offline checks of this machine: versions, disk, model, data, GPU and the permissions of secret files.
 
-What has to be written to be known (does a file last?) is written beside the rest and taken away again.
+Nothing is changed. The disk check writes a temporary file to test durability, and removes it again.
 """
 
 import json
@@ -31,20 +31,20 @@ from raflora.worker.trainer.tasks.images.class_folders import holds_classes
 WORKER_PACKAGES = ("torch", "transformers", "peft")
 LITTLE_BYTES = 1 << 30
 NO_BYTES = 64 << 20
-CHILD_SECONDS = 120.0  # importing torch from a cold disk takes its time
+CHILD_SECONDS = 120.0  # importing torch with a cold disk cache is slow
 _FIRST_BAD_SQLITE, _FIRST_GOOD_SQLITE = (3, 7, 0), (3, 51, 3)
 _NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "lustre", "glusterfs", "gpfs", "beegfs", "afs", "fuse.sshfs"}
 )
 _READ_COLUMNS = ("text_column", "tokens_column", "prompt_column", "messages_column", "image_column", "feature_column")
-_MOST_JSON_BYTES = 16 << 20  # of a file that has to be read whole for its first record
+_MOST_JSON_BYTES = 16 << 20  # a .json file must be read completely to get its first record
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
 _TORCH = "import torch; c = torch.cuda; print(torch.__version__, c.is_available(), c.device_count())"
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def check_versions(role: str = "") -> Iterator[Check]:
-    """Python, ours and the libraries' that a worker or coordinator needs; of nobody in particular: no more."""
+    """Report the versions of raflora, Python and gRPC and, if a role is given, of the libraries that it needs."""
     python = ".".join(map(str, sys.version_info[:3]))
     yield ok("versions", f"raflora {software_version()}, Python {python}, grpcio {version('grpcio')}")
     if role == "worker":
@@ -71,42 +71,42 @@ def _sqlite(found: tuple[int, ...]) -> Check:
     if _FIRST_BAD_SQLITE <= found < _FIRST_GOOD_SQLITE:
         return ok(
             "SQLite",
-            f"{number}; good for one writer, which is what a coordinator is: let no other program write to its journal",
+            f"{number}; safe with the coordinator as the only writer, so no other program may write to the journal",
         )
     return ok("SQLite", number)
 
 
 def check_disk(name: str, folder: Path, mounts: str | None = None) -> Iterator[Check]:
-    """Whether a folder keeps what is written to it; `mounts` as in /proc/self/mountinfo."""
-    there = next((path for path in (folder.absolute(), *folder.absolute().parents) if path.exists()), Path("/"))
-    if not there.is_dir():
-        yield failed(name, f"{there} is a file, not a folder", f"name another {name}")
+    """Check that a folder can store files durably. `mounts` has the format of /proc/self/mountinfo."""
+    existing = next((path for path in (folder.absolute(), *folder.absolute().parents) if path.exists()), Path("/"))
+    if not existing.is_dir():
+        yield failed(name, f"{existing} is a file, not a folder", f"choose another {name}")
         return
     try:
-        free_bytes = shutil.disk_usage(there).free
-        _try_to_keep(there if there == folder.absolute() else None)
+        free_bytes = shutil.disk_usage(existing).free
+        _try_to_keep(existing if existing == folder.absolute() else None)
     except OSError as error:
         yield _disk_refusal(name, folder, error)
         return
-    if not os.access(there, os.W_OK | os.X_OK):
-        yield failed(name, f"{there} cannot be written to by this user", "give this user the folder, or name another")
+    if not os.access(existing, os.W_OK | os.X_OK):
+        yield failed(name, f"{existing} is not writable by this user", "grant write access, or choose another folder")
         return
-    kind = _file_system_of(there, _mountinfo() if mounts is None else mounts)
-    is_new = "" if there == folder.absolute() else ", not there yet"
-    room = f"{folder.absolute()}: {human_bytes(free_bytes)} free{is_new}"
+    kind = _file_system_of(existing, _mountinfo() if mounts is None else mounts)
+    is_new = "" if existing == folder.absolute() else ", not created yet"
+    space = f"{folder.absolute()}: {human_bytes(free_bytes)} free{is_new}"
     if free_bytes < NO_BYTES:
-        yield failed(name, room, "make room, or name a folder on another disk")
+        yield failed(name, space, "free disk space, or choose a folder on another disk")
     elif kind in _NETWORK_FILE_SYSTEMS:
-        advice = "use a local disk: locks and fsync are not to be relied on across a network"
-        yield warning(name, f"{room}, on a network file system ({kind})", advice)
+        advice = "use a local disk: locks and fsync are unreliable over a network"
+        yield warning(name, f"{space}, on a network file system ({kind})", advice)
     elif free_bytes < LITTLE_BYTES:
-        yield warning(name, room, "that is little; adapters and checkpoints need room")
+        yield warning(name, space, "disk space is low; adapters and checkpoints may need more")
     else:
-        yield ok(name, f"{room}{f' ({kind})' if kind else ''}")
+        yield ok(name, f"{space}{f' ({kind})' if kind else ''}")
 
 
 def _try_to_keep(folder: Path | None) -> None:
-    """Writes and fsyncs a file without a name, if there is a folder to do it in; it is gone when this returns."""
+    """Write and fsync an anonymous temporary file in `folder`. Does nothing if `folder` is None."""
     if folder is None:
         return
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
@@ -116,10 +116,10 @@ def _try_to_keep(folder: Path | None) -> None:
 
 def _disk_refusal(name: str, folder: Path, error: OSError) -> Check:
     if is_disk_full(error):
-        return failed(name, f"{folder}: the disk is full", "make room, or name a folder on another disk")
+        return failed(name, f"{folder}: the disk is full", "free disk space, or choose a folder on another disk")
     if isinstance(error, PermissionError):
-        return failed(name, f"{folder} cannot be written to by this user", "give this user the folder, or name another")
-    return failed(name, f"{folder}: nothing can be kept there: {error.strerror or error}", "look at the disk")
+        return failed(name, f"{folder} is not writable by this user", "grant write access, or choose another folder")
+    return failed(name, f"{folder}: cannot store files: {error.strerror or error}", "check the disk")
 
 
 def _mountinfo() -> str:
@@ -130,28 +130,28 @@ def _mountinfo() -> str:
 
 
 def _file_system_of(folder: Path, mounts: str) -> str:
-    """The type of the file system that a folder is on; empty if it cannot be told."""
+    """Return the type of the file system that contains the folder, or "" if it is unknown."""
     best, kind = -1, ""
     for line in mounts.splitlines():
         before, dash, after = line.partition(" - ")
         fields = before.split()
         if not dash or len(fields) < 5:
             continue
-        place = Path(fields[4].replace("\\040", " "))
-        if (folder == place or place in folder.parents) and len(place.parts) > best:
-            best, kind = len(place.parts), after.split()[0]
+        mount = Path(fields[4].replace("\\040", " "))
+        if (folder == mount or mount in folder.parents) and len(mount.parts) > best:
+            best, kind = len(mount.parts), after.split()[0]
     return kind
 
 
 def check_script(script: str) -> Check:
-    """Whether a site's own training code is there; it brings model and data."""
+    """Check that the custom training script exists. The script provides its own model and data."""
     if Path(script).is_file():
-        return ok("script", f"{script} trains here")
+        return ok("script", f"{script} is the training script")
     return failed("script", f"there is no file {Path(script).absolute()}", "correct trainer.script")
 
 
 def check_model(config: ModelConfig) -> Check:
-    """Whether the base model's files are there and can be read; a hub id is taken on trust."""
+    """Check that the base model's files exist and are readable. A Hub ID is not verified online."""
     folder = Path(config.path).expanduser()
     if not folder.is_dir():
         missing = f"{folder.absolute()}: there is no such folder"
@@ -159,16 +159,16 @@ def check_model(config: ModelConfig) -> Check:
             return failed("model", missing, f"set model.path to the base model's folder; {HUB_IDS}")
         if not config.offline and _has_neighbours(folder):
             return warning(
-                "model", f"{missing}, so {config.path} is taken for a hub id", "correct model.path if it is not"
+                "model", f"{missing}, so {config.path} is treated as a Hub ID", "correct model.path if it is not one"
             )
         if not config.offline:
             return ok(
-                "model", f"{config.path} is no local folder, so a hub id: loaded from the hub, at the first start"
+                "model", f"{config.path} is not a local folder, so it is downloaded from the Hub at the first start"
             )
         if not _is_cached(config):
-            found = f"{config.path} is not in the local hub cache, and model.offline is set"
-            return failed("model", found, f"as a folder: {nothing_at(config.path)}")
-        return ok("model", f"{config.path} is no local folder, so a hub id: loaded from the local cache")
+            found = f"{config.path} is not in the local Hub cache, and model.offline is set"
+            return failed("model", found, f"if it is meant as a folder: {nothing_at(config.path)}")
+        return ok("model", f"{config.path} is not a local folder, so it is loaded from the local Hub cache")
     try:
         files = [folder / name for name in _weights_in(folder)] + [folder / "config.json"]
         size_bytes = sum(path.stat().st_size for path in files)
@@ -181,24 +181,24 @@ def check_model(config: ModelConfig) -> Check:
 
 
 def _is_cached(config: ModelConfig) -> bool:
-    """Whether a hub model was ever downloaded here; true if nobody can tell."""
+    """Return whether the Hub model is in the local cache, or True if that cannot be checked."""
     try:
-        from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - comes with the training libraries
+        from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - installed with the training libraries
     except ImportError:
         return True
     try:
         return isinstance(try_to_load_from_cache(config.path, "config.json", revision=config.revision), str)
-    except ValueError:  # a name that the hub gives to nothing
+    except ValueError:  # not a valid Hub ID
         return False
 
 
 def _is_no_hub_id(path: str) -> bool:
-    """Whether this can only be a path: a hub id is NAME or ORGANISATION/NAME."""
+    """Return whether the string can only be a path. A Hub ID has the form NAME or ORGANIZATION/NAME."""
     return path.startswith((".", "/", "~")) or len(Path(path).parts) > 2 or Path(path).is_file()
 
 
 def _has_neighbours(path: Path) -> bool:
-    """Whether what is missing here has a folder that is not: a path mistyped, or a hub id beside a copy of another."""
+    """Return whether the missing path's parent exists: either a typo, or a Hub ID next to a copy of another model."""
     return len(path.parts) > 1 and path.parent.is_dir()
 
 
@@ -210,7 +210,7 @@ def _weights_in(folder: Path) -> Iterable[str]:
 
 
 def check_data(config: DataConfig) -> Iterator[Check]:
-    """Whether the data files are there and can be read; a hub data set's id is taken on trust."""
+    """Check that the data files exist and are readable. A Hub dataset ID is not verified."""
     for key, source in (("train", config.train), ("test", config.test)):
         if source:
             yield _data_source(f"data.{key}", source, config)
@@ -224,14 +224,14 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
             return failed(name, missing, f"set {name} to a file that ends in {', '.join(FILE_KINDS)}; {HUB_IDS}")
         if _has_neighbours(path):
             return warning(
-                name, f"{missing}, so {source} is taken for a hub data set's id", f"correct {name} if it is not"
+                name, f"{missing}, so {source} is treated as a Hub dataset ID", f"correct {name} if it is not one"
             )
-        return ok(name, f"{source} is no local file, so a hub data set's id")
+        return ok(name, f"{source} is not a local file, so it is treated as a Hub dataset ID")
     try:
         if path.is_dir():
             if holds_classes(path, tables=FILE_KINDS):
-                return ok(name, f"{path}: pictures in a folder for each class")
-            advice = f"name a file that ends in {', '.join(FILE_KINDS)}, or a folder with a folder of pictures a class"
+                return ok(name, f"{path}: images in one subfolder per class")
+            advice = f"use a file that ends in {', '.join(FILE_KINDS)}, or a folder with one image subfolder per class"
             return failed(name, f"{path} is a folder", advice)
         with path.open("rb") as file:
             is_empty = not file.read(1)
@@ -243,28 +243,28 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
 
 
 def _columns(name: str, path: Path, config: DataConfig) -> Check:
-    """Whether the file has a column that some kind of task reads; which task it will be, only the coordinator knows."""
+    """Check that the file has an input column for at least one task. Only the coordinator knows the actual task."""
     size, kind = path.stat().st_size, kind_of(path)
     if kind == ".parquet" or kind not in FILE_KINDS or (kind == ".json" and size > _MOST_JSON_BYTES):
-        return ok(name, f"{path}: {human_bytes(size)}")  # its reader says the rest
+        return ok(name, f"{path}: {human_bytes(size)}")  # the worker's data reader validates the contents
     try:
         first = next(read_rows(path, columns_of(config)), None)
     except DataError as error:
-        return failed(name, str(error), "mend the file")
+        return failed(name, str(error), "fix the file")
     if first is None:
-        return failed(name, f"{path} holds no records", f"set {name} to a file with records")
+        return failed(name, f"{path} contains no records", f"set {name} to a file with records")
     columns = first.values.keys()
     if not columns:
         return ok(name, f"{path}: {human_bytes(size)}")
     wanted = {key: str(getattr(config, key)) for key in _READ_COLUMNS}
-    named = [key for key in wanted if key in config.model_fields_set]  # by this site, not by default
+    named = [key for key in wanted if key in config.model_fields_set]  # set explicitly, not by default
     found = f"{path}: the columns are {', '.join(columns)}"
     if name == "data.train" and config.group_column not in (None, *columns):
         return failed(name, f"{found}, and none is called {config.group_column!r}", "correct data.group_column")
     missing = [f"{wanted[key]!r} (data.{key})" for key in named or wanted if wanted[key] not in columns]
     if not set(wanted.values()) & set(columns):
         is_title = any(first.is_named_here(column) for column in wanted.values())
-        advice = "remove the rows above the columns' names" if is_title else "name your columns in [data]"
+        advice = "remove the rows above the header row" if is_title else "set your column names in [data]"
         return failed(name, f"{found}, and none is called {' or '.join(missing)}", advice)
     if named and missing:
         return warning(name, f"{found}, and none is called {' or '.join(missing)}", "correct [data] or the file")
@@ -272,14 +272,14 @@ def _columns(name: str, path: Path, config: DataConfig) -> Check:
 
 
 def check_device(config: ModelConfig, python: str = sys.executable) -> Check:
-    """Whether torch finds the device, asked in a process of its own; what the driver lists stands beside it."""
+    """Check in a subprocess that torch finds the device, and compare with the GPUs that the driver lists."""
     if config.device == "cpu":
-        return ok("device", "cpu, as the settings say")
+        return ok("device", "cpu, as configured")
     listed = _said_by(["nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader"])
-    said = _said_by([python, "-c", _TORCH]).split()
-    if len(said) != 3:
-        return failed("device", "torch cannot be imported", f"{python} -c 'import torch' says why")
-    torch, is_available, count = said[0], said[1] == "True", int(said[2])
+    output = _said_by([python, "-c", _TORCH]).split()
+    if len(output) != 3:
+        return failed("device", "torch cannot be imported", f"run {python} -c 'import torch' to see the error")
+    torch, is_available, count = output[0], output[1] == "True", int(output[2])
     gpus = "; ".join(listed.splitlines())
     if is_available:
         wanted = int(config.device.partition(":")[2] or 0) if config.device.startswith("cuda") else 0
@@ -295,24 +295,24 @@ def check_device(config: ModelConfig, python: str = sys.executable) -> Check:
 
 
 def check_group(config: WorkerConfig) -> Check:
-    """Whether the settings say, without contradiction, how a group of training processes is launched."""
+    """Check that the multi-GPU launch settings are consistent."""
     try:
         check_launch(config.launch)
-        _, asked = settled(config)
+        _, options = settled(config)
     except ConfigError as error:
-        return failed("launch", str(error), "`raflora docs several-gpus` says what can be set")
-    whole = f" (DeepSpeed's stage {asked.zero_stage})" if asked.zero_stage else ""
-    base = f"the whole base in each{whole}" if asked.sharding is None else "the base sharded over them"
-    found = f"a group of processes, {base}"
-    if asked.unknown:
+        return failed("launch", str(error), "see `raflora docs multi-gpu` for the supported settings")
+    stage = f" (DeepSpeed stage {options.zero_stage})" if options.zero_stage else ""
+    base = f"the full base model in each process{stage}" if options.sharding is None else "a sharded base model"
+    found = f"multi-GPU training with {base}"
+    if options.unknown:
         return warning(
-            "launch", f"{found}; not known here: {', '.join(asked.unknown)}", "these keys do nothing: a slip?"
+            "launch", f"{found}; unknown keys: {', '.join(options.unknown)}", "these keys are ignored; check for typos"
         )
-    return ok("launch", f"{found}; whether it starts shows only at the worker's start")
+    return ok("launch", f"{found}; the launch itself is tested only when the worker starts")
 
 
 def _said_by(command: list[str]) -> str:
-    """What a program prints; empty if there is no such program or it fails."""
+    """Return a program's standard output, or "" if the program is missing or fails."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired):
@@ -323,7 +323,7 @@ def _said_by(command: list[str]) -> str:
 def check_private(
     name: str, paths: Mapping[str, Path], complain: Callable[[str, str, str], Check] = failed
 ) -> Iterator[Check]:
-    """Whether secret files and folders are for their owner's eyes only; what is not there is passed over."""
+    """Check that secret files and folders are accessible only to their owner. Missing paths are skipped."""
     for what, path in paths.items():
         try:
             mode = stat.S_IMODE(path.stat().st_mode)
@@ -331,4 +331,4 @@ def check_private(
             continue
         if mode & _OTHERS:
             wanted = "700" if path.is_dir() else "600"
-            yield complain(name, f"others can get at {what}: {path} has mode {mode:o}", f"chmod {wanted} {path}")
+            yield complain(name, f"other users can access {what}: {path} has mode {mode:o}", f"chmod {wanted} {path}")

@@ -1,4 +1,4 @@
-"""Checks of the way to a coordinator: address, name, TCP, TLS, certificates, protocol, clocks. Nothing is changed."""
+"""Read-only checks of the connection to a coordinator: address, DNS, TCP, TLS, certificates, protocol and clocks."""
 
 import asyncio
 import time
@@ -45,13 +45,13 @@ MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS
 _ADVICE = {
     ContactStep.ADDRESS: "write it as HOST:PORT",
-    ContactStep.NAME: "check the spelling, and this machine's DNS",
-    ContactStep.TCP: "is the coordinator running there, and does every firewall on the way let this port through?",
-    ContactStep.TLS: "the sentence says which side must change; `raflora doctor` on the other machine may say more",
-    ContactStep.HTTP2: "check host and port; a proxy in between must pass HTTP/2 on",
+    ContactStep.NAME: "check the spelling and this machine's DNS",
+    ContactStep.TCP: "check that the coordinator is running and that no firewall blocks this port",
+    ContactStep.TLS: "the message above names the side to fix; `raflora doctor` on the other machine may show more",
+    ContactStep.HTTP2: "check host and port; any proxy in between must forward HTTP/2",
 }
-_STANDBY = "standby"  # the check that ends the way to a coordinator that waits
-_SHOW_SOMETHING = "`raflora site add` and `raflora access add`, at the operator's, make what has to be shown"
+_STANDBY = "standby"  # the name of the last check if the coordinator is on standby
+_SHOW_SOMETHING = "ask the operator for credentials (`raflora site add` or `raflora access add`)"
 _NAMES = {
     ContactStep.ADDRESS: "address",
     ContactStep.NAME: "DNS",
@@ -63,33 +63,33 @@ _NAMES = {
 
 @dataclass(frozen=True)
 class Target:
-    """Whom to reach, and as whom."""
+    """A coordinator's address, and the credentials with which to connect."""
 
     address: str
     tls: Tls | Pem | None
     timeout_seconds: float
-    is_join_token: bool = False  # shown instead of a certificate: it may do nothing but come in
-    looks_on: bool = False  # as a person: the handshake is for workers
-    policy: SitePolicy | None = None  # of a site that would take part
-    site: WorkerConfig | None = None  # likewise
+    is_join_token: bool = False  # a join token replaces the certificate and permits only enrollment
+    looks_on: bool = False  # connect as an observer or operator, who may not use the workers' handshake
+    policy: SitePolicy | None = None  # the site's policy, if a worker is being checked
+    site: WorkerConfig | None = None  # the site's settings, if a worker is being checked
 
 
 async def check_ways(target: Target) -> AsyncIterator[Check]:
-    """The way to each coordinator of the federation; one to a coordinator that serves is enough."""
-    ways = [
+    """Check the connection to each coordinator. If one of them is serving, other failures become warnings."""
+    results = [
         [check async for check in check_way(replace(target, address=address))]
         for address in addresses_of(target.address)
     ]
-    is_enough = any(worst(way) is not Verdict.FAILED and way[-1].name != _STANDBY for way in ways)
-    for check in (check for way in ways for check in way):
-        yield replace(check, verdict=Verdict.WARNING) if is_enough and check.verdict is Verdict.FAILED else check
+    is_served = any(worst(checks) is not Verdict.FAILED and checks[-1].name != _STANDBY for checks in results)
+    for check in (check for checks in results for check in checks):
+        yield replace(check, verdict=Verdict.WARNING) if is_served and check.verdict is Verdict.FAILED else check
 
 
 async def check_way(target: Target, now: Callable[[], float] = time.time) -> AsyncIterator[Check]:
-    """Every step to the coordinator until one fails, then what it says."""
-    if variable := proxy_for(target.address):  # the steps below go straight, which may be impossible here
-        straight = f"no_proxy={host_of(target.address)} would go without it"
-        yield ok("proxy", f"gRPC goes through the one in {variable}; {straight}")
+    """Check each connection step until one fails. If all succeed, check the coordinator's responses."""
+    if variable := proxy_for(target.address):  # the steps below connect directly, which may be impossible here
+        bypass = f"set no_proxy={host_of(target.address)} to bypass it"
+        yield ok("proxy", f"gRPC uses the proxy in {variable}; {bypass}")
         async for check in _conversation(target, now):
             yield check
         return
@@ -102,24 +102,24 @@ async def check_way(target: Target, now: Callable[[], float] = time.time) -> Asy
 
 
 def steps(target: Target, probed: Probed) -> Iterator[Check]:
-    """A probe's result, a check a step."""
+    """Convert the result of a connection probe to one check per step."""
     server = probed.server
-    told = {
+    findings = {
         ContactStep.ADDRESS: target.address,
         ContactStep.NAME: ", ".join(probed.addresses),
         ContactStep.TCP: f"connected in {human_seconds(probed.seconds)}",
-        ContactStep.TLS: f"certificate of {server.issuer!r}, good until {moment(server.not_after)}" if server else "",
-        ContactStep.HTTP2: "a gRPC server answers",
+        ContactStep.TLS: f"issued by {server.issuer!r}, valid until {moment(server.not_after)}" if server else "",
+        ContactStep.HTTP2: "a gRPC server responds",
     }
-    for step, found in told.items():
+    for step, found in findings.items():
         if step is probed.failed:
-            is_in_the_clear = step is ContactStep.HTTP2 and probed.cause == THEY_SPEAK_TLS
-            yield failed(_NAMES[step], probed.cause, _SHOW_SOMETHING if is_in_the_clear else _ADVICE[step])
+            needs_tls = step is ContactStep.HTTP2 and probed.cause == THEY_SPEAK_TLS
+            yield failed(_NAMES[step], probed.cause, _SHOW_SOMETHING if needs_tls else _ADVICE[step])
             return
         if step is not ContactStep.TLS or target.tls is not None:
             yield ok(_NAMES[step], found)
         elif not target.address.startswith("unix:"):
-            yield ok(_NAMES[step], "none: in the clear")
+            yield ok(_NAMES[step], "none: the connection is not encrypted")
 
 
 async def _conversation(target: Target, now: Callable[[], float]) -> AsyncIterator[Check]:
@@ -141,21 +141,21 @@ async def _conversation(target: Target, now: Callable[[], float]) -> AsyncIterat
 async def _greeting(channel: grpc.aio.Channel, target: Target, now: Callable[[], float]) -> list[Check]:
     if target.looks_on:
         status = await _status(channel, target)
-        return [ok("federation", f"{plain(status.federation)}; raflora {plain(status.software_version)} there")]
+        return [ok("federation", f"{plain(status.federation)}; coordinator version {plain(status.software_version)}")]
     if not target.is_join_token:
-        with suppress(NotAllowed):  # a certificate of an authority of one's own may be a person's, too
+        with suppress(NotAllowed):  # a certificate from an external CA may belong to a person instead of a worker
             return await _handshake(channel, target, now)
     await _health(channel, target)
-    serving = ok("federation", "serving; it tells its name and clock to workers with a certificate")
+    serving = ok("federation", "serving; its name and clock are visible only to workers with a certificate")
     return [serving, *([] if target.site is None else unchecked_classes(target.site))]
 
 
 async def _warnings(channel: grpc.aio.Channel, target: Target) -> list[Check]:
-    """What the federation's own status warns of, for who may see it."""
+    """Return the warnings in the federation's status, if these credentials may read it."""
     try:
         status = await _status(channel, target)
     except RafloraError:
-        return []  # to a worker's certificate, say
+        return []  # a worker certificate, for example, has no access to the status
     return [warning("status", plain(text), advice_for(text)) for text in status.warnings]
 
 
@@ -180,18 +180,18 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
         raise _meaning(error, target) from None
     answered_at = now()
     model = f", base model {plain(answer.model.base_model)}" if answer.model.base_model else ""
-    theirs = f"protocol {answer.protocol}, raflora {plain(answer.software_version)} there"
-    checks = [ok("federation", f"{plain(answer.federation)}{model}; {theirs}")]
+    versions = f"protocol {answer.protocol}, coordinator version {plain(answer.software_version)}"
+    checks = [ok("federation", f"{plain(answer.federation)}{model}; {versions}")]
     if is_older(answer.software_version, than=software_version()):
-        what = f"raflora {plain(answer.software_version)} there, {software_version()} here"
-        checks.append(warning("upgrade", what, "upgrade the coordinator first: it may lack what this version offers"))
+        what = f"the coordinator runs raflora {plain(answer.software_version)}, this machine {software_version()}"
+        checks.append(warning("upgrade", what, "upgrade the coordinator first: it may lack features of this version"))
     if target.policy is not None:
         checks.append(_allowed(target.policy, welcome_of(answer)))
     if target.site is not None:
         named = check_classes(target.site, answer.model.task, answer.model.labels)
         checks += await asyncio.to_thread(list, named)
     if not answer.wall_time_seconds:
-        return [*checks, ok("clock", "the coordinator does not tell its time")]
+        return [*checks, ok("clock", "the coordinator does not report its time")]
     return [*checks, clock(answer.wall_time_seconds - (asked_at + answered_at) / 2)]
 
 
@@ -200,7 +200,8 @@ def _allowed(policy: SitePolicy, welcome: Welcome) -> Check:
         check_welcome(policy, welcome)
         check_sums(policy, welcome)
     except PolicyRefused as error:
-        return failed("policy", plain(str(error)), "the worker would refuse, too; change the one or the other")
+        advice = "the worker would refuse to join; change the site's policy or the federation's settings"
+        return failed("policy", plain(str(error)), advice)
     return ok("policy", "allows this federation")
 
 
@@ -211,14 +212,14 @@ async def _health(channel: grpc.aio.Channel, target: Target) -> None:
     except grpc.aio.AioRpcError as error:
         raise _meaning(error, target) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        raise OnStandby("this coordinator does not serve now: another one may")
+        raise OnStandby("this coordinator is not serving; another one may be the leader")
 
 
 def _meaning(error: grpc.aio.AioRpcError, target: Target) -> RafloraError:
     trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
     details = error.details() or "no details"
     if REASON_KEY not in trailing and error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return Unavailable(f"{target.address} is a gRPC server, but no coordinator: {plain(details)}")
+        return Unavailable(f"{target.address} is a gRPC server, but not a coordinator: {plain(details)}")
     return meaning_of(error.code().name, details, trailing, target.address)
 
 
@@ -227,34 +228,34 @@ def _refused(error: RafloraError) -> Check:
         "revoked": "ask the operator for a new join token (raflora site add SITE --folder FOLDER) or identity "
         "(raflora access add)",
         "bad_join_token": "ask the operator for a new join token (raflora site add SITE --again --folder FOLDER)",
-        "not_authenticated": "show a certificate of this federation: a join token, or --identity FOLDER",
+        "not_authenticated": "use credentials of this federation: a join token, or --identity FOLDER",
         "unavailable": "check host and port, or try again",
-        "protocol_unsupported": "install the version of raflora that the coordinator has",
+        "protocol_unsupported": "install the same raflora version as the coordinator",
     }
     return failed("federation", plain(str(error)), advice.get(error.reason, ""))
 
 
 def clock(ahead_seconds: float) -> Check:
-    """How far the coordinator's clock is ahead of this machine's."""
+    """Check the clock offset. `ahead_seconds` is the coordinator's time minus this machine's."""
     if abs(ahead_seconds) <= MOST_CLOCK_SECONDS:
         return ok("clock", f"{abs(ahead_seconds):.1f} s apart")
     which = "behind" if ahead_seconds > 0 else "ahead of"
     return warning(
         "clock",
         f"this machine's clock is {human_seconds(abs(ahead_seconds))} {which} the coordinator's",
-        "set one of them right (timedatectl, chrony): certificates begin and end by them",
+        "correct the wrong clock (timedatectl, chrony): certificate validity depends on it",
     )
 
 
 def check_identity(folder: IdentityFolder, now: float) -> Iterator[Check]:
-    """Who the certificate in an identity folder says we are, and for how long."""
+    """Check the subject and the validity period of the certificate in an identity folder."""
     try:
         certificate = certificate_in(folder)
     except ConfigError as error:
-        yield failed("identity", str(error), "start again with a new join token, or take a whole identity folder")
+        yield failed("identity", str(error), "enroll again with a new join token, or use a complete identity folder")
         return
     left_seconds = certificate.not_after - now
-    until = f"{certificate.subject}, until {moment(certificate.not_after)}"
+    until = f"{certificate.subject}, valid until {moment(certificate.not_after)}"
     site = certificate.subject.organisation
     again = f"ask the operator for a new join token: raflora site add {site} --again --folder FOLDER"
     if left_seconds <= 0:
@@ -262,14 +263,14 @@ def check_identity(folder: IdentityFolder, now: float) -> Iterator[Check]:
     elif now < certificate.not_before:
         yield failed(
             "identity",
-            f"{certificate.subject}, only from {moment(certificate.not_before)} (this machine's clock: {moment(now)})",
-            "set this machine's clock",
+            f"{certificate.subject}, valid from {moment(certificate.not_before)} (this machine's clock: {moment(now)})",
+            "correct this machine's clock",
         )
     elif certificate.is_due(now):
         yield warning(
             "identity",
             f"{until} ({human_seconds(left_seconds)} left)",
-            "a running worker renews it by itself; a person's identity is made anew with `raflora access add`",
+            "a running worker renews it automatically; for a person, issue a new one with `raflora access add`",
         )
     else:
         yield ok("identity", f"{until} ({human_seconds(left_seconds)} left)")
@@ -277,17 +278,17 @@ def check_identity(folder: IdentityFolder, now: float) -> Iterator[Check]:
 
 
 def check_store(store: str) -> Check:
-    """Whether the object store through which adapters may go answers at all."""
+    """Check that the object store for direct adapter transfers is reachable."""
     try:
         knock(store)
     except StoreFailed as error:
-        advice = "correct coordinator.store, or let it through the firewall; meanwhile the coordinator serves"
+        advice = "correct coordinator.store or open the firewall; until then, adapters go through the coordinator"
         return warning("store", f"{store}: {plain(str(error))}", advice)
-    return ok("store", f"{store} answers; the worker's log says whether adapters go through it")
+    return ok("store", f"{store} is reachable; the worker's log shows whether transfers use it")
 
 
 def is_of_a_person(folder: IdentityFolder) -> bool:
-    """Whether an identity is an observer's or operator's; what is wrong with one, `check_identity` says."""
+    """Return whether the identity is an observer's or operator's. `check_identity` reports invalid identities."""
     try:
         return certificate_in(folder).subject.role in {Role.OBSERVER, Role.OPERATOR}
     except ConfigError:
@@ -295,42 +296,42 @@ def is_of_a_person(folder: IdentityFolder) -> bool:
 
 
 def check_join_token(token: JoinToken, now: float) -> Check:
-    """Whether a join token still lets in; whether its places are used only the coordinator knows."""
+    """Check that a join token is valid and unexpired. Only the coordinator knows whether it is used up."""
     try:
         certificate = read_certificate(pem_of(token).certificate or b"")
         authority_of(token.authority.encode())
     except (NotAuthenticated, ConfigError) as error:
         return failed("join token", f"for site {plain(token.site)}: {error}", "ask the operator for a new one")
-    until = f"for site {plain(token.site)}, until {moment(certificate.not_after)}"
+    until = f"for site {plain(token.site)}, valid until {moment(certificate.not_after)}"
     if now >= certificate.not_after:
         return failed(
             "join token",
             f"{until}: expired (this machine's clock: {moment(now)})",
             f"ask the operator for a new one: raflora site add {plain(token.site)} --again --folder FOLDER",
         )
-    return warning("join token", until, "whether it is used up shows only at the start")
+    return warning("join token", until, "whether it is used up can be checked only by starting the worker")
 
 
 def check_certificate_files(tls: Tls, now: float) -> Iterator[Check]:
-    """Certificates of an authority of one's own: whether the files fit together, and for how long."""
+    """Check that certificate files from an external CA are consistent and not about to expire."""
     try:
         check_files(tls)
-        mine = describe(tls.certificate_file.read_bytes()) if tls.certificate_file else None
+        certificate = describe(tls.certificate_file.read_bytes()) if tls.certificate_file else None
     except (ConfigError, OSError) as error:
         yield failed("certificate files", str(error))
         return
-    if mine is None:
-        yield ok("certificate files", f"authority {tls.ca_file or 'of the system'}; no certificate of our own")
-    elif now >= mine.not_after:
-        yield failed("certificate files", f"expired: {mine.validity(now)}", "renew the certificate")
-    elif mine.not_after - now < FEW_DAYS_SECONDS:
-        yield warning("certificate files", f"until {moment(mine.not_after)}", "renew the certificate soon")
+    if certificate is None:
+        yield ok("certificate files", f"CA: {tls.ca_file or 'the system trust store'}; no certificate for this machine")
+    elif now >= certificate.not_after:
+        yield failed("certificate files", f"expired: {certificate.validity(now)}", "renew the certificate")
+    elif certificate.not_after - now < FEW_DAYS_SECONDS:
+        yield warning("certificate files", f"valid until {moment(certificate.not_after)}", "renew the certificate soon")
     else:
-        yield ok("certificate files", f"of {mine.issuer!r}, until {moment(mine.not_after)}")
+        yield ok("certificate files", f"issued by {certificate.issuer!r}, valid until {moment(certificate.not_after)}")
     if tls.key_file:
         yield from check_private("certificate files", {"the key": Path(tls.key_file)})
 
 
 def bad_token(error: BadJoinToken | ConfigError) -> Check:
-    """A token that cannot even be read."""
+    """Return the failed check for a token that cannot be parsed."""
     return failed("join token", str(error), "copy the whole line again, or ask the operator for a new one")
