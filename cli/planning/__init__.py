@@ -1,1 +1,1 @@
-"""`raflora plan` and `raflora probe`: what a federation will cost, and which ranks fit, before it starts."""
+"""`raflora plan` and `raflora probe`: estimate a federation's cost and find the ranks that fit, before it starts."""

@@ -1,4 +1,4 @@
-"""What privacy budgets left in the federations of docs/results/private.csv, and what follows for others."""
+"""The accuracy cost of privacy budgets, as measured in docs/results/private.csv, and a curve fitted to it."""
 
 import csv
 import math
@@ -9,31 +9,29 @@ from pathlib import Path
 from raflora.cli.planning.private import LORA, Clarity, clearness, noises_of
 from raflora.worker.config import PrivacyPolicy
 
-TABLE = "results/private.csv"  # among the manual's pages
+TABLE = "results/private.csv"  # relative to the manual's folder
 BATCH, STEPS, RANK = 256, 100, 32
-UNTRAINED, TRAINING_TEXTS = 62.2, 5850  # of BANKING77, as the table's head says
+UNTRAINED, TRAINING_TEXTS = 62.2, 5850  # accuracy and size for BANKING77, from the table's header comment
 _CORE = "core"
-_LEAST, _MOST = 0.02, 0.98  # shares beyond say no more than these
-_NOT_OF_CORES = (
-    "What a privacy budget leaves was measured with LoRA factors, and not with cores: take the estimate for theirs."
-)
+_LEAST, _MOST = 0.02, 0.98  # shares outside this range carry no further information, and are clamped
+_NOT_OF_CORES = "The privacy estimate is based on measurements with LoRA factors, not with core matrices."
 _CORE_BESIDE = (
-    "adapter.core: a site with a privacy budget trains its slice alone, and the estimate, which was measured with LoRA "
-    "factors, is of that."
+    "adapter.core: a site with a privacy budget trains only its rank slice, so the privacy estimate, which is based on "
+    "measurements with LoRA factors, describes that slice."
 )
 
 
 @dataclass(frozen=True)
 class BudgetCost:
-    """A federation under a budget."""
+    """The measured result of one federation with a privacy budget."""
 
-    kind: tuple[int, float, int, int, int]  # sites, epsilon, batch, steps in all, rank
-    records: int  # of each site
-    kept: float  # of the accuracy that the same training gained without a budget
+    kind: tuple[int, float, int, int, int]  # sites, epsilon, batch size, total steps, rank
+    records: int  # per site
+    kept: float  # fraction of the accuracy gain that the same training achieves without differential privacy
 
 
 def costs_in(table: Path, method: str) -> Iterator[BudgetCost]:
-    """Those of one method."""
+    """Yield the table's results for one method."""
     rows = [row for row in rows_in(table) if row["method"] == method]
     without = {row["sites"]: float(row["accuracy"]) for row in rows if not row["epsilon"]}
     for row in rows:
@@ -44,13 +42,13 @@ def costs_in(table: Path, method: str) -> Iterator[BudgetCost]:
 
 
 def rows_in(table: Path) -> list[Mapping[str, str]]:
-    """Without the comments at its head."""
+    """Read the rows of a CSV file, skipping its comment lines."""
     lines = table.read_text(encoding="utf-8").splitlines()
     return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
 def clarity_for(table: Path, *, trains_core: bool, has_core_beside: bool) -> tuple[Clarity, tuple[str, ...]]:
-    """How much noise leaves of what is trained, and what to know of that."""
+    """Return the utility curve for the trained parameters, and notes on how well it applies."""
     if trains_core:
         measured = _fitted(tuple(costs_in(table, _CORE))) if table.is_file() else None
         return (LORA, (_NOT_OF_CORES,)) if measured is None else (measured, ())
@@ -58,14 +56,14 @@ def clarity_for(table: Path, *, trains_core: bool, has_core_beside: bool) -> tup
 
 
 def _fitted(costs: tuple[BudgetCost, ...]) -> Clarity | None:
-    """As steep as for LoRA: a few federations tell where half is kept, and no more. None if there are none."""
+    """Fit the curve's midpoint, or return None without data. The few results cannot fix a slope, so LoRA's is used."""
     if not costs:
         return None
     halves = []
     for cost in costs:
         sites, epsilon, batch, steps, _ = cost.kind
         noise = noises_of(PrivacyPolicy(epsilon=epsilon), batch, {cost.records: steps})
-        clear = clearness([cost.records] * sites, batch, {cost.records: steps}, noise)
+        snr = clearness([cost.records] * sites, batch, {cost.records: steps}, noise)
         kept = min(max(cost.kept, _LEAST), _MOST)
-        halves.append(math.log(clear) - math.log(kept / (1 - kept)) / LORA.steepness)
+        halves.append(math.log(snr) - math.log(kept / (1 - kept)) / LORA.steepness)
     return Clarity(math.exp(math.fsum(halves) / len(halves)), LORA.steepness)

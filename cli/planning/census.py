@@ -1,4 +1,4 @@
-"""The sites that a plan counts on: from words on a command line and from what `raflora probe` wrote."""
+"""The list of sites that a plan assumes, built from command-line options and `raflora probe` results."""
 
 import re
 from collections.abc import Iterator
@@ -23,26 +23,26 @@ _USUAL_FOLDER = WorkerConfig.model_fields["state_dir"].default.name
 
 @dataclass(frozen=True)
 class Census:
-    """What the command line says of the sites."""
+    """The description of the sites given on the command line."""
 
     groups: str = ""  # 8x5,16x3,64x1
     named: tuple[str, ...] = ()  # NAME=RANK or NAME=RANK:EXAMPLES
     probes: tuple[Path, ...] = ()
-    examples: int | None = None  # of each whose number is not told
-    is_private: bool = False  # all train under a privacy budget
+    examples: int | None = None  # for each site without its own number of examples
+    is_private: bool = False  # all sites train with differential privacy
 
     @property
     def named_ones(self) -> frozenset[str]:
-        """Of sites with a name of their own."""
+        """The names of the explicitly named sites."""
         return frozenset({_name_of(path) for path in self.probes} | {_site(text)[0] for text in self.named})
 
 
 @dataclass(frozen=True)
 class Counted:
-    """The sites, and what was taken for granted about them."""
+    """The resolved sites, with notes on the assumptions made about them."""
 
     sites: tuple[PlannedSite, ...]
-    named: tuple[PlannedSite, ...]  # of them, those that the command line names
+    named: tuple[PlannedSite, ...]  # the subset that is named on the command line
     notes: tuple[str, ...] = ()
 
 
@@ -54,22 +54,22 @@ class _Candidate:
 
 
 def sites_of(config: CoordinatorConfig, census: Census) -> Counted:
-    """The sites with the ranks that ranks.policy would grant them, in the order given. Raises ConfigError."""
+    """Return the sites in the given order, with the ranks that ranks.policy would grant. Raises ConfigError."""
     candidates = list(_candidates(census))
     notes: list[str] = []
     if not candidates:
         candidates = list(_assumed(config, census.examples))
         notes.append(
-            f"No census was given: {len(candidates)} sites are assumed, as rounds.min_clients and ranks.levels have "
-            "it. Give --sites 8x5,16x3, --site NAME=RANK:EXAMPLES or --probe FILE."
+            f"No sites were given, so {len(candidates)} are assumed, based on rounds.min_clients and ranks.levels. "
+            "Pass --sites 8x5,16x3, --site NAME=RANK:EXAMPLES or --probe FILE."
         )
     if len(candidates) > MAX_SITES:
-        raise ConfigError(f"the census has {len(candidates)} sites; at most {MAX_SITES} can be planned for")
+        raise ConfigError(f"found {len(candidates)} sites; a plan supports at most {MAX_SITES}")
     if len({candidate.name for candidate in candidates}) != len(candidates):
-        raise ConfigError("the census has two sites of one name; --sites calls its own site-1, site-2 and so on")
+        raise ConfigError("two sites have the same name; --sites generates the names site-1, site-2 and so on")
     if not all(candidate.knows_examples for candidate in candidates):
         notes.append(
-            "A site of unknown num_examples counts as the mean of the others: --examples or --site NAME=RANK:EXAMPLES."
+            "Sites with unknown num_examples use the mean of the others. Pass --examples or --site NAME=RANK:EXAMPLES."
         )
     rules = rules_of(config)
     sites = tuple(_granted(rules, each, order) for order, each in enumerate(candidates))
@@ -79,11 +79,15 @@ def sites_of(config: CoordinatorConfig, census: Census) -> Counted:
 def _granted(rules: Rules, candidate: _Candidate, order: int) -> PlannedSite:
     profile = candidate.profile
     if rules.rank_policy is RankPolicy.HARDWARE and profile.measured is None:
-        # The command line stands for the probe that nobody has run yet.
+        # Without a probe result, the rank from the command line is used in its place.
         highest = min(profile.max_rank, rules.global_rank)
         rank = max((level for level in rules.rank_levels if level <= highest), default=highest)
         return PlannedSite(
-            candidate.name, rank, "as given; `raflora probe` there decides", profile, candidate.knows_examples
+            candidate.name,
+            rank,
+            "as given; confirm with `raflora probe` at the site",
+            profile,
+            candidate.knows_examples,
         )
     grant = grant_rank(rules, candidate.name, profile, order)
     return PlannedSite(candidate.name, grant.rank, grant.reason, profile, candidate.knows_examples)
@@ -92,10 +96,10 @@ def _granted(rules: Rules, candidate: _Candidate, order: int) -> PlannedSite:
 def _candidates(census: Census) -> Iterator[_Candidate]:
     named = {name: (rank, examples) for name, rank, examples in map(_site, census.named)}
     if len(named) != len(census.named):
-        raise ConfigError(f"--site: a name stands twice in {', '.join(census.named)}")
+        raise ConfigError(f"--site: a name appears twice in {', '.join(census.named)}")
     probed = {_name_of(path): path for path in census.probes}
     if len(probed) != len(census.probes):
-        raise ConfigError("--probe: two files give the same site's name; put each into a folder named after its site")
+        raise ConfigError("--probe: two files have the same site name; put each in a folder named after its site")
     for name, path in probed.items():
         yield _probed(name, path, named.pop(name, None), census)
     for name, (rank, examples) in named.items():
@@ -115,12 +119,12 @@ def _candidate(name: str, rank: int, examples: int | None) -> _Candidate:
 def _probed(name: str, path: Path, bounds: tuple[int, int | None] | None, census: Census) -> _Candidate:
     probe = read_probe(path)
     if probe is None:
-        raise ConfigError(f"--probe: there is no {path.absolute()}; give what `raflora probe` left at a site")
+        raise ConfigError(f"--probe: {path.absolute()} does not exist; pass a file written by `raflora probe`")
     found = probe.proposal
     if found is None:
-        raise ConfigError(f"{path}: the probe found nothing that fits; a smaller model or a larger device is needed")
-    rank, told = bounds or (found.lora_rank, None)
-    examples = told or census.examples
+        raise ConfigError(f"{path}: the probe found no rank that fits; use a smaller model or a larger device")
+    rank, given_examples = bounds or (found.lora_rank, None)
+    examples = given_examples or census.examples
     slower = PRIVATE_STEP if census.is_private and not probe.is_private else 1.0
     profile = Profile(
         max_rank=rank,
@@ -136,7 +140,10 @@ def _probed(name: str, path: Path, bounds: tuple[int, int | None] | None, census
 
 
 def _name_of(path: Path) -> str:
-    """Every site's file is called the same, so its folder tells them apart, or the one above a worker's usual one."""
+    """Derive a site's name from its probe file.
+
+    A renamed file gives its stem. Otherwise the name is the file's folder, or the parent of a default state_dir.
+    """
     if path.name != FILE_NAME:
         return path.stem
     folder = path.absolute().parent
@@ -146,23 +153,23 @@ def _name_of(path: Path) -> str:
 def _group(text: str) -> tuple[int, int]:
     match = _GROUP.fullmatch(text)
     if match is None or not int(match[1]) or not int(match[2]):
-        raise ConfigError(f"--sites: {text!r}; RANKxCOUNT is expected, several of them with commas: 8x5,16x3,64x1")
+        raise ConfigError(f"--sites: {text!r}; expected comma-separated RANKxCOUNT, for example 8x5,16x3,64x1")
     if int(match[2]) > MAX_SITES:
-        raise ConfigError(f"--sites: {text}: at most {MAX_SITES} sites can be planned for")
+        raise ConfigError(f"--sites: {text}: a plan supports at most {MAX_SITES} sites")
     return int(match[1]), int(match[2])
 
 
 def _site(text: str) -> tuple[str, int, int | None]:
     match = _SITE.fullmatch(text)
     if match is None or not int(match[2]) or (match[3] is not None and not int(match[3])):
-        raise ConfigError(f"--site: {text!r}; NAME=RANK or NAME=RANK:EXAMPLES is expected, for example clinic=16:4000")
+        raise ConfigError(f"--site: {text!r}; expected NAME=RANK or NAME=RANK:EXAMPLES, for example clinic=16:4000")
     return match[1], int(match[2]), int(match[3]) if match[3] is not None else None
 
 
 def _assumed(config: CoordinatorConfig, examples: int | None) -> Iterator[_Candidate]:
-    """As many sites as a round needs, one a level at least, each able to train the level or the global rank."""
+    """Yield enough sites for a round and at least one per rank level. Each can train its level or the global rank."""
     levels, number = config.ranks.levels, max(config.rounds.min_clients, len(config.ranks.levels))
     by_level = config.ranks.policy is RankPolicy.HARDWARE
-    for place in range(number):
-        rank = levels[place % len(levels)] if by_level else config.adapter.global_rank
-        yield _candidate(f"site-{place + 1}", rank, examples)
+    for index in range(number):
+        rank = levels[index % len(levels)] if by_level else config.adapter.global_rank
+        yield _candidate(f"site-{index + 1}", rank, examples)

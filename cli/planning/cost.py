@@ -1,6 +1,6 @@
-"""What a federation will cost before anybody spends money: bytes, memory, time, and which ranks would die.
+"""The cost model of a federation: traffic, memory, time, and which ranks would collapse.
 
-Pure arithmetic on settings, shapes and a census of sites; no file is read, no model is loaded, nobody is asked.
+Pure arithmetic on settings, layer shapes and a list of sites. It uses no files, models or network.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -28,40 +28,40 @@ from raflora.coordinator.federation.state import Profile, part_of
 from raflora.coordinator.manifest import remainder_bytes
 from raflora.coordinator.secure_aggregation.relay import never_opened
 
-# Of one core in float64 with one BLAS thread: 9 to 44 measured on 2 cores with AVX2, small stacks slowest.
+# Per CPU core, in float64 with one BLAS thread. Measured: 9 to 44 GFLOPS on 2 cores with AVX2, lowest for small stacks.
 AGGREGATION_FLOPS = 10e9
-_FLOPS_OF_VALUES = 8 / 3  # times the cube of a side
-_HALF_PASSES = 4  # what an iteration takes on trained factors; its panels are within the rate
-FEW_OWNERS = 2  # a rank partition with fewer is one site's, or nobody's
+_FLOPS_OF_VALUES = 8 / 3  # the singular values of an n x n matrix cost this factor times n^3
+_HALF_PASSES = 4  # needed by the iterative SVD on trained factors; the FLOP rate already covers its panels
+FEW_OWNERS = 2  # a rank partition with fewer sites than this causes a warning
 MAX_SITES = 100_000
 
 
 @dataclass(frozen=True)
 class PlannedSite:
-    """One site of the census, with the rank that it will train at."""
+    """A site in the plan, with the rank at which it will train."""
 
     name: str
     rank: int
     reason: str
-    profile: Profile  # measured: what `raflora probe` wrote
-    knows_examples: bool = False  # whether profile.num_examples was told
+    profile: Profile  # its `measured` field comes from `raflora probe`
+    knows_examples: bool = False  # whether profile.num_examples was given
 
 
 @dataclass(frozen=True)
 class Links:
-    """Connections, in megabits a second each way."""
+    """Network bandwidth, in Mbit/s in each direction."""
 
     site_mbit: float = 100.0
     coordinator_mbit: float = 1000.0
 
     def seconds(self, size_bytes: int, cohort_bytes: int) -> float:
-        """For one site's bytes, while the whole cohort's pass the coordinator's link."""
+        """Return one site's transfer time while the whole cohort shares the coordinator's link."""
         return max(8e-6 * size_bytes / self.site_mbit, 8e-6 * cohort_bytes / self.coordinator_mbit)
 
 
 @dataclass(frozen=True)
 class Question:
-    """Everything that a plan is made of."""
+    """All inputs of a plan."""
 
     config: CoordinatorConfig
     spec: AdapterSpec
@@ -72,75 +72,73 @@ class Question:
 
     @property
     def trained_spec(self) -> AdapterSpec:
-        """What travels and is merged (see Manifest)."""
+        """The shapes of the tensors that are transferred and aggregated (see Manifest)."""
         return core_spec(self.spec, self.config.adapter.global_rank) if self.setting.trains_core else self.spec
 
 
 @dataclass(frozen=True)
 class LevelPlan:
-    """The sites of one rank."""
+    """The plan for the sites of one rank."""
 
     rank: int
     sites: tuple[str, ...]
-    lora_parameters: int  # exact, as all numbers of shapes
-    trained_parameters: int  # those and the modules that are trained whole
-    slice_bytes: int  # one download: exact
-    update_bytes: int  # one upload: exact
+    lora_parameters: int  # exact, like all counts derived from shapes
+    trained_parameters: int  # including the fully trained modules
+    slice_bytes: int  # per download; exact
+    update_bytes: int  # per upload; exact
     footprint: Footprint
-    least_bytes: (
-        int  # the footprint's total with one example at once: a worker that lacks memory takes fewer; 0: unknown
-    )
-    measured_bytes: int  # the largest of its probed sites' training steps; 0: nobody was probed
-    memory_bytes: int  # the smallest of its probed sites' devices; 0: not known
-    transfer_seconds: float  # down and up, while all others of the cohort transfer too: an estimate
-    training_seconds: float  # of the slowest site, at the speed that was measured there; 0: not known
-    remainder_bytes: int = 0  # what is downloaded with the slice: exact
+    least_bytes: int  # total memory at micro-batch 1, the minimum that a worker can fall back to; 0 if unknown
+    measured_bytes: int  # the largest training step among the probed sites; 0 if none was probed
+    memory_bytes: int  # the smallest device memory among the probed sites; 0 if unknown
+    transfer_seconds: float  # download plus upload, while the rest of the cohort also transfers; estimated
+    training_seconds: float  # of the slowest site, at its measured speed; 0 if unknown
+    remainder_bytes: int = 0  # downloaded with the slice; exact
 
     @property
     def download_bytes(self) -> int:
-        """All that a site of this rank downloads of an adapter."""
+        """The size of one adapter download at this rank: the slice plus the remainder."""
         return self.slice_bytes + self.remainder_bytes
 
 
 @dataclass(frozen=True)
 class PlannedPartition:
-    """The rank indices from low (inclusive) to high, and what becomes of their energy without news."""
+    """The rank indices [low, high), and the decay of their energy if no new signal is added."""
 
     low: int
     high: int
     sites: int
-    share: float  # of all examples (weights_of)
-    average_factor: float  # what a rank-agnostic average (FlexLoRA) leaves of it after a round; raFLoRA leaves all
-    half_life_rounds: float  # under that average; infinity: it stays
+    share: float  # fraction of all examples (see weights_of)
+    average_factor: float  # energy kept per round by rank-agnostic averaging (FlexLoRA); raFLoRA keeps all of it
+    half_life_rounds: float  # under rank-agnostic averaging; infinite if there is no decay
 
 
 @dataclass(frozen=True)
 class Traffic:
-    """Bytes of adapters through the coordinator; what gRPC and TLS put around them is not counted."""
+    """Adapter bytes that pass through the coordinator, excluding gRPC and TLS overhead."""
 
-    down_round: int  # of a round's cohort
+    down_round: int  # for one round's cohort
     up_round: int
-    down_total: int  # over all rounds, evaluations included
+    down_total: int  # over all rounds, including evaluations
     up_total: int
-    is_exact: bool  # every site takes part in every round; otherwise what is expected of a draw
+    is_exact: bool  # every site trains in every round; otherwise these are expected values under sampling
 
 
 @dataclass(frozen=True)
 class FederationPlan:
-    """The answer."""
+    """The result of planning a federation."""
 
     levels: tuple[LevelPlan, ...]
     traffic: Traffic
     cohort: int
-    aggregation_seconds: float  # of one round: an estimate
-    round_seconds: float  # training, transfers and aggregation; 0: a level's speed is not known
+    aggregation_seconds: float  # per round; estimated
+    round_seconds: float  # training, transfers and aggregation; 0 if the speed at some rank is unknown
     partitions: tuple[PlannedPartition, ...]
     forecast: CollapseForecast
     warnings: tuple[str, ...]
 
 
 def plan_federation(question: Question) -> FederationPlan:
-    """The plan. The census is not empty, and no site's rank is above the global one."""
+    """Compute the plan. Requires at least one site, and no site rank above the global rank."""
     config, sites = question.config, question.sites
     rounds = config.rounds
     cohort = min(len(sites), max(rounds.min_clients, part_of(rounds.fraction, len(sites))))
@@ -150,7 +148,7 @@ def plan_federation(question: Question) -> FederationPlan:
     aggregation = aggregation_seconds(question, cohort)
     slowest = max((level.transfer_seconds + level.training_seconds for level in levels), default=0.0)
     is_known = all(level.training_seconds for level in levels)
-    round_seconds = slowest + aggregation if is_known else 0.0  # of some levels' speed alone nothing follows
+    round_seconds = slowest + aggregation if is_known else 0.0  # requires the speed at every rank
     partitions = _partitions(question, cohort)
     census = [(site.rank, weight) for site, weight in zip(sites, weights_of(sites), strict=True)]
     return FederationPlan(
@@ -166,7 +164,7 @@ def plan_federation(question: Question) -> FederationPlan:
 
 
 def _cohort_bytes(question: Question, cohort: int, size_of: Callable[[Question, int], int]) -> int:
-    """Of one file for everybody in a cohort, as far as a draw can be expected to be like all sites."""
+    """Return the expected total size of one transfer by every site in a sampled cohort."""
     sizes = {rank: size_of(question, rank) for rank in {site.rank for site in question.sites}}
     return round(sum(sizes[site.rank] for site in question.sites) * cohort / len(question.sites))
 
@@ -191,7 +189,7 @@ def _download_bytes(question: Question, rank: int) -> int:
 
 
 def _level(question: Question, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
-    """`cohort_bytes` pass the coordinator's link meanwhile, down and up."""
+    """Plan one rank. `cohort_bytes` is the concurrent (download, upload) traffic on the coordinator's link."""
     spec = question.trained_spec
     sites = [site for site in question.sites if site.rank == rank]
     size_bytes, remainder_bytes = _slice_bytes(question, rank), _remainder_bytes(question, rank)
@@ -222,7 +220,10 @@ def _level(question: Question, rank: int, cohort_bytes: tuple[int, int]) -> Leve
 
 
 def slowest_training(config: CoordinatorConfig, sites: Sequence[PlannedSite]) -> float:
-    """Of sites of one rank; who was not probed is taken to be as fast as the slowest who was. 0: not known."""
+    """Return the longest training time among sites of one rank, or 0 if it is unknown.
+
+    Sites that were not probed are assumed to be as fast as the slowest probed site.
+    """
     slowest = min((site.profile.examples_per_second for site in sites if site.profile.examples_per_second), default=0.0)
     profiles = (replace(s.profile, examples_per_second=s.profile.examples_per_second or slowest) for s in sites)
     seconds = [training_seconds(config, replace(s, profile=p)) for s, p in zip(sites, profiles, strict=True)]
@@ -230,7 +231,7 @@ def slowest_training(config: CoordinatorConfig, sites: Sequence[PlannedSite]) ->
 
 
 def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
-    """Of a round at the speed that was measured there; 0: speed or number of examples is not known."""
+    """Return a site's training time per round at its measured speed, or 0 if its speed or data size is unknown."""
     training, speed = config.training, site.profile.examples_per_second
     if speed <= 0.0:
         return 0.0
@@ -240,18 +241,18 @@ def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
 
 
 def aggregation_seconds(question: Question, cohort: int) -> float:
-    """One round's decompositions of all modules, spread over the processes: an estimate."""
-    # The widest stack that a cohort can have: its largest ranks.
+    """Estimate the time for one round's decompositions of all modules, divided among the aggregation processes."""
+    # The widest possible stack comes from the cohort with the largest ranks.
     width = sum(sorted((site.rank for site in question.sites), reverse=True)[:cohort])
     rank = question.config.adapter.global_rank
     total = sum(_aggregation_flops(module, width, rank) for module in question.trained_spec.modules)
-    if question.setting.trains_core:  # of which only the singular values are taken, for the report
+    if question.setting.trains_core:  # only the core matrices' singular values are computed, for the report
         total = _FLOPS_OF_VALUES * rank**3 * len(question.spec.modules)
     return total / AGGREGATION_FLOPS / max(1, question.config.aggregation.processes)
 
 
 def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
-    """A large stack's half passes, or a small one's thin QRs, the core's product and SVD, and the way back."""
+    """Estimate FLOPs: half passes for a large stack; thin QRs, core product, SVD and back-projection otherwise."""
     sides = (module.out_features, module.in_features)
     if is_large(width, sides, rank):
         return _HALF_PASSES * 2.0 * sum(sides) * width * rank
@@ -265,7 +266,7 @@ def _traffic(question: Question, levels: Sequence[LevelPlan], cohort: int) -> Tr
     drawn = cohort / number
     every, last = rounds.evaluate_every, rounds.num_rounds
     evaluated = sum(done % every == 0 or done == last for done in range(1, last + 1)) if every else 0
-    # A slice that was evaluated is still there when the next round trains from it; the last one is only evaluated.
+    # The next round reuses the slice that was downloaded for evaluation. The final slice is only evaluated.
     only_trained = last - (evaluated - 1 if evaluated else 0)
     everybody = sum(len(level.sites) * level.download_bytes for level in levels)
     down, up = drawn * everybody, drawn * sum(len(level.sites) * level.update_bytes for level in levels)
@@ -279,14 +280,14 @@ def _traffic(question: Question, levels: Sequence[LevelPlan], cohort: int) -> Tr
 
 
 def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
-    """Every site's examples; a number that is not known is taken to be the mean of the others."""
+    """Return each site's number of examples. Unknown numbers are replaced by the mean of the known ones."""
     known = [site.profile.num_examples for site in sites if site.knows_examples]
-    usual = max(1, round(sum(known) / len(known))) if known else 1
-    return tuple(site.profile.num_examples if site.knows_examples else usual for site in sites)
+    mean = max(1, round(sum(known) / len(known))) if known else 1
+    return tuple(site.profile.num_examples if site.knows_examples else mean for site in sites)
 
 
 def _partitions(question: Question, cohort: int) -> tuple[PlannedPartition, ...]:
-    """Between the ranks that somebody holds, the levels that may be granted, and the global rank."""
+    """Return the rank partitions, bounded by the sites' ranks, the configured levels and the global rank."""
     sites, config = question.sites, question.config
     bounds = sorted({site.rank for site in sites} | set(config.ranks.levels) | {config.adapter.global_rank})
     weights = weights_of(sites)
@@ -311,16 +312,16 @@ def _warnings(question: Question, partitions: Sequence[PlannedPartition], round_
         fewest = question.config.aggregation.min_organisations
         warnings += [never_opened(p.low, p.high, p.sites, fewest) for p in partitions if 0 < p.sites < fewest]
         warnings += [why for site in question.sites for why in _too_few_batches(site, question.config.training)]
-    # What no slice holds a core still teaches; in a masked sum fewer owners than it needs are told above.
+    # A core matrix still trains ranks that no slice covers. Secure aggregation has its own warning for few sites above.
     seen = [p for p in partitions if not (masked if p.sites else question.config.adapter.core)]
     warnings += [_few_owners(p, floor) for p in seen if p.sites < FEW_OWNERS]
     if not floor and not masked and any(partition.sites == 1 for partition in partitions):
-        warnings.append("let a second site train each of these ranks, or set aggregation.weight_floor (0.3, say)")
+        warnings.append("add a second site for each of these ranks, or set aggregation.weight_floor (for example, 0.3)")
     warnings += [why for site in question.sites for why in _too_large(site, question.config.ranks.memory_share)]
     if round_seconds > rounds.round_deadline_seconds:
         warnings.append(
             f"a round takes about {round_seconds:,.0f} s, but rounds.round_deadline_seconds is "
-            f"{rounds.round_deadline_seconds:,.0f}: it would close without the slowest, or not at all"
+            f"{rounds.round_deadline_seconds:,.0f}: it would close without the slowest sites, or not at all"
         )
     return tuple(warnings)
 
@@ -329,18 +330,18 @@ def _few_owners(partition: PlannedPartition, weight_floor: float) -> str:
     is_one = partition.high == partition.low + 1
     name = f"rank {partition.high}" if is_one else f"ranks {partition.low + 1}-{partition.high}"
     if partition.sites == 0:
-        return f"{name}: no site trains them; a smaller adapter.global_rank would do"
-    is_bounded = f"aggregation.weight_floor {weight_floor:g} bounds what it does"
-    fate = is_bounded if weight_floor else "its noise goes into the adapter whole"
-    return f"{name}: one site alone trains them, and {fate}"
+        return f"{name}: not trained by any site; a smaller adapter.global_rank is sufficient"
+    bounded = f"aggregation.weight_floor {weight_floor:g} limits its influence"
+    effect = bounded if weight_floor else "its noise enters the adapter unaveraged"
+    return f"{name}: trained by only one site, and {effect}"
 
 
 def _too_few_batches(site: PlannedSite, training: TrainingConfig) -> Iterator[str]:
     batches = ceil(site.profile.num_examples / training.batch_size)
     if site.knows_examples and batches < MIN_BATCHES:
         yield (
-            f"{site.name}: its records fill {batches} of the {MIN_BATCHES} batches of {training.batch_size} that a "
-            "masked sum needs, so it cannot join; found the federation with a smaller training.batch_size"
+            f"{site.name}: cannot join: its records fill {batches} batches of {training.batch_size}, but secure "
+            f"aggregation needs {MIN_BATCHES}; initialize the federation with a smaller training.batch_size"
         )
 
 

@@ -1,7 +1,7 @@
-"""What one training step holds in a worker's memory, from shapes and dtypes alone.
+"""The memory footprint of one training step, computed from shapes and dtypes.
 
-Arithmetic on numbers that `raflora spec` writes; nothing here loads a model, and nothing here is measured.
-What is exact and what is an estimate stands at each figure.
+The inputs come from `raflora spec`; no model is loaded and nothing is measured. Each figure is marked as exact or
+estimated.
 """
 
 from collections.abc import Mapping
@@ -12,89 +12,89 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, numbers_of
 from raflora.common.lora.core_matrix import core_spec, taught_spec
 
-FLOAT32_BYTES = 4  # of a trained number: factors, gradients and both moments of Adam are float32
+FLOAT32_BYTES = 4  # per trained parameter: factors, gradients and both Adam moments are float32
 ADAM_MOMENTS = 2
 DTYPE_BYTES: Mapping[str, int] = {"float32": 4, "bfloat16": 2, "float16": 2}
-# Of one weight of a linear layer that bitsandbytes quantised. Of 4 bits every 64 share a scale of one byte, and
-# every 256 scales a float32 (double quantisation).
+# Bytes per weight of a linear layer quantized by bitsandbytes. At 4 bits, every 64 weights share a one-byte scale, and
+# every 256 scales share a float32 (double quantization).
 QUANTIZED_BYTES: Mapping[str, float] = {"8bit": 1.0, "4bit": 0.5 + 1 / 64 + FLOAT32_BYTES / (64 * 256)}
-FRAMEWORK_BYTES = 600 << 20  # of the CUDA context and the libraries' kernels and workspaces; an order of magnitude
+FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces; an order-of-magnitude estimate
 
-# Bytes that a transformer layer keeps for its backward pass, per token and hidden unit, in 16 bits and without the
-# matrix of attention weights (arXiv 2205.05198, section 4.1; twice of it in float32).
+# Bytes that a transformer layer saves for its backward pass, per token and hidden unit, in 16 bits and excluding the
+# attention matrix (arXiv 2205.05198, section 4.1). This doubles in float32.
 _LAYER_BYTES = 34
-_LAYER_INPUT_BYTES = 2  # what checkpointing keeps of a layer instead
-# Per token and word of the vocabulary: 16-bit logits, float32 logits, their log-softmax, its gradient.
+_LAYER_INPUT_BYTES = 2  # saved per layer instead with gradient checkpointing
+# Per token and vocabulary entry: 16-bit logits, float32 logits, their log-softmax and its gradient.
 _LOGITS_BYTES = 14
-# Of the logits of one part in float32; the worker (its MAX_LOGITS_BYTES) makes more of them in tiles.
+# The float32 logits held at once. Above this limit (its own MAX_LOGITS_BYTES), the worker computes them in tiles.
 MAX_LOGITS_BYTES = 256 << 20
 
 
 @dataclass(frozen=True)
 class BaseFacts:
-    """What is known of a base model; 0 stands for what is not."""
+    """The dimensions of a base model. 0 means unknown."""
 
     parameters: int = 0
-    linear_parameters: int = 0  # of them, in linear layers other than the head: what quantisation shrinks
+    linear_parameters: int = 0  # the quantizable subset: linear layers other than the head
     hidden_size: int = 0
     layers: int = 0
     vocabulary: int = 0
-    tokens: int = 0  # of every example, where the model fixes it (patches of an image)
+    tokens: int = 0  # per example, if the model fixes this number (image patches)
     dtype: str = ""  # of the checkpoint
     model_type: str = ""
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any], where: str) -> Self:
-        """The object "base" that `raflora spec` writes; what a later version adds is left. Raises ConfigError."""
+        """Parse the "base" object written by `raflora spec`, ignoring keys of later versions. Raises ConfigError."""
         found: dict[str, Any] = {}
         for name in ("parameters", "linear_parameters", "hidden_size", "layers", "vocabulary", "tokens"):
             value = fields.get(name, 0)
             if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-                raise ConfigError(f"{where}: base.{name} is {value!r}; a whole number is expected")
+                raise ConfigError(f"{where}: base.{name} is {value!r}; expected a non-negative integer")
             found[name] = value
         return cls(**found, dtype=str(fields.get("dtype", "")), model_type=str(fields.get("model_type", "")))
 
 
 @dataclass(frozen=True)
 class StepSetting:
-    """How a worker trains, as far as it decides about memory."""
+    """The training settings that affect a worker's memory use."""
 
     micro_batch: int
-    tokens: int  # of an example
+    tokens: int  # per example
     dtype: str = "bfloat16"  # of the frozen weights
     quantization: str = "none"
     checkpoints_gradients: bool = False
     is_language_model: bool = False
     freezes_lora_A: bool = False
     trains_core: bool = False
-    core_beside: int = 0  # the rank of the core that is trained beside factors; 0: none
+    core_beside: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
 
 
 @dataclass(frozen=True)
 class Footprint:
-    """The parts of a worker's memory in a training step, in bytes."""
+    """The components of a worker's memory use during a training step, in bytes."""
 
-    factors_bytes: int  # exact: lora_A, lora_B and what is trained whole, in float32
+    factors_bytes: int  # exact: lora_A, lora_B and the fully trained modules, in float32
     gradient_bytes: int  # exact
     adam_bytes: int  # exact
-    base_bytes: int  # exact without quantisation; 0: the base model is not known
-    activation_bytes: int  # an estimate; 0: not known
+    base_bytes: int  # exact without quantization; 0 if the base model is unknown
+    activation_bytes: int  # estimated; 0 if unknown
     is_base_exact: bool
-    remainder_bytes: int = 0  # exact: frozen directions that a site only computes with, in the dtype of the base
+    remainder_bytes: int = 0  # exact: directions that are used but not trained, in the base model's dtype
 
     @property
     def trained_bytes(self) -> int:
-        """16 bytes a trained number: the number, its gradient, two moments."""
+        """The trained parameters, their gradients and both Adam moments: 16 bytes per parameter."""
         return self.factors_bytes + self.gradient_bytes + self.adam_bytes
 
     @property
     def is_known(self) -> bool:
-        """Whether there is a total at all."""
+        """Whether enough is known to compute a total."""
         return self.base_bytes > 0 and self.activation_bytes > 0
 
     @property
     def total_bytes(self) -> int:
-        """Everything together, an estimate as its least certain part is; 0: not known."""
+        """The estimated total, or 0 if it is unknown."""
         if not self.is_known:
             return 0
         return self.trained_bytes + self.remainder_bytes + self.base_bytes + self.activation_bytes + FRAMEWORK_BYTES
@@ -103,11 +103,11 @@ class Footprint:
 def footprint_of(
     spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting, *, frozen_ranks: int = 0
 ) -> Footprint:
-    """What a step at this rank holds; `frozen_ranks` more are computed with and not trained."""
-    whole = trained_spec(spec, rank, setting)
-    trained = trained_numbers(whole, rank, freezes_lora_A=setting.freezes_lora_A)
+    """Compute the footprint of a step at this rank. `frozen_ranks` additional ranks are used but not trained."""
+    full_spec = trained_spec(spec, rank, setting)
+    trained = trained_numbers(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
     return Footprint(
-        factors_bytes=FLOAT32_BYTES * numbers_of(whole, rank),
+        factors_bytes=FLOAT32_BYTES * numbers_of(full_spec, rank),
         gradient_bytes=FLOAT32_BYTES * trained,
         adam_bytes=ADAM_MOMENTS * FLOAT32_BYTES * trained,
         base_bytes=_base_bytes(base, setting),
@@ -118,27 +118,27 @@ def footprint_of(
 
 
 def trained_spec(spec: AdapterSpec, rank: int, setting: StepSetting) -> AdapterSpec:
-    """Everything that a site of this rank trains."""
+    """Return the shapes of everything that a site of this rank trains."""
     if setting.trains_core:
         return core_spec(spec, rank)
     return taught_spec(spec, setting.core_beside) if setting.core_beside else spec
 
 
 def _frozen_numbers(spec: AdapterSpec, rank: int, setting: StepSetting, frozen_ranks: int) -> int:
-    """Of what is computed with and not trained: between its directions a core lies, all of which are there."""
+    """Count the adapter's frozen parameters. A core matrix needs the frozen bases of all its directions."""
     if setting.core_beside:
         return lora_numbers(spec, setting.core_beside) + len(spec.modules) * setting.core_beside**2
     return lora_numbers(spec, rank if setting.trains_core else frozen_ranks)
 
 
 def trained_numbers(spec: AdapterSpec, rank: int, *, freezes_lora_A: bool = False) -> int:
-    """How many numbers have a gradient."""
+    """Count the parameters that have a gradient."""
     frozen = rank * sum(module.in_features for module in spec.modules) if freezes_lora_A else 0
     return numbers_of(spec, rank) - frozen
 
 
 def lora_numbers(spec: AdapterSpec, rank: int) -> int:
-    """How many of an adapter's numbers are in lora_A and lora_B."""
+    """Count the parameters in lora_A and lora_B."""
     return rank * sum(module.out_features + module.in_features for module in spec.modules)
 
 
@@ -151,19 +151,19 @@ def _base_bytes(base: BaseFacts, setting: StepSetting) -> int:
 
 
 def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting) -> int:
-    """What the backward pass needs again; attention is taken to keep no matrix of weights (SDPA, flash).
+    """Estimate the activations saved for the backward pass, assuming no attention matrix is kept (SDPA, flash).
 
-    A language model's logits count 3.5 times (in 16 bits, in float32, their log-softmax, its gradient), but never as
-    more than 3.5 times MAX_LOGITS_BYTES, 896 MiB: more of them are made in tiles.
+    A language model's logits cost 3.5 times their float32 size (16-bit logits, float32 logits, log-softmax and its
+    gradient). This is capped at 3.5 times MAX_LOGITS_BYTES, or 896 MiB, because larger logits are computed in tiles.
     """
     if not (base.hidden_size and base.layers):
         return 0
     tokens = setting.micro_batch * (base.tokens or setting.tokens)
     wide = DTYPE_BYTES[setting.dtype] // 2  # twice as much in float32
     layer_bytes = _LAYER_BYTES * wide * base.hidden_size
-    # PEFT hands lora_A its input in float32, a copy for every adapted layer, and keeps lora_A's output.
+    # For every adapted layer, PEFT makes a float32 copy of lora_A's input and saves lora_A's output.
     adapted_bytes = FLOAT32_BYTES * sum(module.in_features + rank for module in spec.modules)
-    if setting.trains_core:  # whose directions take the input as it is
+    if setting.trains_core:  # the frozen bases use the input without copying it
         adapted_bytes = DTYPE_BYTES[setting.dtype] * rank * len(spec.modules)
     adapted_bytes += DTYPE_BYTES[setting.dtype] * setting.core_beside * len(spec.modules)
     if setting.checkpoints_gradients:

@@ -1,4 +1,4 @@
-"""`raflora plan`: what a federation will cost, before anybody spends money. Asks nobody and changes nothing."""
+"""`raflora plan`: estimate the cost of a federation before it starts. It contacts no site and changes nothing."""
 
 import json
 import sys
@@ -33,11 +33,11 @@ from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 
 _LANGUAGE_MODEL = "causal-lm"
-_MAX_LENGTH = 256  # a worker's own default
-_NEEDS_RECORDS = "What a privacy budget leaves depends on the records: give --examples, or --site NAME=RANK:EXAMPLES."
+_MAX_LENGTH = 256  # the worker's default
+_NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examples or --site NAME=RANK:EXAMPLES."
 _NOBODY_EVALUATES = (
-    "Sites with a privacy budget evaluate nothing unless their policy.privacy.metrics allows it: set "
-    "rounds.evaluate_every = 0, or let an evaluator do it (`raflora docs evaluation`)."
+    "Sites with a privacy budget do not evaluate unless their policy.privacy.metrics allows it: set "
+    "rounds.evaluate_every = 0, or use an evaluator (`raflora docs evaluation`)."
 )
 
 Dtype = Literal["float32", "bfloat16", "float16"]
@@ -47,77 +47,80 @@ Quantization = Literal["none", "8bit", "4bit"]
 @Parameter(name="*")
 @dataclass(frozen=True)
 class SiteStep:
-    """How the sites train, as their worker.toml will have it; each of these has precedence over that file."""
+    """The sites' training settings. Each option takes precedence over the --worker file."""
 
     worker: Path | None = None
-    """A site's worker.toml, of which what decides about memory is read, and its privacy budget."""
+    """A site's worker.toml, from which the memory-related settings and the privacy budget are read."""
     micro_batch: PositiveInt | None = None
-    """Examples at one time, as a worker's batch_size; unset: training.batch_size."""
+    """Examples per forward pass, like a worker's batch_size. Default: training.batch_size."""
     max_length: PositiveInt | None = None
-    """Tokens of an example, as a worker's data.max_length; unset: 256."""
+    """Tokens per example, like a worker's data.max_length. Default: 256."""
     dtype: Dtype | None = None
-    """Number format of the frozen weights in memory; unset: the checkpoint's, or bfloat16 beside quantised ones."""
+    """The dtype of the frozen weights in memory. Default: the checkpoint's dtype, or bfloat16 with quantization."""
     quantization: Quantization | None = None
-    """How the frozen weights are quantised in memory; unset: not at all."""
+    """The quantization of the frozen weights in memory. Default: none."""
     gradient_checkpointing: Annotated[bool | None, Parameter(negative="--no-gradient-checkpointing")] = None
-    """Recompute activations instead of keeping them: less memory, more time."""
+    """Recompute activations instead of storing them. This saves memory but takes longer."""
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Bandwidth:
-    """Links."""
+    """Options for the network bandwidth."""
 
     mbit: PositiveFloat = 100.0
-    """Of every site's link, in Mbit/s each way."""
+    """The bandwidth of each site, in Mbit/s in each direction."""
     coordinator_mbit: PositiveFloat = 1000.0
-    """Of the coordinator's link, which all share."""
+    """The bandwidth of the coordinator in Mbit/s, shared by all sites."""
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Promised:
-    """Differential privacy at every site."""
+    """Options for differential privacy at every site."""
 
     epsilon: PositiveFloat | None = None
-    """Every site's privacy budget: tells what it leaves of the accuracy; unset: that of --worker, or none."""
+    """Estimate the accuracy with this privacy budget at every site. Default: the budget in --worker, if any."""
     delta: PositiveFloat | None = None
-    """With --epsilon; unset: a tenth of 1 / records."""
+    """The delta that goes with --epsilon. Default: 0.1 divided by the number of records."""
 
 
 def plan(
-    federation: Annotated[Path, Parameter(help="federation.toml, as `raflora coordinator` takes it.")],
+    federation: Annotated[Path, Parameter(help="The coordinator's settings file (federation.toml).")],
     /,
     *,
-    sites: Annotated[str, Parameter(help="RANKxCOUNT, separated by commas: 8x5,16x3,64x1.")] = "",
+    sites: Annotated[str, Parameter(help="The sites as comma-separated RANKxCOUNT, for example 8x5,16x3,64x1.")] = "",
     site: Annotated[
         tuple[str, ...],
         Parameter(
-            help="NAME=RANK or NAME=RANK:EXAMPLES; repeatable. For a site with --probe, RANK is its largest rank."
+            help="A site as NAME=RANK or NAME=RANK:EXAMPLES. Repeatable. With --probe, RANK is its maximum rank."
         ),
     ] = (),
     probe: Annotated[
         tuple[Path, ...],
-        Parameter(consume_multiple=True, help="What `raflora probe` wrote at a site; the folder is the site's name."),
+        Parameter(consume_multiple=True, help="Files written by `raflora probe`. Each file's folder names its site."),
     ] = (),
     examples: Annotated[
-        PositiveInt | None, Parameter(help="Training examples of each site for which --site gives none.")
+        PositiveInt | None, Parameter(help="The number of training examples per site, unless --site gives one.")
     ] = None,
-    model: Annotated[str, Parameter(help="A folder or hub id, if adapter.spec is unset: reads config.json only.")] = "",
+    model: Annotated[
+        str, Parameter(help="The base model's folder or Hub ID, if adapter.spec is unset. Only config.json is read.")
+    ] = "",
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),
     promised: Promised = Promised(),
-    offline: Annotated[bool, Parameter(help="Touch no network for --model.")] = False,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    offline: Annotated[bool, Parameter(help="Do not use the network for --model.")] = False,
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
 ) -> None:
-    """Predicts bytes, memory, time and the collapse of ranks for FEDERATION and a census of its sites.
+    """Estimate the traffic, memory and time of a federation.
 
-    Every figure says whether it is exact, measured (--probe) or an estimate.
+    Uses the settings in FEDERATION and a description of the sites, and also forecasts rank collapse. Each figure is
+    marked as exact, measured (with --probe) or estimated.
     """
     config = settings_of(CoordinatorConfig, federation, overrides=set_)
     spec, base = _shapes(config, model, offline=offline)
-    # What overrides the settings of a coordinator or worker here is not meant for that site's.
+    # Environment overrides are meant for a coordinator or worker on this machine, not for that site.
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
     census = sites_of(config, Census(sites, site, probe, examples, is_private=budget is not None))
@@ -137,17 +140,17 @@ def _tell(question: Question, census: Counted, budget: PrivacyPolicy | None, for
     private = None
     if budget is not None:
         setting, table = question.setting, pages_folder() / TABLE
-        clarity, to_know = clarity_for(table, trains_core=setting.trains_core, has_core_beside=setting.core_beside > 0)
-        private = forecast_private(question, budget, answer.cohort, clarity)
-        notes += () if private is None else to_know
+        curve, caveats = clarity_for(table, trains_core=setting.trains_core, has_core_beside=setting.core_beside > 0)
+        private = forecast_private(question, budget, answer.cohort, curve)
+        notes += () if private is None else caveats
     if budget is not None and private is None:
         notes += (_NEEDS_RECORDS,)
     if budget is not None and question.config.rounds.evaluate_every:
         notes += (_NOBODY_EVALUATES,)
     assumed = Assumed(question, census.named, notes, says_what_privacy_costs=private is not None)
     if format == "json":
-        told = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
-        print(json.dumps(told, indent=2, allow_nan=False))
+        report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
+        print(json.dumps(report, indent=2, allow_nan=False))
     else:
         print_screen(plan_screen(answer, assumed))
         if private is not None:
@@ -156,10 +159,10 @@ def _tell(question: Question, census: Counted, budget: PrivacyPolicy | None, for
 
 
 def _budget_of(worker: WorkerConfig | None, promised: Promised) -> PrivacyPolicy | None:
-    """Raises ConfigError for a budget that no site could have."""
+    """Return the privacy budget from the options or the worker's policy. Raises ConfigError if it is invalid."""
     if promised.epsilon is None:
         if promised.delta is not None:
-            raise ConfigError("--delta belongs to a privacy budget: give --epsilon, too")
+            raise ConfigError("--delta requires --epsilon")
         return None if worker is None else worker.policy.privacy
     return validate(PrivacyPolicy, {"epsilon": promised.epsilon, "delta": promised.delta}, "--epsilon, --delta")
 
@@ -186,39 +189,39 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
 
 
 def _shapes(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
-    """What is adapted, and what is known of the rest. Raises ConfigError."""
+    """Return the shapes of the adapted layers and the base model's dimensions. Raises ConfigError."""
     if model:
         return _shapes_of_model(config, model, offline=offline)
     if config.adapter.spec is None:
         raise ConfigError(
-            "the shapes of the adapted layers are not known: set adapter.spec to what `raflora spec` writes, or give "
-            "--model FOLDER_OR_ID, of which config.json is read"
+            "the shapes of the adapted layers are unknown: set adapter.spec to a file from `raflora spec`, or pass "
+            "--model FOLDER_OR_ID (only config.json is read)"
         )
     spec, _ = read_spec(config, config.adapter.spec)
     return spec, _base_in(config.adapter.spec)
 
 
 def _base_in(path: Path) -> BaseFacts:
-    """The object "base" of a spec file; a file without it says nothing about memory."""
+    """Read the "base" object of a spec file. Without it, the memory use cannot be estimated."""
     fields: Any = json.loads(read_text(path)).get("base", {})
     if not isinstance(fields, Mapping):
-        raise ConfigError(f"adapter.spec: {path}: base is no object; write it anew with `raflora spec`")
+        raise ConfigError(f"adapter.spec: {path}: base is not an object; regenerate the file with `raflora spec`")
     return BaseFacts.from_json(fields, f"adapter.spec: {path}")
 
 
 def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
     if find_spec("torch") is None or find_spec("transformers") is None:
         raise Failed(
-            '--model needs torch and transformers (pip install "raflora[worker]"); without them run `raflora spec` '
-            "where they are, and set adapter.spec"
+            '--model needs torch and transformers (pip install "raflora[worker]"); alternatively, run `raflora spec` '
+            "on a machine that has them, and set adapter.spec"
         )
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
-    silence_libraries()  # before the others bring them
-    from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch takes seconds and may not be installed
+    silence_libraries()  # must run before the next imports load them
+    from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow and optional
     from raflora.worker.trainer_protocol import ModelOrder  # noqa: PLC0415
 
-    order = ModelOrder(
+    request = ModelOrder(
         task=config.model.task,
         labels=config.model.labels,
         target_modules=config.adapter.target_modules,
@@ -227,7 +230,7 @@ def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) ->
         seed=0,  # shapes do not depend on it
     )
     try:
-        shapes = shapes_of(ModelConfig(path=model, device="cpu", offline=offline), order)
+        shapes = shapes_of(ModelConfig(path=model, device="cpu", offline=offline), request)
         check_rank(shapes.spec, config.adapter.global_rank)
     except WrongRank as error:
         raise ConfigError(f"adapter.global_rank: {error}") from None

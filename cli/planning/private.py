@@ -1,7 +1,8 @@
-"""What a federation can learn if every site has a privacy budget, and which batch serves: an estimate, from numbers.
+"""An estimate of a federation's accuracy with DP-SGD at every site, and of the best batch size.
 
-What the sites' steps have in common adds up, and their noise only with its root. So the adapter is the clearer the more
-steps, records a step and sites there are; what that does to the accuracy was measured.
+The signal shared by the sites' steps adds up linearly, while their noise grows only with the square root. The
+signal-to-noise ratio therefore improves with more steps, larger batches and more sites. The mapping from this ratio to
+accuracy is fitted to measurements.
 """
 
 import math
@@ -18,41 +19,40 @@ from raflora.worker.config import PrivacyPolicy
 from raflora.worker.privacy.accounting import LEAST_DELTA, LEAST_NOISE, MOST_NOISE, noise_for
 from raflora.worker.privacy.budget import delta_of
 
-PRIVATE_STEP = 1.3  # times as long as another one (`python -m benchmarks.worker_step`), where no probe has measured it
+PRIVATE_STEP = 1.3  # relative time of a DP-SGD step if no probe measured it (`python -m benchmarks.worker_step`)
 LARGEST_BATCH = 4096
-FEWEST_RECORDS = 1000  # of a site, below which noise costs most
-_MOST_STEPS = 10**9  # of a round; more is no plan
-_FAR = 2.0  # times as many records: then the noise is reckoned anew
-_WORTH_IT = 0.02  # more of the gain, for which training may take twice as long
+FEWEST_RECORDS = 1000  # sites with fewer records lose the most to noise
+_MOST_STEPS = 10**9  # per round; larger values are unrealistic
+_FAR = 2.0  # the exact noise is recomputed whenever the number of records grows by this factor
+_WORTH_IT = 0.02  # the additional share of the gain that justifies doubling the training time
 
 
 @dataclass(frozen=True)
 class Clarity:
-    """How clear an adapter has to be to keep how much of what training gains."""
+    """A logistic curve from the log signal-to-noise ratio to the share of the accuracy gain that is retained."""
 
     half_kept_at: float
     steepness: float
 
 
-# Fitted to the federations in docs/results/private.csv and private-settings.csv; tests/unit/test_plan_private.py holds
-# them against each other.
+# Fitted to docs/results/private.csv and private-settings.csv. tests/unit/test_plan_private.py verifies the fit.
 LORA = Clarity(3900.0, 1.2)
 
 
 @dataclass(frozen=True)
 class Batch:
-    """What becomes of the plan with this training.batch_size and as many steps as now."""
+    """The forecast for one value of training.batch_size, with the number of steps held constant."""
 
     size: int
-    local_epochs: float  # with which it has them; 0: training.local_steps says how many
-    noise: tuple[float, float]  # the least and the most of a site, in units of a record's largest gradient
-    gain_kept: float  # share of the accuracy that training gains without a budget
-    training_seconds: float  # of a round at the slowest site; 0: not known
+    local_epochs: float  # the value that keeps the number of steps; 0 if training.local_steps sets it
+    noise: tuple[float, float]  # the smallest and largest noise multiplier among the sites
+    gain_kept: float  # share of the accuracy gain achieved without differential privacy
+    training_seconds: float  # per round at the slowest site; 0 if unknown
 
 
 @dataclass(frozen=True)
 class PrivateForecast:
-    """The batches from the planned one upwards, and the one that serves."""
+    """The forecasts for the planned batch size and larger ones, and the recommended batch size."""
 
     budget: PrivacyPolicy
     batches: tuple[Batch, ...]
@@ -63,7 +63,7 @@ class PrivateForecast:
 def forecast_private(
     question: Question, budget: PrivacyPolicy, cohort: int, clarity: Clarity = LORA
 ) -> PrivateForecast | None:
-    """None if the records of no site are known."""
+    """Forecast the accuracy for each batch size. Returns None if no site's number of records is known."""
     if not any(site.knows_examples for site in question.sites):
         return None
     batches = tuple(_batch(question, budget, cohort, size, clarity) for size in _sizes(question))
@@ -75,7 +75,7 @@ def forecast_private(
 
 
 def small_sites(sites: Sequence[PlannedSite]) -> tuple[str, ...]:
-    """Names of those with fewer than FEWEST_RECORDS."""
+    """Return the names of the sites with fewer than FEWEST_RECORDS records."""
     return tuple(s.name for s in sites if s.knows_examples and s.profile.num_examples < FEWEST_RECORDS)
 
 
@@ -88,32 +88,32 @@ def expected_gain(
     *,
     clarity: Clarity = LORA,
 ) -> float:
-    """Of the accuracy that training gains without a budget, the share that is left; the arguments as in `clearness`."""
-    clear = clearness(records, batch, steps, noise, drawn)
-    return 1 / (1 + math.pow(clarity.half_kept_at / clear, clarity.steepness))
+    """Return the share of the non-private accuracy gain that is retained. See `signal_to_noise` for the arguments."""
+    snr = clearness(records, batch, steps, noise, drawn)
+    return 1 / (1 + math.pow(clarity.half_kept_at / snr, clarity.steepness))
 
 
 def clearness(
     records: Sequence[int], batch: int, steps: Mapping[int, int], noise: Mapping[int, float], drawn: float = 1.0
 ) -> float:
-    """How far what the sites' steps have in common stands out from their noise.
+    """Return the signal-to-noise ratio of the aggregated steps.
 
-    `records` of each site; `steps` in all rounds, and their `noise`, by a site's records; `drawn` the part of the sites
-    in each round.
+    `records` has one entry per site. `steps` (over all rounds) and `noise` (the noise multiplier) are keyed by a site's
+    number of records. `drawn` is the fraction of the sites that is sampled in each round.
     """
-    # The square of what a site's noise leaves in its mean step, for each size: many sites may be alike.
-    unclear = {n: (noise[n] / min(batch, n)) ** 2 / steps[n] for n in set(records)}
+    # The noise variance of a site's mean step, computed once per size because many sites may have the same size.
+    variance = {n: (noise[n] / min(batch, n)) ** 2 / steps[n] for n in set(records)}
     total = sum(records)
-    return math.sqrt(drawn / sum((n / total) ** 2 * unclear[n] for n in records))
+    return math.sqrt(drawn / sum((n / total) ** 2 * variance[n] for n in records))
 
 
 def noises_of(budget: PrivacyPolicy, batch: int, steps: Mapping[int, int]) -> dict[int, float]:
-    """The noise with which so many steps use a site's budget up, by its number of records.
+    """Return, by number of records, the noise multiplier at which `steps` exhaust the privacy budget.
 
-    For some of these numbers as a worker reckons it, which takes a moment each; between them within a tenth.
+    The worker's accountant is slow, so it is run for only some sizes. The rest are interpolated to within 10%.
     """
     estimates = {records: noise_of(budget, records, batch, steps[records]) for records in sorted(steps)}
-    sampled = [records for records in estimates if records > batch]  # the others have every record in each batch
+    sampled = [records for records in estimates if records > batch]  # smaller sites use every record in each batch
     known: dict[int, float] = {}
     for records in sampled:
         if not known or records >= _FAR * max(known) or records == sampled[-1]:
@@ -127,12 +127,12 @@ def noises_of(budget: PrivacyPolicy, batch: int, steps: Mapping[int, int]) -> di
 
 
 def noise_of(budget: PrivacyPolicy, records: int, batch: int, steps: int) -> float:
-    """Many steps are like one look through Gaussian noise (Dong, Roth and Su, "Gaussian differential privacy").
+    """Approximate the noise multiplier by treating all steps as one Gaussian mechanism.
 
-    Exact for whole batches, otherwise off by half at most.
+    See Dong, Roth and Su, "Gaussian differential privacy". Exact for full batches, and otherwise within 50%.
     """
-    look = _look(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
-    return 1 / look if records <= batch else 1 / math.sqrt(math.log1p((look * records / batch) ** 2))
+    mu = _look(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
+    return 1 / mu if records <= batch else 1 / math.sqrt(math.log1p((mu * records / batch) ** 2))
 
 
 def _delta_of(budget: PrivacyPolicy, records: int) -> float:
@@ -140,17 +140,17 @@ def _delta_of(budget: PrivacyPolicy, records: int) -> float:
 
 
 def _look(epsilon: float, delta: float) -> float:
-    """How far apart, in standard deviations, two Gaussians are that this budget lets nobody tell apart."""
-    below, low, high = NormalDist().cdf, 1e-6, 100.0
+    """Return the largest distance mu between two unit Gaussians for which (epsilon, delta)-DP holds."""
+    cdf, low, high = NormalDist().cdf, 1e-6, 100.0
     while high / low > 1.001:
         middle = math.sqrt(low * high)
-        told = below(middle / 2 - epsilon / middle) - math.exp(epsilon) * below(-middle / 2 - epsilon / middle)
-        low, high = (low, middle) if told > delta else (middle, high)
+        implied_delta = cdf(middle / 2 - epsilon / middle) - math.exp(epsilon) * cdf(-middle / 2 - epsilon / middle)
+        low, high = (low, middle) if implied_delta > delta else (middle, high)
     return low
 
 
 def _sizes(question: Question) -> Iterator[int]:
-    """The planned batch, and larger ones that the largest site can fill, and every site if sums are masked."""
+    """Yield the planned batch size, then doublings that fit the largest site (every site with secure aggregation)."""
     known = [site.profile.num_examples for site in question.sites if site.knows_examples]
     most = (min(known) - 1) // (MIN_BATCHES - 1) if question.config.aggregation.masked else max(known)
     size = question.config.training.batch_size
@@ -180,6 +180,6 @@ def _batch(question: Question, budget: PrivacyPolicy, cohort: int, size: int, cl
 
 
 def _steps(training: TrainingConfig, records: int) -> int:
-    """Of a round at a site of so many records."""
+    """Return the number of steps per round at a site with this many records."""
     steps = training.local_steps or math.ceil(records / training.batch_size) * training.local_epochs
     return math.ceil(min(steps, _MOST_STEPS))

@@ -1,4 +1,4 @@
-"""What a privacy budget leaves of a plan, as people read it and as JSON. Pure."""
+"""Rendering of the differential privacy forecast as a table or JSON. All functions are pure."""
 
 from typing import Any
 
@@ -11,10 +11,10 @@ from raflora.cli.support.output import open_table
 
 
 def private_screen(forecast: PrivateForecast) -> RenderableType:
-    """A line a batch size, and what to expect in a sentence."""
+    """Render one row per batch size, followed by a summary."""
     planned, best = forecast.batches[0], forecast.best
     table = open_table()
-    for heading in ("batch", "of the gain in accuracy", "training a round"):
+    for heading in ("batch size", "accuracy gain kept", "training per round"):
         table.add_column(heading, justify="right")
     for batch in forecast.batches:
         table.add_row(
@@ -24,25 +24,25 @@ def private_screen(forecast: PrivateForecast) -> RenderableType:
             style="bold" if batch is best else "",
         )
     sentence = (
-        f"With epsilon {forecast.budget.epsilon:g} at every site expect about {_percent(planned.gain_kept)} of the "
-        "accuracy that the same training gains without a budget, give or take 10 points"
+        f"With epsilon {forecast.budget.epsilon:g} at every site, expect about {_percent(planned.gain_kept)} "
+        "(± 10 points) of the accuracy gain achieved without differential privacy"
     )
     if best is not planned:
         epochs = f" and training.local_epochs = {best.local_epochs:g}" if best.local_epochs else ""
         sentence += (
-            f"; {_percent(best.gain_kept)} with training.batch_size = {best.size}{epochs}, in "
-            f"{best.size // planned.size} times the time"
+            f"; expect {_percent(best.gain_kept)} with training.batch_size = {best.size}{epochs}, which takes "
+            f"{best.size // planned.size} times as long"
         )
-    parts = [Text(f"{sentence}. Each with the learning rate that suits it.", "cyan")]
+    parts = [Text(f"{sentence}. All estimates assume a tuned learning rate.", "cyan")]
     if forecast.small:
         parts.append(
-            Text(f"{named(forecast.small)}: fewer than {FEWEST_RECORDS:,} records, where noise costs most.", "yellow")
+            Text(f"{named(forecast.small)}: fewer than {FEWEST_RECORDS:,} records, where noise hurts most.", "yellow")
         )
     return Group(Text(), table, *parts)
 
 
 def private_json(forecast: PrivateForecast) -> dict[str, Any]:
-    """The same."""
+    """Return the forecast for JSON output."""
     return {
         "basis": "estimated",
         "epsilon": forecast.budget.epsilon,
@@ -65,5 +65,5 @@ def private_json(forecast: PrivateForecast) -> dict[str, Any]:
 
 
 def _percent(share: float) -> str:
-    """Whole ones: it is an estimate."""
+    """Format as a whole percentage, because the value is an estimate."""
     return f"{round(100 * share)} %"

@@ -1,4 +1,4 @@
-"""`raflora probe`: measures what training takes on this machine and proposes a rank. Reads no record of the site."""
+"""`raflora probe`: profile training on this machine and propose a rank. It does not read the site's data."""
 
 import json
 from contextlib import suppress
@@ -31,8 +31,8 @@ from raflora.worker.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 
-MIN_STEPS = 3  # two of them are warm-up
-DEFAULT_MEMORY_SHARE = 0.9  # if a coordinator does not tell its own
+MIN_STEPS = 3  # including two warm-up steps
+DEFAULT_MEMORY_SHARE = 0.9  # used if the coordinator does not report its own value
 _QUANTIZATIONS: tuple[Quantization, ...] = ("none", "8bit", "4bit")
 
 Choice = TypeVar("Choice")
@@ -41,35 +41,43 @@ Choice = TypeVar("Choice")
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Measuring:
-    """What is measured, and against which bound."""
+    """Options for the measurements and the memory limit."""
 
     levels: str = ""
-    """Ranks to choose from, as in 8,16,32,64; unset: the operator's levels, or powers of two up to the global rank."""
+    """Candidate ranks, such as 8,16,32,64. Default: the operator's levels, or powers of two up to the global rank."""
     batch_size: PositiveInt | None = None
-    """Examples an optimizer step; unset: the federation's."""
+    """Examples per optimizer step. Default: the federation's batch size."""
     memory_share: PositiveFloat | None = None
-    """Of the device's memory that a step may take; unset: the operator's ranks.memory_share."""
+    """The fraction of device memory that a step may use. Default: the operator's ranks.memory_share."""
     steps: int = 5
-    """Training steps a measurement; the first two are warm-up."""
+    """Training steps per measurement. The first two are warm-up steps."""
 
 
 async def probe(
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
-    federation: Annotated[Path | None, Parameter(help="The operator's federation.toml, instead of asking.")] = None,
-    coordinator: Annotated[str | None, Parameter(help="HOST:PORT to ask; unset: as the settings say.")] = None,
+    federation: Annotated[
+        Path | None, Parameter(help="Read the operator's federation.toml instead of querying the coordinator.")
+    ] = None,
+    coordinator: Annotated[
+        str | None, Parameter(help="The coordinator's HOST:PORT. Default: the address in the settings.")
+    ] = None,
     measuring: Measuring = Measuring(),
-    timeout_seconds: Annotated[PositiveFloat, Parameter(name="--timeout", help="For the coordinator.")] = 30.0,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    timeout_seconds: Annotated[
+        PositiveFloat, Parameter(name="--timeout", help="Seconds to wait for the coordinator.")
+    ] = 30.0,
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
 ) -> int:
-    """Measures training steps on this machine with made-up examples; proposes rank, micro-batch and quantization.
+    """Find the largest LoRA rank that fits this machine.
 
-    Writes probe.json into the worker's state_dir: a worker with rank = 0 takes its rank from there, and the
-    coordinator learns what was measured when the worker joins. Stop the worker first. Exit code 1 if no rank fits.
+    Measures training steps on synthetic examples, and proposes a rank, a micro-batch size and a quantization. The
+    result is written to probe.json in the worker's state_dir. A worker with rank = 0 takes its rank from that file,
+    and the measurements are sent to the coordinator when the worker joins. Stop the worker before probing. The exit
+    code is 1 if no rank fits.
     """
     address = () if coordinator is None else (f"coordinator.address={coordinator}",)
-    # What a launch file says of precision, checkpointing and micro-batch is measured, as it is what will train.
+    # Apply the launch file's precision, checkpointing and micro-batch size, because training will use them.
     settings, asked = settled(settings_of(WorkerConfig, config, overrides=(*set_, *address)))
     _check(settings, asked, measuring)
     set_up_logs("text", "warning")
@@ -92,18 +100,18 @@ async def probe(
 
 
 def _check(settings: WorkerConfig, asked: Asked, measuring: Measuring) -> None:
-    """Raises ConfigError or Failed for what cannot be measured."""
+    """Raise ConfigError or Failed if this configuration cannot be measured."""
     if measuring.steps < MIN_STEPS:
-        raise ConfigError(f"--steps {measuring.steps}: at least {MIN_STEPS}, as two are warm-up")
+        raise ConfigError(f"--steps {measuring.steps}: must be at least {MIN_STEPS}, because two steps are warm-up")
     if measuring.memory_share is not None and measuring.memory_share > 1:
-        raise ConfigError(f"--memory-share {measuring.memory_share:g}: a share of the memory, so at most 1")
+        raise ConfigError(f"--memory-share {measuring.memory_share:g}: must be a fraction of at most 1")
     if settings.evaluator:
-        raise ConfigError("evaluator = true: an evaluator trains nothing, so there is no rank to propose")
+        raise ConfigError("evaluator = true: an evaluator does not train, so there is no rank to propose")
     if asked.sharding is not None:
         raise ConfigError(
-            f"{settings.launch.accelerate_config or 'launch.shard_base'} divides the base, and the probe measures one "
-            "process with the whole base, which is not what will train; set rank and batch_size in worker.toml by "
-            "hand, small ones first"
+            f"{settings.launch.accelerate_config or 'launch.shard_base'} shards the base model, but the probe can only "
+            "measure one process with the full base model; set rank and batch_size in worker.toml manually, starting "
+            "with small values"
         )
     if find_spec("torch") is None or find_spec("peft") is None:
         raise Failed('`raflora probe` needs torch and peft; install them with: pip install "raflora[worker]"')
@@ -112,7 +120,7 @@ def _check(settings: WorkerConfig, asked: Asked, measuring: Measuring) -> None:
 def _question(settings: WorkerConfig, asked: Asked, welcome: Welcome, measuring: Measuring) -> Question:
     batch_size = measuring.batch_size or welcome.batch_size
     if not batch_size:
-        raise ConfigError("the coordinator is of a version that does not tell its batch size; give --batch-size N")
+        raise ConfigError("this version of the coordinator does not report its batch size; pass --batch-size N")
     return Question(
         levels=_levels(settings, welcome, measuring.levels),
         batch_size=_share_of_one_process(batch_size, asked.processes),
@@ -124,19 +132,19 @@ def _question(settings: WorkerConfig, asked: Asked, welcome: Welcome, measuring:
 
 
 def _share_of_one_process(batch_size: int, processes: int) -> int:
-    """The processes of a group share every batch evenly, each on a GPU of its own; one of them is measured."""
+    """Return the batch size of one process. A group splits each batch evenly across GPUs, and one GPU is measured."""
     return batch_size // processes if batch_size % processes == 0 else batch_size
 
 
 def _open(settings: WorkerConfig, key: str, choices: tuple[Choice, ...], chosen: Choice) -> tuple[Choice, ...]:
-    """All choices, unless the site has made its own."""
+    """Return all choices, or only `chosen` if the site has set this key explicitly."""
     return (chosen,) if key in settings.model.model_fields_set else choices
 
 
 def _levels(settings: WorkerConfig, welcome: Welcome, wanted: str) -> tuple[int, ...]:
-    """The ranks to choose from, ascending, within what the federation and the site allow. Raises ConfigError.
+    """Return the candidate ranks in ascending order, within the federation's and the site's limits.
 
-    A core's is the same for everybody.
+    In a core-only federation, every site uses the global rank. Raises ConfigError if the levels are invalid.
     """
     if welcome.trains_core:
         return (welcome.model.global_rank,)
@@ -147,23 +155,21 @@ def _levels(settings: WorkerConfig, welcome: Welcome, wanted: str) -> tuple[int,
         try:
             levels = tuple(sorted({int(level) for level in wanted.split(",")}))
         except ValueError:
-            raise ConfigError(
-                f"--levels {wanted}: ranks with commas between them are expected, as in 8,16,32"
-            ) from None
+            raise ConfigError(f"--levels {wanted}: expected comma-separated ranks, for example 8,16,32") from None
     allowed = tuple(level for level in levels if 1 <= level <= most)
     if not allowed:
         raise ConfigError(
-            f"levels {list(levels)}: none is from 1 to {most} (the federation's global rank is "
-            f"{welcome.model.global_rank}, this site's policy.max_rank {settings.policy.max_rank})"
+            f"levels {list(levels)}: none is between 1 and {most} (the federation's global rank is "
+            f"{welcome.model.global_rank}, and this site's policy.max_rank is {settings.policy.max_rank})"
         )
     if len(allowed) > MAX_LEVELS:
-        raise ConfigError(f"levels: {len(allowed)} of them; at most {MAX_LEVELS} are measured; choose with --levels")
+        raise ConfigError(f"levels: found {len(allowed)}, but at most {MAX_LEVELS} can be measured; pass --levels")
     return allowed
 
 
 @dataclass(frozen=True)
 class Bench:
-    """What is measured with."""
+    """The settings and the trainer process used for the measurements."""
 
     settings: WorkerConfig
     welcome: Welcome
@@ -172,12 +178,12 @@ class Bench:
 
 
 async def measured(bench: Bench, question: Question, screen: ProbeScreen) -> Answer:
-    """The answer, measured in trainer processes: what does not fit ends one of them and not the probe.
+    """Run the measurements in trainer processes, so that running out of memory does not stop the probe itself.
 
-    Raises TaskFailed if nothing can be measured at all, BaseModelMismatch, PolicyRefused or ConfigError.
+    Raises TaskFailed if nothing can be measured, or BaseModelMismatch, PolicyRefused or ConfigError.
     """
     settings, model = bench.settings, bench.welcome.model
-    order = ModelOrder(
+    model_request = ModelOrder(
         task=model.task,
         labels=model.labels,
         target_modules=model.target_modules,
@@ -193,7 +199,7 @@ async def measured(bench: Bench, question: Question, screen: ProbeScreen) -> Ans
         tried = settings.model_copy(update={"model": settings.model.model_copy(update=chosen), "log_level": "warning"})
         request = DryRun(
             tried.model_dump_json(),
-            order,
+            model_request,
             attempt.lora_rank,
             attempt.micro_batch,
             bench.steps,
@@ -222,18 +228,18 @@ async def measured(bench: Bench, question: Question, screen: ProbeScreen) -> Ans
 
 
 def _check_base_model(settings: WorkerConfig, welcome: Welcome, digest: str) -> None:
-    """Raises BaseModelMismatch or PolicyRefused before anything else is measured on the wrong weights."""
+    """Raise BaseModelMismatch or PolicyRefused, so that no further measurements use the wrong weights."""
     wanted = welcome.model.base_model_digest
     if wanted and digest != wanted:
         raise BaseModelMismatch(
-            f"model.path {settings.model.path} holds the base model {digest[:12]}, but the federation "
+            f"model.path {settings.model.path} contains the base model {digest[:12]}, but the federation "
             f"{welcome.federation} trains {wanted[:12]} ({welcome.model.base_model})"
         )
     policy.check_base_model(settings.policy, digest, "model.path")
 
 
 def _kept(settings: WorkerConfig, welcome: Welcome, question: Question, answer: Answer) -> Probe | None:
-    """The file, written; None if nothing could be measured, and then no file of an earlier probe stays either."""
+    """Write probe.json and return its content. If nothing was measured, delete any earlier file and return None."""
     if answer.machine is None:
         with suppress(FileNotFoundError):
             (settings.state_dir / FILE_NAME).unlink()

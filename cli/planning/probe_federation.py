@@ -1,4 +1,4 @@
-"""What a federation will ask of a worker, for whoever measures before joining: the coordinator says it, or its file."""
+"""The federation's training requirements, read from the coordinator or its settings file before a worker joins."""
 
 import asyncio
 from pathlib import Path
@@ -18,23 +18,23 @@ from raflora.worker.transport.wire_messages import welcome_of
 
 
 def asked_in(path: Path) -> Welcome:
-    """What stands in the operator's federation.toml. Raises ConfigError."""
-    # What overrides this worker's settings in the environment is not meant for them.
+    """Build the welcome message from the operator's federation.toml. Raises ConfigError if the file is invalid."""
+    # Environment overrides are meant for this worker, not for the coordinator's settings.
     config = settings_of(CoordinatorConfig, path, environ={})
     return welcome_of(greeting(config, config.model.base_model_digest))
 
 
 async def asked_by_coordinator(config: WorkerConfig, timeout_seconds: float) -> Welcome:
-    """What the coordinator says to a handshake; with a join token this worker comes in first, as it would at work.
+    """Fetch the welcome message with a handshake. A worker with a join token enrolls first, as in a normal start.
 
-    Raises Unavailable, and whatever the coordinator refuses.
+    Raises Unavailable, or the coordinator's error if it rejects this worker.
     """
     clock = Clock()
     try:
         async with asyncio.timeout(timeout_seconds):
             admission = await admit(config, Contact(config.state_dir, clock), clock)
-            who = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
-            client = CoordinatorClient(admission.where, who)
+            credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
+            client = CoordinatorClient(admission.where, credentials)
             try:
                 return await client.handshake(is_joining=False)
             finally:
@@ -43,4 +43,4 @@ async def asked_by_coordinator(config: WorkerConfig, timeout_seconds: float) -> 
         why = f"coordinator {config.coordinator.address} cannot be reached: no answer within {timeout_seconds:g} s"
     except Unavailable as error:
         why = str(error)
-    raise Unavailable(f"{why}. The operator's settings do as well: --federation federation.toml")
+    raise Unavailable(f"{why}. You can use the operator's settings file instead: --federation federation.toml")

@@ -1,6 +1,6 @@
-"""What `raflora probe` shows: a bar while it measures, a table of ranks, and what to do next.
+"""The output of `raflora probe`: a progress bar, a table of ranks and the next steps.
 
-The bar is on standard error, so that standard output is the answer alone.
+The progress bar goes to standard error, so that standard output contains only the result.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ from raflora.worker.trainer_protocol import DryRunDone, ProgressMade
 
 @dataclass(frozen=True)
 class ProbeReport:
-    """What was asked and found."""
+    """The inputs and results of a probe."""
 
     settings: WorkerConfig
     question: Question
@@ -32,17 +32,17 @@ class ProbeReport:
 
 @dataclass(frozen=True)
 class Level:
-    """One line of the table."""
+    """One row of the table of ranks."""
 
     rank: int
     peak_bytes: int
-    is_measured: bool  # otherwise by the line
-    examples_per_second: float  # 0: not measured
+    is_measured: bool  # otherwise predicted by the linear fit
+    examples_per_second: float  # 0 if not measured
     fits: bool
 
 
 class ProbeScreen(LiveScreen):
-    """A bar for the measurement that runs, on a terminal; a line for each that is done. Use as a context."""
+    """A context manager that shows a progress bar on a terminal, and prints one line per finished measurement."""
 
     def __init__(self) -> None:
         console = stderr_console()
@@ -58,37 +58,37 @@ class ProbeScreen(LiveScreen):
         self._waits = False
 
     def waits(self, device: str, _seconds: float) -> None:
-        """Another worker has the device, which cannot be measured beside it."""
+        """Report that the probe must wait, because it cannot measure a device that another worker is using."""
         if not self._waits:
             self._waits = True
-            self._say(f"waiting for the {device}, which another worker has; `raflora doctor` says which")
+            self._print(f"waiting for the {device}, which another worker is using; `raflora doctor` shows which one")
 
     def begun(self, attempt: Attempt) -> None:
-        """A bar that moves to and fro until the first step: the model may have to be loaded."""
+        """Show an indeterminate bar until the first step, because the model may have to be loaded."""
         if self._task is not None:
             self._progress.remove_task(self._task)
         self._task = self._progress.add_task(f"measuring {name_of(attempt)}", total=None)
 
     def moved(self, progress: ProgressMade) -> None:
-        """One step further."""
+        """Advance the progress bar."""
         if self._task is not None:
             self._progress.update(self._task, completed=progress.step, total=progress.total_steps)
 
     def measured(self, attempt: Attempt, done: DryRunDone) -> None:
-        """A line that stays."""
+        """Print a measurement's peak memory and speed."""
         speed = attempt.micro_batch / done.seconds_per_step
-        self._say(f"{name_of(attempt)}: {human_bytes(done.peak_bytes)}, {speed:.3g} examples/s")
+        self._print(f"{name_of(attempt)}: {human_bytes(done.peak_bytes)}, {speed:.3g} examples/s")
 
     def failed(self, attempt: Attempt, why: str) -> None:
-        """Likewise."""
-        self._say(f"{name_of(attempt)}: not measured: {plain(why)}")
+        """Print the reason for a failed measurement."""
+        self._print(f"{name_of(attempt)}: not measured: {plain(why)}")
 
-    def _say(self, line: str) -> None:
+    def _print(self, line: str) -> None:
         self._console.print(Text(line), soft_wrap=True)
 
 
 def name_of(attempt: Attempt) -> str:
-    """An attempt in words."""
+    """Describe an attempt, such as "rank 8, micro-batch 4, 4bit"."""
     more: list[str] = [] if attempt.quantization == "none" else [attempt.quantization]
     if attempt.gradient_checkpointing:
         more.append("gradient checkpointing")
@@ -96,7 +96,7 @@ def name_of(attempt: Attempt) -> str:
 
 
 def levels_of(found: ProbeReport) -> list[Level]:
-    """Every level at the proposed setting, measured or by the line; without a proposal what was measured first."""
+    """Return every rank at the proposed setting, measured or predicted. Without a proposal, use the first setting."""
     answer, proposal = found.answer, found.answer.proposal
     if found.probe is None or not answer.measurements:
         return []
@@ -116,7 +116,7 @@ def levels_of(found: ProbeReport) -> list[Level]:
 
 
 def as_json(found: ProbeReport) -> dict[str, object]:
-    """For machines: the file's content, and the table."""
+    """Return the content of probe.json and the table of ranks for JSON output."""
     content = found.probe.model_dump(mode="json") if found.probe is not None else {"proposal": None}
     return {
         **content,
@@ -128,14 +128,14 @@ def as_json(found: ProbeReport) -> dict[str, object]:
 
 
 def screen_of(found: ProbeReport) -> RenderableType:
-    """For people."""
+    """Render the report for the terminal."""
     parts: list[RenderableType] = []
     if found.probe is not None:
         probe = found.probe
         parts.append(
             Text(
                 f"{probe.task}, base model {probe.base_model_digest[:12]}, on {plain(probe.device)} with "
-                f"{human_bytes(probe.memory_bytes)}, of which a step may take {percent(probe.memory_share)}"
+                f"{human_bytes(probe.memory_bytes)}, of which a step may use {percent(probe.memory_share)}"
             )
         )
         parts.append(_table(found, probe))
@@ -163,30 +163,30 @@ def _table(found: ProbeReport, probe: Probe) -> Table:
 
 
 def _advice(found: ProbeReport) -> Iterator[str]:
-    """What was found, and what to do next, a sentence a line."""
+    """Yield the result and the next steps, one sentence per line."""
     proposal = found.answer.proposal
     if proposal is None:
         yield from _when_nothing_fits(found)
         return
-    deviation = f", between them off by at most {percent(proposal.line.deviation)}" if proposal.line.deviation else ""
+    deviation = f" (fit error at most {percent(proposal.line.deviation)})" if proposal.line.deviation else ""
     if _is_noise(found, proposal):
-        more = ", and what one more rank takes is below what this measurement can tell"
+        more = "; the memory per additional rank is too small to measure"
     else:
-        more = f" and {human_bytes(proposal.line.bytes_per_rank)} more for every rank{deviation}"
+        more = f" plus {human_bytes(proposal.line.bytes_per_rank)} per rank{deviation}"
     yield f"proposal: {name_of(proposal)}; {human_bytes(proposal.line.base_bytes)}{more}"
     launch = found.settings.launch
     if launch.is_group:
-        share = f"{counted(found.question.batch_size, 'example')} of a batch"
-        unknown = "; that others share it only launch.command knows" if launch.command else ""
-        yield f"measured: one process of the group on one GPU, with the whole base and {share}{unknown}"
+        share = f"{counted(found.question.batch_size, 'example')} per batch"
+        unknown = "; how launch.command splits the batch is unknown" if launch.command else ""
+        yield f"measured: one process of the group on one GPU, with the full base model and {share}{unknown}"
     for setting in _to_set(found.settings, proposal):
         yield f"set in worker.toml: {setting}"
     file = found.settings.state_dir.absolute() / FILE_NAME
-    yield f"written to {file}; a worker with rank = 0 takes rank {proposal.lora_rank} from it at its next start"
+    yield f"written to {file}; a worker with rank = 0 will use rank {proposal.lora_rank} at its next start"
 
 
 def _is_noise(found: ProbeReport, proposal: Proposal) -> bool:
-    """Whether memory grew over all measured ranks by no more than the line is off between them."""
+    """Return whether the memory growth across all measured ranks is within the error of the linear fit."""
     line = proposal.line
     ranks = [m.lora_rank for m in found.answer.measurements if setting_of(m) == setting_of(proposal)]
     grown = line.bytes_per_rank * (max(ranks) - min(ranks)) if ranks else 0
@@ -211,16 +211,16 @@ def _when_nothing_fits(found: ProbeReport) -> Iterator[str]:
     else:
         yield (
             f"nothing fits this machine: {tried}; the smallest ({name_of(smallest)}) takes "
-            f"{human_bytes(smallest.peak_bytes)}, and a step may take {human_bytes(found.probe.limit_bytes)}"
+            f"{human_bytes(smallest.peak_bytes)}, but the limit per step is {human_bytes(found.probe.limit_bytes)}"
         )
     if found.probe is None or found.probe.task != "image-classification":
         yield f"try a smaller data.max_length (now {found.settings.data.max_length})"
     if "4bit" not in question.quantizations:
-        yield f'let quantization be tried: leave model.quantization (now "{question.quantizations[0]}") out'
+        yield f'allow quantization: remove model.quantization (now "{question.quantizations[0]}")'
     elif any(f.quantization != "none" and f.reason == "model_error" for f in answer.failures):
-        yield 'make quantization possible: pip install "raflora[quantized]"'
+        yield 'install quantization support: pip install "raflora[quantized]"'
     if True not in question.checkpointings:
-        yield "let gradient checkpointing be tried: leave model.gradient_checkpointing out"
+        yield "allow gradient checkpointing: remove model.gradient_checkpointing"
     if question.levels[0] > 1:
         yield f"try smaller ranks: --levels 1,2,4 (the smallest was {question.levels[0]})"
     yield "ask the operator for fewer target_modules, or for a smaller base model"

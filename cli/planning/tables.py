@@ -1,6 +1,6 @@
-"""A plan as people read it, and as JSON: every figure beside the word that says how sure it is.
+"""Rendering of a plan as tables or JSON. Every figure is labeled as exact, measured, estimated or given.
 
-Pure: a plan in, renderables and plain values out.
+All functions are pure.
 """
 
 import math
@@ -20,18 +20,18 @@ from raflora.cli.support.output import open_table
 from raflora.common.text.formatting import human_bytes
 
 EXACT, ESTIMATED, MEASURED, GIVEN = "exact", "estimated", "measured", "given"
-_LEVELS_A_TABLE = 5  # columns of a screen of 80
-_ENDLESS = "never"
+_LEVELS_A_TABLE = 5  # rank columns that fit in 80 characters
+_ENDLESS = "infinite"
 
 
 @dataclass(frozen=True)
 class Assumed:
-    """What a plan was made of, to be told with it."""
+    """The inputs and assumptions that are reported with a plan."""
 
     question: Question
-    named: tuple[PlannedSite, ...] = ()  # of its sites, those that have a name of their own
+    named: tuple[PlannedSite, ...] = ()  # the explicitly named sites
     notes: tuple[str, ...] = ()
-    says_what_privacy_costs: bool = False  # of a budget that the sites have; else some are told that it would be much
+    says_what_privacy_costs: bool = False  # a privacy forecast is shown; otherwise a note warns about small sites
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class _Row:
 
 
 def plan_screen(plan: FederationPlan, assumed: Assumed) -> Group:
-    """Everything on one page."""
+    """Render the complete plan."""
     parts: list[RenderableType] = [_header(plan, assumed)]
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in plan.warnings]
     if assumed.named:
@@ -56,7 +56,7 @@ def plan_screen(plan: FederationPlan, assumed: Assumed) -> Group:
 
 
 def plan_json(plan: FederationPlan, assumed: Assumed) -> dict[str, Any]:
-    """The same numbers, in bytes and seconds, grouped by how sure they are; what is not known is null."""
+    """Return the plan for JSON output, in bytes and seconds and grouped by basis. Unknown values are None."""
     question = assumed.question
     rounds, traffic = question.config.rounds, plan.traffic
     return {
@@ -161,18 +161,18 @@ def _header(plan: FederationPlan, assumed: Assumed) -> Text:
 
 
 def _sites_table(sites: Sequence[PlannedSite]) -> Table:
-    """Who would be granted which rank, and why."""
+    """Render the rank that each site would be granted, and the reason."""
     table = open_table()
     table.add_column("site")
     table.add_column("rank", justify="right", no_wrap=True)
-    table.add_column("why")
+    table.add_column("reason")
     for site in sites:
         table.add_row(plain(site.name), str(site.rank), plain(site.reason))
     return table
 
 
 def _levels_table(levels: Sequence[LevelPlan], assumed: Assumed) -> Table:
-    """Quantities down, ranks across, and how sure each row is."""
+    """Render one row per quantity and one column per rank, with the basis of each row."""
     table = open_table()
     table.add_column("rank")
     for level in levels:
@@ -191,34 +191,34 @@ def _rows(assumed: Assumed) -> tuple[_Row, ...]:
     return (
         _Row("sites", lambda level: str(len(level.sites)), GIVEN),
         _Row("LoRA parameters", lambda level: _millions(level.lora_parameters), EXACT),
-        _Row("trained beside LoRA", _beside, EXACT),
-        _Row("download a round", lambda level: _size(level.download_bytes), EXACT),
-        _Row("upload a round", lambda level: _size(level.update_bytes), EXACT),
+        _Row("other trained parameters", _beside, EXACT),
+        _Row("download per round", lambda level: _size(level.download_bytes), EXACT),
+        _Row("upload per round", lambda level: _size(level.update_bytes), EXACT),
         _Row("factors, gradients, Adam", lambda level: _size(level.footprint.trained_bytes), EXACT),
         _Row("frozen directions", lambda level: _size(level.footprint.remainder_bytes), EXACT),
         _Row("base weights", lambda level: _size(level.footprint.base_bytes), base_basis),
         _Row("activations", lambda level: _size(level.footprint.activation_bytes), ESTIMATED),
-        _Row("memory, at least", lambda level: _size(level.least_bytes), ESTIMATED),
-        _Row("memory, to be fast", lambda level: _size(level.footprint.total_bytes), ESTIMATED),
-        _Row("memory as probed", lambda level: _size(level.measured_bytes), MEASURED),
-        _Row("of the device's", lambda level: _size(level.memory_bytes), MEASURED),
-        _Row("training a round", lambda level: _time(level.training_seconds), MEASURED),
-        _Row("transfers a round", lambda level: _time(level.transfer_seconds), ESTIMATED),
+        _Row("memory, minimum", lambda level: _size(level.least_bytes), ESTIMATED),
+        _Row("memory, full speed", lambda level: _size(level.footprint.total_bytes), ESTIMATED),
+        _Row("memory, probed", lambda level: _size(level.measured_bytes), MEASURED),
+        _Row("device memory", lambda level: _size(level.memory_bytes), MEASURED),
+        _Row("training per round", lambda level: _time(level.training_seconds), MEASURED),
+        _Row("transfers per round", lambda level: _time(level.transfer_seconds), ESTIMATED),
     )
 
 
 def _totals_table(plan: FederationPlan, num_rounds: int) -> Table:
     table = open_table()
-    table.add_column("through the coordinator")
-    for heading in ("a round", f"all {num_rounds}" if num_rounds > 1 else "all"):
+    table.add_column("at the coordinator")
+    for heading in ("per round", f"all {num_rounds} rounds" if num_rounds > 1 else "total"):
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("basis", no_wrap=True)
     traffic = plan.traffic
     bytes_are = EXACT if traffic.is_exact else ESTIMATED
     seconds = plan.round_seconds
     rows = (
-        ("down to the sites", _size(traffic.down_round), _size(traffic.down_total), bytes_are),
-        ("up from the sites", _size(traffic.up_round), _size(traffic.up_total), bytes_are),
+        ("sent to the sites", _size(traffic.down_round), _size(traffic.down_total), bytes_are),
+        ("received from the sites", _size(traffic.up_round), _size(traffic.up_total), bytes_are),
         ("aggregation", _time(plan.aggregation_seconds), _time(plan.aggregation_seconds * num_rounds), ESTIMATED),
         ("round time", _time(seconds), _time(seconds * num_rounds), ESTIMATED),
     )
@@ -228,9 +228,9 @@ def _totals_table(plan: FederationPlan, num_rounds: int) -> Table:
 
 
 def _collapse_table(partitions: Sequence[PlannedPartition]) -> Table:
-    """What is left of a partition's energy after a round without news, by method."""
+    """Render, by method, the share of each partition's energy that survives a round without new signal."""
     table = open_table()
-    for heading in ("ranks", "sites", "of examples", "FlexLoRA keeps", "halves every", "raFLoRA keeps"):
+    for heading in ("ranks", "sites", "data share", "FlexLoRA keeps", "half-life", "raFLoRA keeps"):
         table.add_column(heading, justify="right", no_wrap=True)
     for partition in partitions:
         table.add_row(
@@ -251,43 +251,41 @@ def _notes(plan: FederationPlan, assumed: Assumed) -> list[str]:
     tokens = question.base.tokens or setting.tokens
     notes = [
         *assumed.notes,
-        f"A worker takes as many examples of {tokens} tokens at once as fit: at least one, "
-        f"and {setting.micro_batch} are fast. The base is in {setting.dtype}{quantized}{checkpointing}, and "
-        f"{_size(FRAMEWORK_BYTES)} are counted for CUDA and the libraries. "
+        f"Memory: a worker processes as many examples of {tokens} tokens at once as fit, from 1 (minimum) "
+        f"to {setting.micro_batch} (full speed). The base model is in {setting.dtype}{quantized}{checkpointing}, and "
+        f"{_size(FRAMEWORK_BYTES)} is included for CUDA and the libraries. "
         "Activations may be off by a factor of two; `raflora probe` measures them.",
         f"Transfers: {question.links.site_mbit:g} Mbit/s at every site, {question.links.coordinator_mbit:g} at the "
-        "coordinator, shared by the cohort. The round time leaves out evaluation and loading the model.",
+        "coordinator, shared by the cohort. The round time excludes evaluation and model loading.",
     ]
     if not question.base.parameters:
-        notes.append(
-            "The base model's size is not known: write adapter.spec anew with `raflora spec`, or give --model."
-        )
+        notes.append("The base model's size is unknown: regenerate adapter.spec with `raflora spec`, or pass --model.")
     small = small_sites(question.sites)
     if small and not assumed.says_what_privacy_costs:
         notes.append(
-            f"{named(small)}: fewer than {FEWEST_RECORDS:,} records; under differential privacy the "
-            "noise would hide much of what they could teach; --epsilon 8 says how much."
+            f"{named(small)}: fewer than {FEWEST_RECORDS:,} records. With differential privacy, noise would hide "
+            "much of their contribution; pass --epsilon 8 for an estimate."
         )
     guessed = sum(not site.profile.examples_per_second for site in question.sites)
     if plan.round_seconds and guessed:
-        notes.append(f"{counted(guessed, 'site')} not probed: taken to be as fast as the slowest of the same rank.")
+        notes.append(f"{counted(guessed, 'site')} not probed: assumed to match the slowest site of the same rank.")
     slow = [level.rank for level in plan.levels if not level.training_seconds]
     if slow:
         notes.append(
-            f"How long training takes at rank {', '.join(map(str, slow))} is not known, so the round time is not: give "
+            f"The round time is unknown because the training time at rank {', '.join(map(str, slow))} is unknown: pass "
             f"{' and '.join(_missing_for_time(question, slow))}."
         )
     return notes
 
 
 def _missing_for_time(question: Question, ranks: Sequence[int]) -> list[str]:
-    """What nobody has told yet of the sites of these ranks, and their time of training depends on."""
+    """Return the options that are still needed to compute the training time of these ranks."""
     sites = [site for site in question.sites if site.rank in ranks]
     missing = []
     if not all(site.profile.examples_per_second for site in sites):
-        missing.append("--probe with what `raflora probe` wrote there")
+        missing.append("--probe with the sites' `raflora probe` results")
     if not question.config.training.local_steps and not all(site.knows_examples for site in sites):
-        missing.append("their examples with --examples or --site NAME=RANK:EXAMPLES")
+        missing.append("their number of examples with --examples or --site NAME=RANK:EXAMPLES")
     return missing
 
 
