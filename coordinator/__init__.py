@@ -1,1 +1,1 @@
-"""The coordinator: rank profiles, rounds, aggregation; no torch."""
+"""The coordinator: rank profiles, rounds and aggregation. This package does not import torch."""

@@ -1,4 +1,8 @@
-"""What the operator decides: `raflora coordinator --config federation.toml`."""
+"""The coordinator's settings, as read by `raflora coordinator --config federation.toml`.
+
+The field docstrings are the source of the settings reference. This module also lists the options of PEFT's `LoraConfig`
+that `[adapter]` rejects, each with the reason or the equivalent setting.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -18,255 +22,225 @@ from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.federation.state import RankPolicy
 from raflora.coordinator.tasks import Task, metric_by_loss, refusal_of_labels
 
-WHY_REFUSED: Mapping[str, str] = {
-    "r": "every client trains at its own rank: write global_rank for the adapter, [ranks] for who trains at which",
-    "lora_dropout": "it belongs to training: write lora_dropout under [training]",
-    "use_rslora": 'write scaling = "alpha_over_sqrt_rank" and lora_alpha: that is rsLoRA',
-    "use_dora": "DoRA divides by the norm of base plus update and learns a magnitude beside it, so an update is no "
-    "longer a product of factors whose rank partitions can be averaged; leave it out",
-    "bias": "only LoRA's factors and modules_to_save are aggregated, and they train no bias of an adapted layer; leave "
-    "it out, or name a whole module in modules_to_save",
-    "rank_pattern": "a client has one rank for all its layers, because the rank partitions are the same in every "
-    "layer; write [ranks] for the clients' ranks and target_modules for the layers",
-    "alpha_pattern": "all layers share one scaling, by which updates of unequal rank are compared; write scaling and "
-    "lora_alpha",
-    "layers_to_transform": 'write the layers as patterns: target_modules = ["layers.1?.self_attn.q_proj"]',
-    "layers_pattern": 'write the layers as patterns: target_modules = ["layers.1?.self_attn.q_proj"]',
-    "exclude_modules": "write in target_modules what is adapted; patterns with * and ? say it shortly",
-    "target_parameters": "only linear layers are adapted: a tensor of many matrices has no one pair of factors; "
-    "name linear layers in target_modules",
-    "init_lora_weights": "the coordinator makes the first adapter from rounds.seed, lora_A random, lora_B zero; other "
-    "starts (PiSSA, OLoRA, LoftQ, ...) change the base model, which every client keeps as it is; leave it out",
-}
 Rank = Annotated[int, Field(ge=1, le=4096)]
 Share = Annotated[float, Field(gt=0, le=1)]
 MAX_CERTIFICATE_DAYS = 398.0
 
+WHY_REFUSED: Mapping[str, str] = {
+    "r": "each client trains at its own rank: set global_rank for the global adapter and [ranks] for the clients",
+    "lora_dropout": "this is a training setting: set lora_dropout under [training]",
+    "use_rslora": 'for rsLoRA, set scaling = "alpha_over_sqrt_rank" and lora_alpha',
+    "use_dora": "DoRA divides by the norm of base weight plus update and learns a separate magnitude, so an update is "
+    "not a product of factors whose rank partitions can be averaged; remove this option",
+    "bias": "only the LoRA factors and modules_to_save are aggregated, so the biases of adapted layers are not "
+    "trained; remove this option, or list a whole module in modules_to_save",
+    "rank_pattern": "a client has one rank for all layers, because the rank partitions are the same in every "
+    "layer; set [ranks] for the clients' ranks and target_modules for the layers",
+    "alpha_pattern": "all layers share one scaling, which makes updates of different ranks comparable; set scaling and "
+    "lora_alpha",
+    "layers_to_transform": 'select layers with patterns: target_modules = ["layers.1?.self_attn.q_proj"]',
+    "layers_pattern": 'select layers with patterns: target_modules = ["layers.1?.self_attn.q_proj"]',
+    "exclude_modules": "list the layers to adapt in target_modules, which accepts the wildcards * and ?",
+    "target_parameters": "only linear layers are adapted, since a tensor of several matrices has no single pair of "
+    "factors; list linear layers in target_modules",
+    "init_lora_weights": "the coordinator initializes the adapter from rounds.seed (lora_A random, lora_B zero); other "
+    "initializations (PiSSA, OLoRA, LoftQ, ...) modify the base model, which must stay unchanged; remove this option",
+}
+
 
 def refusal_of(keys: Iterable[str]) -> str:
-    """A sentence for each key that is such an option; empty if none is."""
+    """Return an explanation for each key that is an unsupported `LoraConfig` option, or an empty string."""
     return "; ".join(f"{key}: {WHY_REFUSED[key]}" for key in keys if key in WHY_REFUSED)
 
 
-class OrganisationLimits(Section):
-    """One line of the table of limits; the first that matches an organisation replaces the general ones it sets."""
-
-    organisation: str = Field(min_length=1, max_length=200)
-    """Its name; * and ? stand for anything. Without certificates every client is its own organisation."""
-    max_examples: int | None = Field(default=None, ge=1)
-    """See [limits]."""
-    max_uploads: int | None = Field(default=None, ge=1)
-    """See [limits]."""
-    upload_bytes_per_day: int | None = Field(default=None, ge=1)
-    """See [limits]."""
-
-
-class LimitsConfig(Section):
-    """What the coordinator takes from others; may change with a restart. Unset: no bound beyond those of the code."""
-
-    max_examples: int | None = Field(default=None, ge=1)
-    """num_examples that one client may claim for an update: its weight."""
-    max_partition_norm: float | None = Field(default=None, gt=0)
-    """Frobenius norm of an update within one rank partition, over all layers; a larger one is refused."""
-    max_uploads: int = Field(default=4, ge=1)
-    """Open uploads of one organisation at one time."""
-    upload_bytes_per_day: int | None = Field(default=None, ge=1)
-    """Bytes of updates that one organisation may announce in 24 hours of the federation's clock."""
-    changes: int = Field(default=60, ge=10)
-    """Journal entries that one client may cause at once beside its updates, as by failing; then one in 10 s."""
-    disk_bytes: int | None = Field(default=None, ge=1)
-    """The largest state folder; no upload begins that would make it larger."""
-    min_free_bytes: int = Field(default=64 << 20, ge=0)
-    """Kept free on the state folder's disk for the journal and the next adapter; uploads must leave it."""
-    inspection_seconds: float = Field(default=120.0, gt=0)
-    """The process that examines an upload is ended after so long."""
-    inspection_memory_bytes: int = Field(default=2 << 30, ge=256 << 20)
-    """The most memory that it can have."""
-    adapter_bytes: int = Field(default=2 << 30, ge=1)
-    """The largest global adapter, if the first worker decides on its layers; adapter.spec is not bound by it."""
-    organisations: tuple[OrganisationLimits, ...] = ()
-    """Other limits for some: [[limits.organisations]]."""
-
-    @model_validator(mode="after")
-    def _every_line_can_be_meant(self) -> "LimitsConfig":
-        names = [row.organisation for row in self.organisations]
-        for place, (name, row) in enumerate(zip(names, self.organisations, strict=True)):
-            if not name.isprintable() or name != name.strip() or "[" in name:
-                raise ValueError(f"organisations: {name!r} is no pattern; only * and ? stand for anything")
-            earlier = next((other for other in names[:place] if fnmatchcase(name, other)), None)
-            if earlier is not None:
-                raise ValueError(f"organisations: {name!r} never counts, because {earlier!r} stands before it")
-            if row.model_fields_set <= {"organisation"}:
-                raise ValueError(f"organisations: {name!r} sets no limit")
-        return self
-
-
 class TlsConfig(Section):
-    """Files in PEM form."""
+    """TLS with certificates from your own certificate authority (CA). All files are in PEM format."""
 
     certificate_file: Path
-    """The coordinator's certificate."""
+    """Path to the coordinator's TLS certificate."""
     key_file: Path
-    """Its key."""
+    """Path to the private key of the coordinator's TLS certificate."""
     ca_file: Path | None = None
-    """If set, every client must show a certificate of this authority."""
+    """Path to the CA certificate for mutual TLS: every client must present a certificate issued by this CA. Unset:
+    clients are not authenticated."""
 
 
 class IdentityConfig(Section):
-    """Certificates that the coordinator issues itself; `raflora init` makes the folder."""
+    """Mutual TLS with the federation's built-in certificate authority (CA), which `raflora init` creates."""
 
     folder: Path
-    """The federation's own authority: its key, its sites, its join tokens. Nobody else may read it."""
+    """Folder with the CA's private key, the registered sites and their join tokens. Only its owner may have access."""
     names: tuple[str, ...] = ("localhost", "127.0.0.1")
-    """Host names and addresses by which workers reach the coordinator; they stand in its certificate."""
+    """Host names and IP addresses at which workers reach the coordinator. They are listed in its TLS certificate."""
     certificate_days: float = Field(default=30.0, gt=0, le=MAX_CERTIFICATE_DAYS)
-    """How long a certificate is good; workers renew theirs when a third of it is left."""
+    """Validity period of issued certificates, in days. Workers renew theirs when a third of the period remains."""
 
 
 class ServerConfig(Section):
-    """Where the coordinator listens; the only port that anybody must open."""
+    """The coordinator's gRPC server. Its port is the only one that a federation needs open. Without
+    `[server.identity]` or `[server.tls]`, it serves without TLS, on a loopback address unless `insecure` is set."""
 
     listen: str = "127.0.0.1:7070"
-    """HOST:PORT; port 0 takes a free one."""
+    """Address to listen on, as `HOST:PORT`. Port 0 selects a free port."""
     insecure: bool = False
-    """Speak in the clear on an address that others can reach (a private network, a tunnel)."""
+    """Allow connections without TLS or client certificates on an address that other machines can reach. Use this only
+    in a private network or behind a tunnel."""
     identity: IdentityConfig | None = None
-    """Mutual TLS with certificates of the federation's own authority: `raflora init` sets it up."""
+    """Mutual TLS with the federation's built-in certificate authority, as set up by `raflora init`."""
     tls: TlsConfig | None = None
-    """Mutual TLS with certificates of an authority of yours. Unset, and no identity, on loopback: in the clear."""
+    """Mutual TLS with your own certificate authority. If neither `tls` nor `identity` is set, the coordinator serves a
+    loopback address without TLS."""
     reflection: bool = True
-    """Let generic gRPC clients list and describe the services."""
+    """Enable gRPC server reflection, so that generic gRPC clients can list and describe the services."""
     max_uploads: int = Field(default=64, ge=1, le=10_000)
-    """Open uploads at one time; more are told to come back."""
+    """Maximum number of concurrent uploads from all clients together. Further uploads are asked to retry later."""
 
 
 class BaseModelConfig(Section):
-    """The frozen model; it never passes through the coordinator."""
+    """The frozen base model and the task. The base model's weights never pass through the coordinator."""
 
     base_model: str
-    """Its name for people: a hub id, or what the folder is called."""
+    """Display name of the base model: a Hugging Face Hub ID, or the name of its folder."""
     base_model_digest: str = Field(default="", pattern="^([0-9a-f]{64})?$")
-    """What `raflora spec` prints; empty: the first worker's, and all others must match it."""
+    """Digest of the base model's weights, as printed by `raflora spec`. Every worker's weights must match it. Empty:
+    the digest is taken from `adapter.spec`, or else from the first worker to join."""
     task: Task
-    """What is trained; custom: by each site's own code (docs/python.md)."""
+    """Type of task to train. With `custom`, each site runs a custom training script (see `raflora docs python`)."""
     labels: tuple[str, ...] = ()
-    """The classes' names, in the order of their numbers; a language model has none."""
+    """Class names, in the order of their label IDs. Leave this empty for a language model."""
 
     @model_validator(mode="after")
-    def _labels_fit_the_task(self) -> "BaseModelConfig":
+    def _validate_labels(self) -> "BaseModelConfig":
         if refused := refusal_of_labels(self.task, self.labels):
             raise ValueError(refused)
         return self
 
 
 class AdapterConfig(Section):
-    """Which layers are adapted, and how LoRA is scaled."""
+    """The LoRA adapter: target layers, rank, scaling and transfer format."""
 
     target_modules: tuple[str, ...] = Field(min_length=1)
-    """Names or name endings; * and ? stand for anything; ["all-linear"] for every linear layer but the head."""
+    """Layers to apply LoRA to, by full name or name suffix; `*` and `?` are wildcards. `["all-linear"]` selects every
+    linear layer except the head."""
     modules_to_save: tuple[str, ...] = ()
-    """Modules trained whole beside LoRA (a new classification head); averaged by num_examples."""
+    """Modules that are fully trained in addition to LoRA, such as a new classification head. They are averaged,
+    weighted by each client's number of examples. Empty: only LoRA is trained."""
     global_rank: Rank
-    """The global adapter's rank, the largest that anybody trains; with a core also the size of its matrices."""
+    """LoRA rank of the global adapter, and the highest rank that any client trains. If core matrices are trained, this
+    is also their size."""
     scaling: Literal["constant", "alpha_over_rank", "alpha_over_sqrt_rank"] = "constant"
-    """The factor before lora_B lora_A: lora_alpha for everybody alike, lora_alpha / rank, or rsLoRA's."""
+    """LoRA scaling factor applied to `lora_B @ lora_A`. `constant`: `lora_alpha` at every rank. `alpha_over_rank`:
+    `lora_alpha / rank`. `alpha_over_sqrt_rank`: `lora_alpha / sqrt(rank)`, as in rsLoRA."""
     lora_alpha: float = Field(default=1.0, gt=0)
-    """See scaling."""
+    """LoRA alpha, from which `adapter.scaling` computes the scaling factor."""
     wire_dtype: WireDtype = WireDtype.FLOAT32
-    """How factors travel; bfloat16 halves the bytes and costs about 1e-3 in the product."""
+    """Data type (precision) in which LoRA factors are uploaded and downloaded. `bfloat16` halves the network traffic
+    and adds an error of about 1e-3 to the product of the factors."""
     download: Literal["slice", "whole"] = "slice"
-    """slice: a client gets what it trains; whole: also the rest of the adapter, frozen and coarse."""
+    """How much of the global adapter a client downloads. `slice`: only the rank slice that it trains. `whole`: the full
+    adapter, with the ranks above its slice frozen and quantized."""
     core: bool = False
-    """With download "whole": every site also trains a small matrix between all directions, whatever its rank."""
+    """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
+    adapter. Requires `download = "whole"`."""
     spec: Path | None = None
-    """What `raflora spec` wrote; unset: the first worker to join decides."""
+    """Path to the file written by `raflora spec`, which fixes the adapted layers and their shapes. Unset: the first
+    worker to join determines them."""
 
     @property
     def gives_whole_adapter(self) -> bool:
-        """Whether every site has all directions, also those that it does not train."""
+        """Whether every site downloads the full adapter, including the directions that it does not train."""
         return self.download == "whole"
 
     @model_validator(mode="before")
     @classmethod
-    def _no_option_of_peft_is_lost_in_silence(cls, content: Any) -> Any:
+    def _reject_unsupported_peft_options(cls, content: Any) -> Any:
         if refused := refusal_of(content if isinstance(content, dict) else ()):
             raise ValueError(refused)
         return content
 
     @field_validator("target_modules", "modules_to_save")
     @classmethod
-    def _layers_are_names_or_patterns(cls, layers: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    def _validate_layer_names(cls, layers: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         wild = "*?" if info.field_name == "target_modules" else ""
         for layer in layers:
             if not re.fullmatch(rf"[A-Za-z0-9_.{wild}-]+", layer):
-                said = "; * and ? stand for anything, and there is no other pattern" if wild else ", not a pattern"
-                raise ValueError(f"{layer!r}: a layer's name, or the end of one, is expected{said}")
+                hint = "; the only wildcards are * and ?" if wild else ", not a pattern"
+                raise ValueError(f"{layer!r}: expected a layer name or name suffix{hint}")
         return layers
 
 
 class RoundsConfig(Section):
-    """When rounds open and close."""
+    """Round scheduling: the number of rounds, client sampling, quorum, timeouts and retries."""
 
     num_rounds: int = Field(ge=1, le=100_000)
-    """The federation ends after so many; started again with more, a finished one goes on."""
+    """Number of training rounds. To continue a finished federation, restart the coordinator with a larger value."""
     min_clients: int = Field(default=2, ge=1)
-    """No round opens with fewer active clients."""
+    """Minimum number of active clients required to open a round."""
     fraction: Share = 1.0
-    """The share of the active clients that a round invites; never fewer than min_clients."""
+    """Client sampling: the fraction of active clients selected for each round, but never fewer than `min_clients`.
+    With 1.0, all active clients take part."""
     quorum: float = Field(default=1.0, gt=0)
-    """Updates that a round needs: up to 1 a share of the clients that it invited, above 1 a count. Who is shut out is
-    no longer invited, so with a share even one update may do."""
+    """Updates required to close a round. A value up to 1 is a fraction of the selected clients (1.0: all of them), and
+    a value above 1 is a count. Evicted and revoked clients leave the selection, so with a fraction a single update can
+    be enough."""
     round_deadline_seconds: float = Field(default=3600.0, gt=0)
-    """After it a round closes with its quorum; without one it is extended once, then opened anew."""
+    """Round timeout in seconds. At the deadline, a round that has its quorum closes without waiting for stragglers. A
+    round without a quorum is extended once and then restarted."""
     rejoin_seconds: float = Field(default=120.0, ge=0)
-    """After a standstill or a pause a round waits so long for who took part in the last one; 0: not at all."""
+    """After a stall or a pause, the time in seconds that the next round waits for the previous round's clients to
+    reconnect. 0: do not wait."""
     lease_ttl_seconds: float = Field(default=90.0, ge=1)
-    """A worker silent for so long counts as lost until it is heard again."""
+    """Heartbeat timeout in seconds. A worker that is silent for this long counts as lost until it reconnects."""
     evaluate_every: int = Field(default=1, ge=0)
-    """Rounds between evaluations of the global adapter by all clients; the last round always, 0 never."""
+    """Evaluation interval in rounds: how often all clients evaluate the global adapter. The last round is evaluated as
+    well. 0 disables evaluation."""
     max_failures: int = Field(default=2, ge=1)
-    """After so many failures of a client a round goes on without it."""
+    """Number of times that a client may fail its task in one round before the round continues without it."""
     max_attempts: int = Field(default=3, ge=1)
-    """After so many attempts at a round the federation pauses and says why."""
+    """Number of failed attempts at one round after which the federation pauses and reports the reason."""
     max_clients: int = Field(default=10_000, ge=1, le=1_000_000)
-    """Clients that may ever join."""
+    """Maximum number of distinct clients that may join over the lifetime of the federation."""
     seed: int = Field(default=0, ge=0, lt=1 << 63)
-    """Everything random derives from it."""
+    """Random seed for the adapter's initialization, client sampling and local training."""
 
 
 class RankRule(Section):
-    """One line of the rank table."""
+    """An entry of `ranks.table` that assigns a LoRA rank to matching clients."""
 
     client: str
-    """A client id; * and ? stand for anything."""
+    """Client ID to match; `*` and `?` are wildcards."""
     rank: Rank
-    """What it is granted."""
+    """LoRA rank assigned to matching clients."""
 
 
 _LEVELLED = (RankPolicy.CYCLE, RankPolicy.HARDWARE)
-MAX_RANK_LEVELS = 64  # workers take no more
+MAX_RANK_LEVELS = 64  # the most that workers accept
 
 
 class RanksConfig(Section):
-    """Who trains at which rank; never above what a client declares or the global rank."""
+    """Assignment of LoRA ranks to clients. A client's rank never exceeds the maximum that it declares, nor the global
+    rank."""
 
     policy: RankPolicy = RankPolicy.DECLARED
-    """declared: the client's own; table: first matching rule; cycle: levels in turn; hardware: by measured memory."""
+    """How each client's LoRA rank is chosen. `declared`: the maximum rank that the client declares. `table`: the first
+    matching entry of `ranks.table`. `cycle`: the `ranks.levels` round-robin, in the order of joining. `hardware`: the
+    highest of `ranks.levels` that fits the client's measured memory."""
     table: tuple[RankRule, ...] = ()
-    """For the policy table; who matches nothing gets what it declares."""
+    """Ranks by client ID pattern, for the `table` policy. A client that matches no entry gets its declared rank."""
     levels: tuple[Rank, ...] = ()
-    """For the policies cycle and hardware."""
+    """LoRA ranks that the `cycle` and `hardware` policies choose from, for example `[2, 4, 8]`. Leave this empty for
+    the other policies."""
     memory_share: Share = 0.9
-    """hardware: the share of a client's memory that a training step may take."""
+    """Fraction of a client's device (GPU) memory that a training step may use, for the `hardware` policy."""
 
     @model_validator(mode="after")
-    def _policy_has_its_data(self) -> "RanksConfig":
+    def _validate_policy(self) -> "RanksConfig":
         if self.policy is RankPolicy.TABLE and not self.table:
             raise ValueError("policy 'table' needs at least one [[ranks.table]] entry")
         if self.policy in _LEVELLED and not self.levels:
             raise ValueError(f"policy '{self.policy.value}' needs levels, for example [2, 4, 8]")
         if len(set(self.levels)) > MAX_RANK_LEVELS:
-            raise ValueError(f"{len(set(self.levels))} different levels; at most {MAX_RANK_LEVELS} are told to workers")
+            raise ValueError(f"{len(set(self.levels))} different levels; workers accept at most {MAX_RANK_LEVELS}")
         if self.table and self.policy is not RankPolicy.TABLE:
             raise ValueError(f"a table is for policy 'table', but the policy is '{self.policy.value}'")
         if self.levels and self.policy not in _LEVELLED:
@@ -275,28 +249,35 @@ class RanksConfig(Section):
 
 
 class MethodConfig(Section):
-    """An aggregation method and its settings; a setting of another method is refused."""
+    """An aggregation method and its options. Options that belong to another method are rejected."""
 
     method: str = "raflora"
-    """raflora, or a rival to compare it with: docs/method.md lists them."""
+    """Aggregation method: `raflora`, or a baseline such as `flexlora` or `fedit`. `raflora docs method` lists them
+    all."""
     shrinkage: Shrinkage = "weight-floor"
-    """raflora: how far a rank index moves towards its owners' mean; the default with weight_floor 0 is the paper."""
+    """Shrinkage rule of raFLoRA: how far each rank index moves toward the mean of the clients that train it. The
+    default, with `weight_floor = 0`, is the paper's rule without shrinkage."""
     weight_floor: float = Field(default=0.0, ge=0, le=1)
-    """raflora's tau: bounds what a lone owner of a rank partition can do; 0 is the paper."""
+    """Threshold tau of raFLoRA's `weight-floor` shrinkage. A rank partition whose clients hold less than this fraction
+    of the examples moves proportionally less, which bounds the influence of a single client. 0: the paper's rule."""
     kappa: float = Field(default=1.0, ge=0)
-    """raflora with shrinkage effective-owners: n_eff / (n_eff + kappa)."""
+    """Strength of raFLoRA's `effective-owners` shrinkage. A rank index moves by the factor `n_eff / (n_eff + kappa)`,
+    where `n_eff` is the effective number of clients that train it."""
     energy_threshold: float = Field(default=0.99, gt=0, le=1)
-    """florist: the share of the energy that its one rank for everybody keeps."""
+    """For the `florist` method: the fraction of the energy (sum of squared singular values) kept when the aggregate is
+    truncated to one rank for all clients."""
     prune_share: float = Field(default=0.0, ge=0, lt=1)
-    """hetlora: the share of its rank that a client may shrink to; 0: clients keep their ranks."""
+    """For the `hetlora` method: the fraction of its rank that a client may prune down to. 0 disables rank pruning."""
     prune_penalty: float = Field(default=0.0, ge=0)
-    """hetlora: weight of the loss term on the directions that pruning would cut off."""
+    """For the `hetlora` method: the weight of the regularization term on the directions that pruning would remove. 0
+    disables the term."""
     max_change: float | None = Field(default=None, gt=1)
-    """An update that changes more than so many times what is usual is clipped to the usual; unset: none is."""
+    """Update clipping threshold. An update that changes the adapter by more than this multiple of the round's median
+    change is scaled down to the median. Unset: no clipping."""
 
     @property
     def options(self) -> MethodOptions:
-        """For the aggregation."""
+        """These settings as options for the aggregation."""
         return MethodOptions(
             name=self.method,
             shrinkage=self.shrinkage,
@@ -309,66 +290,74 @@ class MethodConfig(Section):
 
 
 class AggregationConfig(MethodConfig):
-    """How updates become the next adapter."""
+    """Aggregation of the clients' updates into the next global adapter."""
 
     masked: bool = False
-    """The coordinator learns sums of updates alone; for raflora-factors or core, and three organisations or more."""
+    """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
+    Requires the method `raflora-factors` or `core`, and at least three organizations."""
     min_organisations: int = Field(default=MIN_ORGANISATIONS, ge=MIN_ORGANISATIONS, le=1000)
-    """masked: the fewest in any sum; ranks that fewer have trained stay as they are."""
+    """With secure aggregation, the minimum number of organizations in any sum. Ranks trained by fewer organizations
+    stay unchanged."""
 
     processes: int = Field(default=0, ge=0, le=256)
-    """Modules merged at one time, a process each; 0: in up to four threads of the coordinator."""
+    """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""
 
 
 class TrainingConfig(Section):
-    """What every client is told to do in a round."""
+    """Hyperparameters of the local training that every client runs in each round."""
 
     learning_rate: float = Field(gt=0, le=10)
-    """In the first round."""
+    """Learning rate in the first round. Later rounds follow the schedule in `decay`."""
     decay: Literal["linear", "cosine", "constant"] = "linear"
-    """Over the rounds; within a round the rate is constant."""
+    """Learning rate schedule across rounds. The learning rate does not decay within a round."""
     final_fraction: float = Field(default=0.1, gt=0, le=1)
-    """The share of the learning rate that is left in the last round."""
+    """Learning rate of the last round as a fraction of `learning_rate`, for the `linear` and `cosine` schedules."""
     local_steps: int = Field(default=0, ge=0)
-    """Optimizer steps a round; 0: local_epochs."""
+    """Number of local optimizer steps per round. 0: train for `local_epochs` instead."""
     local_epochs: float = Field(default=1.0, gt=0)
-    """Passes over the local data a round."""
+    """Number of epochs over the local data per round. Used when `local_steps` is 0."""
     batch_size: int = Field(default=16, ge=1)
-    """Examples a step."""
+    """Batch size: the number of examples per optimizer step."""
     weight_decay: float = Field(default=0.0, ge=0)
-    """AdamW's."""
+    """Weight decay of the AdamW optimizer. 0 disables weight decay."""
     max_grad_norm: float = Field(default=1.0, gt=0)
-    """Gradients are clipped to it."""
+    """Maximum gradient norm, for gradient clipping."""
     warmup_steps: int = Field(default=0, ge=0, le=1_000_000)
-    """Of every round; the optimizer starts anew in each."""
+    """Number of learning rate warmup steps at the start of every round, since each round resets the optimizer. 0: no
+    warmup."""
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
-    """On the input of lora_A, while training."""
+    """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
 
 
 class EvaluationConfig(Section):
-    """How adapters are evaluated, which one is the best, and when to stop; may change with a restart."""
+    """Evaluation, selection of the best checkpoint, and early stopping. These can be changed with a restart."""
 
     method: Literal["loss", "generation", "choice"] = "loss"
-    """loss: and accuracy, if there are classes; generation: exact match; choice: the likeliest of some answers."""
+    """Evaluation method. `loss`: the loss, and the accuracy if the task has classes. `generation`: exact match of
+    generated answers. `choice`: multiple choice, by the most likely of the given answers."""
     max_new_tokens: int = Field(default=256, ge=1, le=32_768)
-    """generation: the longest answer."""
+    """Maximum number of tokens generated per answer, for the `generation` method."""
     match: Literal["exact", "last-number"] = "last-number"
-    """generation: when an answer is right; last-number: as in GSM8K, "#### 42"."""
+    """How the `generation` method compares an answer with the reference. `exact`: the texts must be equal except for
+    whitespace. `last-number`: the numbers after `####`, or else the last numbers, must be equal, as in GSM8K."""
     max_examples: int = Field(default=0, ge=0)
-    """Test examples that a site evaluates; 0: all."""
+    """Maximum number of test examples that each site evaluates. 0: all of them."""
     metric: str = Field(default="", pattern=r"^([a-z][a-z0-9_]{0,62})?$")
-    """What the best adapter is best in; unset: accuracy, exact_match, f1 or eval_loss, as task and method have it."""
+    """Metric that selects the best checkpoint and drives early stopping. Empty: `accuracy`, `exact_match`, `f1` or
+    `eval_loss`, depending on the task and the evaluation method."""
     goal: Literal["auto", "maximize", "minimize"] = "auto"
-    """auto: a loss is minimized, anything else maximized."""
+    """Whether to maximize or minimize the metric. `auto` minimizes a metric whose name ends in `loss` and maximizes
+    any other."""
     source: Literal["federated", "central"] = "federated"
-    """Whose metric counts: the clients' own data, weighted by examples, or the evaluators'."""
+    """Which evaluation selects the best checkpoint. `federated`: the training clients' results on their own data,
+    weighted by the number of examples. `central`: the results of the evaluators (workers that only evaluate)."""
     patience: int = Field(default=0, ge=0)
-    """End after so many evaluations without an improvement; 0: never."""
+    """Early stopping patience: stop after this many evaluations without an improvement. 0 disables early stopping."""
     min_delta: float = Field(default=0.0, ge=0)
-    """What is not better by more than this is no improvement."""
+    """Margin by which the metric must beat its best value to count as an improvement. 0: any improvement counts."""
 
     def metric_of(self, task: str) -> str:
-        """The metric that counts."""
+        """Return the name of the metric that selects the best adapter."""
         if self.metric:
             return self.metric
         if self.method == "loss":
@@ -376,38 +365,106 @@ class EvaluationConfig(Section):
         return "exact_match" if self.method == "generation" else "accuracy"
 
     def is_larger_better(self, task: str) -> bool:
-        """Whether more of the metric is better."""
+        """Return whether higher values of the metric are better."""
         if self.goal == "auto":
             return not self.metric_of(task).endswith("loss")
         return self.goal == "maximize"
 
 
+class OrganisationLimits(Section):
+    """Limits for specific organizations. The first matching entry overrides the general limits that it sets."""
+
+    organisation: str = Field(min_length=1, max_length=200)
+    """Name of the organization; `*` and `?` are wildcards. Without certificates, each client is its own
+    organization."""
+    max_examples: int | None = Field(default=None, ge=1)
+    """Maximum number of examples that a client of this organization may report. Unset: `limits.max_examples`
+    applies."""
+    max_uploads: int | None = Field(default=None, ge=1)
+    """Maximum number of concurrent uploads from this organization. Unset: `limits.max_uploads` applies."""
+    upload_bytes_per_day: int | None = Field(default=None, ge=1)
+    """Daily upload quota of this organization, in bytes. Unset: `limits.upload_bytes_per_day` applies."""
+
+
+class LimitsConfig(Section):
+    """Quotas and resource limits for clients and uploads. They can be changed with a restart. Where a limit is unset,
+    only the built-in bounds apply."""
+
+    max_examples: int | None = Field(default=None, ge=1)
+    """Maximum number of examples (`num_examples`) that a client may report, which caps the aggregation weight of its
+    update. Unset: no limit."""
+    max_partition_norm: float | None = Field(default=None, gt=0)
+    """Maximum Frobenius norm of an update within one rank partition, over all layers. Larger updates are rejected.
+    Unset: no limit."""
+    max_uploads: int = Field(default=4, ge=1)
+    """Maximum number of concurrent uploads per organization."""
+    upload_bytes_per_day: int | None = Field(default=None, ge=1)
+    """Upload quota per organization: the bytes of updates that it may announce within 24 hours of coordinator running
+    time. Unset: no quota."""
+    changes: int = Field(default=60, ge=10)
+    """Rate limit per client: the burst of journal entries that it may cause apart from its updates, for example by
+    failing tasks. After the burst, one entry is allowed every 10 seconds."""
+    disk_bytes: int | None = Field(default=None, ge=1)
+    """Disk quota of the state folder, in bytes. An upload that would exceed it is rejected. Unset: no quota."""
+    min_free_bytes: int = Field(default=64 << 20, ge=0)
+    """Free disk space, in bytes, that uploads must leave on the state folder's disk for the journal and the next
+    adapter."""
+    inspection_seconds: float = Field(default=120.0, gt=0)
+    """Timeout, in seconds, of the subprocess that validates an upload."""
+    inspection_memory_bytes: int = Field(default=2 << 30, ge=256 << 20)
+    """Memory limit, in bytes, of the subprocess that validates an upload."""
+    adapter_bytes: int = Field(default=2 << 30, ge=1)
+    """Maximum size of the global adapter, in bytes, when the first worker determines the adapted layers. It does not
+    apply if `adapter.spec` is set."""
+    organisations: tuple[OrganisationLimits, ...] = ()
+    """Per-organization overrides of these limits, written as `[[limits.organisations]]`. Empty: the same limits apply
+    to all organizations."""
+
+    @model_validator(mode="after")
+    def _validate_organisations(self) -> "LimitsConfig":
+        names = [row.organisation for row in self.organisations]
+        for index, (name, row) in enumerate(zip(names, self.organisations, strict=True)):
+            if not name.isprintable() or name != name.strip() or "[" in name:
+                raise ValueError(f"organisations: {name!r} is not a valid pattern; the only wildcards are * and ?")
+            earlier = next((other for other in names[:index] if fnmatchcase(name, other)), None)
+            if earlier is not None:
+                raise ValueError(f"organisations: {name!r} never applies, because {earlier!r} matches first")
+            if row.model_fields_set <= {"organisation"}:
+                raise ValueError(f"organisations: {name!r} sets no limit")
+        return self
+
+
 class StoreConfig(Section):
-    """What lies on disk."""
+    """Storage of the journal, adapters and updates."""
 
     journal: str = ""
-    """A SQLAlchemy URL; empty: SQLite in state_dir. In PostgreSQL a second coordinator may wait to take over."""
+    """SQLAlchemy URL of the journal database. PostgreSQL enables failover to a standby coordinator. Empty: a SQLite
+    file in `state_dir`."""
     blobs: str = Field(default="", pattern=r"^(s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9._-]+)*)?$")
-    """s3://BUCKET/PREFIX: adapters and updates lie there, and state_dir is a cache; empty: in state_dir alone."""
+    """S3 object store for adapters and updates, as `s3://BUCKET/PREFIX`; `state_dir` then serves as a cache. Empty:
+    they are stored only in `state_dir`."""
     keep_rounds: int = Field(default=5, ge=1)
-    """Rounds whose adapters are kept."""
+    """Checkpoint retention: the number of most recent rounds whose adapters are kept."""
     as_founded: bool = False
-    """Ignore changes of settings that are fixed when a federation begins; else such a start is refused."""
+    """On a restart, ignore changes to settings that were fixed when the federation was initialized, and keep the
+    original values. If false, the coordinator refuses to start with such changes."""
 
 
 class CoordinatorConfig(Section):
-    """One federation."""
+    """The settings of one federation."""
 
     name: str = Field(default="federation", min_length=1, max_length=100, pattern=r"^[A-Za-z0-9._-]+$")
-    """The federation's name."""
+    """Name of the federation."""
     state_dir: Path = Path("coordinator-state")
-    """Journal and blobs; a restart goes on from here."""
+    """Folder for the coordinator's state: the journal and the blobs (adapters and updates). A restarted coordinator
+    resumes from it."""
     export_dir: Path | None = None
-    """The newest adapter as a PEFT folder, renewed after every round; the best one in its subfolder best."""
+    """Folder to which the latest adapter is exported in PEFT format after every round. The best adapter goes to its
+    subfolder `best`. Unset: no automatic export."""
     log_format: LogFormat = "text"
-    """For people, or for programs."""
+    """Log format: human-readable `text`, or `json` for programs."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
-    """The least that is worth a line."""
+    """Minimum severity of the messages that are logged."""
     server: ServerConfig = ServerConfig()
     model: BaseModelConfig
     adapter: AdapterConfig
@@ -422,10 +479,10 @@ class CoordinatorConfig(Section):
     store: StoreConfig = StoreConfig()
 
     @model_validator(mode="after")
-    def _numbers_fit_together(self) -> "CoordinatorConfig":
+    def _validate_across_sections(self) -> "CoordinatorConfig":
         rounds = self.rounds
         if rounds.quorum > 1 and rounds.quorum != int(rounds.quorum):
-            raise ValueError(f"rounds.quorum {rounds.quorum}: a share up to 1, or a whole number of updates")
+            raise ValueError(f"rounds.quorum {rounds.quorum}: expected a fraction up to 1 or a whole number of updates")
         if rounds.quorum > max(1, rounds.min_clients):
             raise ValueError(
                 f"rounds.quorum {rounds.quorum:g} is above rounds.min_clients {rounds.min_clients}: "

@@ -1,7 +1,7 @@
-"""The engine: the one task that owns the federation's state.
+"""The engine, the single task that owns the federation's state, and the federation's clock.
 
-Requests come through a bounded queue. For each batch: step, append the events to the journal, adopt the state, start
-the commands, and only then answer. There is no lock, because there is no second owner.
+Requests arrive through a bounded queue. For each batch, the engine runs the state machine, appends the events to the
+journal, adopts the new state, starts the commands, and only then responds. A single owner needs no lock.
 """
 
 import asyncio
@@ -30,16 +30,16 @@ from raflora.coordinator.stores.replay import Replayed, replay
 
 MAX_QUEUE = 1024
 MAX_BATCH = 64  # requests that share one commit
-# Turns of the event loop in which calls on their way may still join a batch. They take a tenth of a millisecond if
-# nobody comes; a commit takes a millisecond and more, and of two workers that end together one would wait for two.
+# Event loop iterations during which in-flight calls can still join a batch. They take 0.1 ms when idle. A commit takes
+# 1 ms or more, and without batching one of two workers that finish together would wait for two commits.
 _GATHERING_TURNS = 10
-SNAPSHOT_EVERY = 500  # events at least; a start replays those after the last one
-# A large state is written more seldom, or a round would write the square of its cohort. To replay an event takes about
-# as long as to read so much of a snapshot.
+SNAPSHOT_EVERY = 500  # minimum number of events between snapshots; a restart replays the events after the last one
+# Large states are snapshotted less often, or the bytes written per round would be quadratic in the cohort size.
+# Replaying one event takes about as long as reading this many bytes of a snapshot.
 SNAPSHOT_BYTES_PER_EVENT = 2000
 _LONGEST_NAP_SECONDS = 5.0
-_FULL_DISK_PAUSE_SECONDS = 0.5  # what is overdue would be tried again at once, and again
-_ASKED_AGAIN_SECONDS = 120.0  # workers pause for at most 30 seconds, and a call may take as long
+_FULL_DISK_PAUSE_SECONDS = 0.5  # keeps overdue events from being retried in a busy loop
+_ASKED_AGAIN_SECONDS = 120.0  # workers back off for at most 30 seconds, and a call can take as long
 
 P = ParamSpec("P")
 
@@ -47,14 +47,17 @@ log = structlog.get_logger()
 
 
 class FederationClock:
-    """Never compared with any other clock, never set back, stands still while no coordinator runs."""
+    """A monotonic clock that advances only while a coordinator runs, and resumes from the journal's last entry.
+
+    Its readings are never compared with those of another clock.
+    """
 
     def __init__(self, start_at: float = 0.0, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
         self._offset = start_at - monotonic()
 
     def now(self) -> float:
-        """Federation seconds."""
+        """Return the current time in seconds on the federation's clock."""
         return self._monotonic() + self._offset
 
 
@@ -65,7 +68,7 @@ class _Waiting:
 
 
 class Engine:
-    """A federation that runs. `run` is its task; everybody else calls `submit`."""
+    """A running federation. `run` is the task that owns the state; all other tasks call `submit`."""
 
     def __init__(
         self,
@@ -76,10 +79,10 @@ class Engine:
         *,
         replayed: Replayed | None = None,
     ) -> None:
-        """Rebuilds the state from the journal, unless the caller has. `carry_out` starts a command and returns."""
+        """Rebuild the state from the journal unless `replayed` is given. `carry_out` must not block on a command."""
         self._federation = federation
         self._journal = journal
-        self._carry_out = carry_out
+        self._start_command = carry_out
         self.state, self._sequence, at = replayed or replay(federation, journal)
         self._clock = clock(at)
         self._started_at = self._clock.now()
@@ -88,38 +91,39 @@ class Engine:
         self._changes = Changes()
         self._heard_at: dict[str, float] = {}
         self._unheard: set[str] = set()
-        self._all_heard_since = -inf  # no active client is silent for longer, and no lost one was heard later
+        # Every active client has been heard from since this time, and no lost client has.
+        self._all_heard_since = -inf
         self._full_at = -inf
         self._has_ended = False
         self._failure: StorageFailed | None = None
-        self.not_first: NotFirst | None = None  # why it ended, whatever else went wrong because of that
-        # One thread of its own: a commit, for which everybody waits, must not queue behind slow work.
+        self.not_first: NotFirst | None = None  # the root cause, if the engine stopped because leadership was lost
+        # Every request waits for a commit, so commits get a dedicated thread and never queue behind slow work.
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="journal")
 
     @property
     def now(self) -> float:
-        """Federation seconds."""
+        """The current time in seconds on the federation's clock."""
         return self._clock.now()
 
     @property
     def has_ended(self) -> bool:
-        """Whether it takes no further request."""
+        """Whether the engine has stopped accepting requests."""
         return self._has_ended or self._failure is not None
 
     @property
     def uptime_seconds(self) -> float:
-        """Of this process."""
+        """The time since this process started the engine."""
         return self.now - self._started_at
 
     @property
     def queue_length(self) -> int:
-        """Requests that wait for their turn."""
+        """The number of requests waiting to be processed."""
         return self._queue.qsize()
 
     async def submit(self, request: Request) -> Transition:
-        """What became of the request, durable.
+        """Process a request and return its transition once that is durable.
 
-        Raises the typed error of a refused one, Unavailable if the engine has ended or ends meanwhile.
+        Raises a typed error if the request is rejected, and Unavailable if the engine stops before it responds.
         """
         waiting = _Waiting(request)
         if not self._has_ended:
@@ -130,29 +134,32 @@ class Engine:
 
     @property
     def version(self) -> int:
-        """Of the state, for those who wait for a change."""
+        """The version of the state, for use with `wait_for_change`."""
         return self._changes.version
 
     @property
     def is_stopping(self) -> bool:
-        """Whether nobody should wait for a change any more."""
+        """Whether the engine is shutting down, so that callers should stop waiting for changes."""
         return self._changes.is_over
 
     async def wait_for_change(self, version: int, timeout_seconds: float) -> int:
-        """The version of the state as soon as it is another one, or the same after the timeout."""
+        """Wait until the version differs from `version` or the timeout expires, and return the current version."""
         await self._changes.wait(version, timeout_seconds)
         return self.version
 
     async def wait_for_news(self, client_id: str, version: int, timeout_seconds: float) -> None:
-        """Until a newer version concerns the client: a round was opened, the last one is over, or it is named in it."""
+        """Wait for a newer version that affects the client.
+
+        That is a version in which a round opens, the federation finishes, or an event names the client.
+        """
         await self._changes.wait_for_news(client_id, version, timeout_seconds)
 
     async def stop_waiting(self) -> None:
-        """Ends every wait for a change, so that a clean end need not outlast the longest poll."""
+        """End all waits for a change, so that a graceful shutdown does not wait for the longest poll."""
         self._changes.end()
 
     def hear(self, client_id: str) -> None:
-        """Notes a sign of life; volatile."""
+        """Record, in memory only, that the client is alive."""
         self._heard_at[client_id] = self.now
         self._unheard.discard(client_id)
         client = self.state.clients.get(client_id)
@@ -160,52 +167,52 @@ class Engine:
             self._all_heard_since = -inf
 
     def silent_seconds(self, client_id: str) -> float:
-        """Since the client was last heard, by this process or by the one that lost it."""
+        """Return the time since the client was last heard from, by this process or the one that marked it as lost."""
         client = self.state.clients.get(client_id)
         heard_at = self._heard_at.get(client_id, client.heard_at if client else None)
         return 0.0 if heard_at is None else self.now - heard_at
 
     def is_unheard(self, client_id: str) -> bool:
-        """Whether the client counts as here only because it was when the last process ended."""
+        """Return whether the client counts as active only because it was active when the previous process exited."""
         return client_id in self._unheard
 
     def lack_room(self) -> None:
-        """Notes that something could not be kept now: the open round waits for who brought it."""
+        """Record that a submission could not be stored, so that the open round waits for the sender to retry."""
         self._full_at = self.now
 
     @property
     def lacks_room(self) -> bool:
-        """Whether that was so a moment ago: who has to wait asks again within it."""
+        """Whether storage was full recently enough that a rejected client may not have retried yet."""
         return self.now - self._full_at <= _ASKED_AGAIN_SECONDS
 
     def end_with(self, failure: StorageFailed) -> None:
-        """Makes `run` raise this: whoever finds that the disk broke its promise ends the coordinator."""
+        """Make `run` raise `failure`. Any task that detects a storage failure calls this to stop the coordinator."""
         self._failure = self._failure or failure
-        with suppress(asyncio.QueueFull):  # a full queue needs nobody to wake it
+        with suppress(asyncio.QueueFull):  # a full queue wakes the engine anyway
             self._queue.put_nowait(_Waiting(Tick()))
 
     async def run(self) -> None:
-        """Until it is cancelled. Any error here is fatal: the state may only be what the journal says."""
+        """Process requests until canceled. Any error is fatal, because the state must always match the journal."""
         self._unheard = {client.client_id for client in self.state.active_clients} - self._heard_at.keys()
-        self._heard_at |= dict.fromkeys(self._unheard, self.now)  # a restart is nobody's silence
+        self._heard_at |= dict.fromkeys(self._unheard, self.now)  # downtime does not count as client silence
         for command in pending(self.state):
-            self._carry_out(command)
+            self._start_command(command)
         batch = [_Waiting(Tick())]
         try:
             while self._failure is None:
-                await self._take(batch)
+                await self._process_batch(batch)
                 batch.clear()
                 await self._gather(batch)
             raise self._failure
         finally:
             self._has_ended = True
-            self._refuse_everybody(batch)
-            await asyncio.to_thread(self._writer.shutdown)  # a commit that has begun ends first
+            self._reject_pending(batch)
+            await asyncio.to_thread(self._writer.shutdown)  # lets a commit in progress finish
 
     async def _gather(self, batch: list[_Waiting]) -> None:
-        """Fills an empty batch, which the caller has: if this is cancelled, somebody must still answer those in it."""
+        """Fill an empty batch in place, so that the caller can still answer its requests after a cancellation."""
         try:
-            async with asyncio.timeout(self._nap_seconds()):
+            async with asyncio.timeout(self._idle_seconds()):
                 batch.append(await self._queue.get())
         except TimeoutError:
             batch.append(_Waiting(Tick()))
@@ -213,17 +220,17 @@ class Engine:
             await asyncio.sleep(0)
         while len(batch) < MAX_BATCH and not self._queue.empty():
             batch.append(self._queue.get_nowait())
-        batch += [_Waiting(silence) for silence in self._silences()]
+        batch += [_Waiting(silence) for silence in self._liveness_requests()]
 
-    def _nap_seconds(self) -> float:
+    def _idle_seconds(self) -> float:
         deadline = next_deadline(self.state)
-        nap = _LONGEST_NAP_SECONDS if deadline is None else min(deadline - self.now, _LONGEST_NAP_SECONDS)
+        timeout = _LONGEST_NAP_SECONDS if deadline is None else min(deadline - self.now, _LONGEST_NAP_SECONDS)
         if self.state.rules is not None:
-            nap = min(nap, self.state.rules.lease_ttl_seconds / 4)
-        return max(nap, 0.01)
+            timeout = min(timeout, self.state.rules.lease_ttl_seconds / 4)
+        return max(timeout, 0.01)
 
-    def _silences(self) -> Iterable[NoteSilence]:
-        """What the engine has to ask itself. Looks at the clients only if it may find somebody: it is called often."""
+    def _liveness_requests(self) -> Iterable[NoteSilence]:
+        """Yield requests for clients that were lost or came back. Runs often, so it scans only when one may exist."""
         rules, now = self.state.rules, self.now
         if rules is None or now - self._all_heard_since <= rules.lease_ttl_seconds:
             return
@@ -238,11 +245,11 @@ class Engine:
                 yield NoteSilence(client_id, is_lost=is_silent, heard_at=heard_at)
             elif client.is_active:
                 heard_since = min(heard_since, heard_at)
-        # What was found may be refused, or be outdated by a call before it is recorded: then it is looked for again.
+        # A yielded request may be rejected, or made obsolete by a call before it is recorded, so scan again next time.
         self._all_heard_since = -inf if found else heard_since
 
-    async def _take(self, batch: list[_Waiting]) -> None:
-        """Steps through a batch, commits it as one transaction, starts what it commands and answers."""
+    async def _process_batch(self, batch: list[_Waiting]) -> None:
+        """Apply a batch of requests, commit it as one transaction, start the resulting commands and respond."""
         before = state = self.state
         events: list[Event] = []
         answers: list[tuple[_Waiting, Transition]] = []
@@ -260,7 +267,7 @@ class Engine:
             try:
                 await self._commit(events, state, now)
                 reach("events.adopted")
-            except (TooBusy, Unavailable) as error:  # a full or locked journal: nothing was recorded or has happened
+            except (TooBusy, Unavailable) as error:  # the journal is full or locked; nothing was recorded or applied
                 for waiting, _ in answers:
                     _refuse(waiting, error)
                 self.lack_room()
@@ -269,7 +276,7 @@ class Engine:
                 return
         for command in pending(state):
             if command not in pending(before):
-                self._carry_out(command)
+                self._start_command(command)
         for waiting, transition in answers:
             if not waiting.answer.done():
                 waiting.answer.set_result(transition)
@@ -288,7 +295,7 @@ class Engine:
         for entry, event in zip(entries, events, strict=True):
             log.debug("event", kind=entry.kind, sequence=entry.sequence)
             if isinstance(event, ClientJoined):
-                self.hear(event.client.client_id)  # or what it was silent before would count at once
+                self.hear(event.client.client_id)  # otherwise silence from before the join would count immediately
         if self._sequence >= self._snapshot_due_at:
             await self._save_snapshot()
         is_for_all = state.phase is Phase.FINISHED or any(
@@ -299,11 +306,11 @@ class Engine:
     async def _save_snapshot(self) -> None:
         try:
             await self._write(self._write_snapshot, self._sequence, self.state)
-        except (TooBusy, Unavailable) as error:  # the events are recorded; only a restart has more to read
+        except (TooBusy, Unavailable) as error:  # the events are recorded; a restart just has more to replay
             log.warning("no snapshot", why=str(error))
 
     def _write_snapshot(self, sequence: int, state: State) -> None:
-        # In the writer's thread: the state holds every round there ever was, and it is frozen.
+        # Serialize in the writer thread: the state is large (it holds all past rounds) and immutable.
         snapshot = snapshot_of(state)
         self._journal.save_snapshot(self._federation, sequence, snapshot)
         self._snapshot_due_at = sequence + max(SNAPSHOT_EVERY, len(snapshot) // SNAPSHOT_BYTES_PER_EVENT)
@@ -315,7 +322,7 @@ class Engine:
             self.not_first = error
             raise
 
-    def _refuse_everybody(self, batch: list[_Waiting]) -> None:
+    def _reject_pending(self, batch: list[_Waiting]) -> None:
         while not self._queue.empty():
             batch.append(self._queue.get_nowait())
         for waiting in batch:
@@ -323,15 +330,15 @@ class Engine:
 
 
 def _client_of(event: Event) -> str:
-    """Whom an event is about; "" for one about everybody or nobody."""
+    """Return the ID of the client that an event is about, or "" if it is not about a single client."""
     return event.client.client_id if isinstance(event, ClientJoined) else getattr(event, "client_id", "")
 
 
 def _refuse(waiting: _Waiting, error: RafloraError) -> None:
     if not waiting.answer.done():
         waiting.answer.set_exception(error)
-        waiting.answer.exception()  # a caller that has gone must not make a warning
+        waiting.answer.exception()  # avoids asyncio's "never retrieved" warning if the caller has disconnected
 
 
 def _ending() -> Unavailable:
-    return Unavailable("the coordinator is ending; ask again when it is back")
+    return Unavailable("the coordinator is shutting down; retry when it is back")

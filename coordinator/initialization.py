@@ -1,4 +1,4 @@
-"""How a federation comes to be, and what everything else stands on: settings, engine, disk, manifest, slices."""
+"""Initialization of a federation, and the coordinator's shared context: settings, engine, disk, manifest and slices."""
 
 import asyncio
 from collections import Counter
@@ -38,9 +38,9 @@ from raflora.coordinator.stores.uploads import UploadSpool
 from raflora.coordinator.worker_requirements import check_core, check_download, check_masked, check_ranks
 
 _SPEC_KEY = "adapter.spec"
-ROOM_PAUSE_SECONDS = 1.0  # after the first try on a full disk or into a locked journal, then ever longer
+ROOM_PAUSE_SECONDS = 1.0  # initial backoff when the disk is full or the journal is locked; doubles with each retry
 MAX_ROOM_PAUSE_SECONDS = 30.0
-_STORE_THREADS = 16  # each may wait for the object store for a minute
+_STORE_THREADS = 16  # each can block on the object store for a minute
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,13 +49,13 @@ log = structlog.get_logger()
 
 
 class CoordinatorContext:
-    """A federation's engine, blobs and uploads; its manifest and slices as soon as it is founded."""
+    """A federation's engine, blobs and uploads, plus its manifest and slices once it is initialized."""
 
     def __init__(self, config: CoordinatorConfig, engine: Engine, blobs: FileBlobs) -> None:
-        """Raises ConfigError if the federation was founded with other settings, CorruptStore for a damaged manifest.
+        """Load the stored manifest or, for a new federation, the operator's spec.
 
-        Of a federation that is still to be founded, the operator's spec is read and checked here: what cannot be
-        founded must not listen.
+        The spec is validated here, so that a coordinator that cannot initialize never starts listening. Raises
+        ConfigError if the federation was initialized with other settings, and CorruptStore if the manifest is corrupt.
         """
         self.config = config
         self.engine = engine
@@ -65,11 +65,11 @@ class CoordinatorContext:
         self.deliveries = Deliveries(blobs.drop_delivery)
         self.manifest: Manifest | None = None
         self._slices: Slices | None = None
-        self._founding = asyncio.Lock()
+        self._initializing = asyncio.Lock()
         self._store_threads = ThreadPoolExecutor(_STORE_THREADS, thread_name_prefix="store")
         self._pins: Counter[str] = Counter()
-        self._spec: tuple[AdapterSpec, str] | None = None  # the operator's, with the base model's digest
-        self.obstacle = ""  # what cannot be done for lack of room, and why; it will be when there is some
+        self._spec: tuple[AdapterSpec, str] | None = None  # the operator's spec and the base model's digest
+        self.obstacle = ""  # the operation that is waiting for storage, and why
         if engine.state.manifest_digest:
             self._adopt(Manifest.from_content(blobs.verify(engine.state.manifest_digest).read_bytes()))
             check_unchanged(self.known_manifest, config)
@@ -78,32 +78,32 @@ class CoordinatorContext:
 
     @property
     def is_founding(self) -> bool:
-        """Whether the operator's spec is known, and nobody has to be waited for."""
+        """Whether the federation is being initialized from the operator's spec, without waiting for a worker."""
         return self.manifest is None and self._spec is not None
 
     @property
     def known_manifest(self) -> Manifest:
-        """Raises NothingPublished before the federation is founded."""
+        """The manifest. Raises NothingPublished before the federation is initialized."""
         if self.manifest is None:
             raise NothingPublished("no worker has joined yet, so there is no manifest and no adapter")
         return self.manifest
 
     @property
     def slices(self) -> Slices:
-        """Likewise."""
+        """The cache of rank slices. Raises NothingPublished before the federation is initialized."""
         if self._slices is None:
             raise NothingPublished("no worker has joined yet, so there is no manifest and no adapter")
         return self._slices
 
     async def found_from_file(self) -> None:
-        """Founds the federation if the operator gave a spec. Raises ConfigError."""
+        """Initialize the federation if the operator provided a spec. Raises ConfigError."""
         if self.manifest is None and self._spec is not None:
             spec, digest = self._spec
             await self.found_if_new(spec, digest, _SPEC_KEY)
 
     async def found_if_new(self, spec: AdapterSpec, base_model_digest: str, whose: str) -> None:
-        """Founds the federation on this spec unless it is founded already. Raises BaseModelMismatch, ConfigError."""
-        async with self._founding:
+        """Initialize the federation from this spec unless that has been done. Raises BaseModelMismatch, ConfigError."""
+        async with self._initializing:
             if self.manifest is not None:
                 return
             check_base_model(self.config.model.base_model_digest, base_model_digest, whose)
@@ -112,32 +112,32 @@ class CoordinatorContext:
             reach("federation.founding")
             transition = await self.engine.submit(request)
             reach("federation.founded")
-            # The journal's, not ours: a caller that hung up after its own was recorded may have come before.
+            # Use the journal's manifest: an earlier caller may have disconnected after its own was recorded.
             path = await self.on_disk(self.blobs.verify, transition.state.manifest_digest)
             self._adopt(Manifest.from_content(path.read_bytes()))
             log.info("federation founded", manifest=self.known_manifest.digest[:12], modules=len(spec.modules))
 
     async def on_disk(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """The result of blocking work, done in a thread.
+        """Run blocking work in a thread and return its result.
 
-        A StorageFailed ends the coordinator, also when the caller has hung up and nobody hears of it any more; for
-        what finds no room the open round waits.
+        StorageFailed stops the coordinator, even if the caller has disconnected and never sees the error. If the work
+        fails for lack of space, the open round waits.
         """
         return await asyncio.to_thread(self.watched(partial(work, *args, **kwargs)))
 
     async def in_store(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """The same for what many may ask of the object store at once: one that hangs must not hold up the disk."""
+        """Run object store work like `on_disk`, in a separate pool so that a hung store cannot block disk work."""
         if not self.config.store.blobs:
             return await self.on_disk(work, *args, **kwargs)
         watched = self.watched(partial(work, *args, **kwargs))
         return await asyncio.get_running_loop().run_in_executor(self._store_threads, watched)
 
     def close(self) -> None:
-        """Lets the threads go when they have done their work."""
+        """Release the object store threads once they finish their work."""
         self._store_threads.shutdown(wait=False)
 
     def watched(self, work: Callable[[], T]) -> Callable[[], T]:
-        """The same for who has a thread of its own."""
+        """Wrap work with the error handling of `on_disk`, for callers that have their own thread."""
         loop = asyncio.get_running_loop()
 
         def watched() -> T:
@@ -153,7 +153,7 @@ class CoordinatorContext:
         return watched
 
     async def when_there_is_room(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
-        """The work's result. A full disk or a locked journal is waited out, and the status says so meanwhile."""
+        """Run the work, retrying while the disk is full or the journal is locked. The status reports the delay."""
         pause = ROOM_PAUSE_SECONDS
         try:
             while True:
@@ -170,24 +170,24 @@ class CoordinatorContext:
             self.obstacle = ""
 
     async def path_of(self, digest: str) -> Path:
-        """A blob's file, to be read only; fetched if it lies in an object store alone. Raises UnknownBlob, TooBusy."""
+        """Return a blob's read-only file, fetching it from the object store if needed. Raises UnknownBlob, TooBusy."""
         return self.blobs.open(digest) if self.blobs.is_here(digest) else await self.in_store(self.blobs.open, digest)
 
     @contextmanager
     def pinned(self, digest: str) -> Iterator[None]:
-        """Keeps a blob from being swept while nothing in the journal refers to it yet."""
+        """Protect a blob from garbage collection while the journal does not refer to it yet."""
         self._pins[digest] += 1
         try:
             yield
         finally:
             self._pins[digest] -= 1
-            self._pins += Counter()  # drops what is at zero
+            self._pins += Counter()  # drops zero counts
 
     def sweep(self) -> list[Path]:
-        """Sets aside the blobs that nothing refers to. Never waits, so no submission can come in between.
+        """Set aside unreferenced blobs for deletion. This never awaits, so no submission can interleave with it.
 
-        Does nothing before the federation is founded, when no journal says what may be needed, nor after the engine's
-        end, when it may say more than we know.
+        Does nothing before initialization, when no journal lists the required blobs, or after the engine has stopped,
+        when the journal may be ahead of the state.
         """
         if self.manifest is None or self.engine.has_ended:
             return []
@@ -204,20 +204,20 @@ class CoordinatorContext:
         return keep
 
     def expected_uploaders(self) -> list[str]:
-        """The clients that may still upload for the open round; what others began is of no use to anybody."""
+        """Return the clients that may still upload for the open round. Other clients' partial uploads are obsolete."""
         opened = self.engine.state.open
         return [a.client_id for a in opened.assignments if self.expects_upload(a.client_id)] if opened else []
 
     def expects_upload(self, client_id: str) -> bool:
-        """Whether this client is one of them now. From any thread."""
+        """Return whether the client may still upload for the open round. Thread-safe."""
         state = self.engine.state
         return state.open is not None and state.open.kind is Kind.TRAIN and state.takeable_by(client_id) is not None
 
     def warnings(self) -> list[str]:
-        """What keeps things from happening, in sentences; docs/operations.md says what to do about each."""
+        """Return a warning for each storage problem. docs/how-to/troubleshooting.md explains what to do."""
         refusal = f"uploads are refused: {self.disk.refusal}" if self.disk.refusal else ""
         trouble = "" if self.blobs.trouble in self.obstacle else self.blobs.trouble
-        return [said for said in (self.obstacle, refusal, trouble) if said]
+        return [warning for warning in (self.obstacle, refusal, trouble) if warning]
 
     def _granted_ranks(self) -> set[int]:
         return {client.rank for client in self.engine.state.clients.values()}
@@ -232,7 +232,7 @@ class CoordinatorContext:
 
 
 def check_settings(config: CoordinatorConfig) -> None:
-    """What pydantic cannot know. Raises ConfigError."""
+    """Run the checks on the settings that pydantic cannot do. Raises ConfigError."""
     method = make_method(config.aggregation.options)
     if method.service_refusal:
         raise ConfigError(f"aggregation.method {method.name}: {method.service_refusal}; run it with raflora simulate")
@@ -245,7 +245,7 @@ def check_settings(config: CoordinatorConfig) -> None:
 
 
 def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:
-    """The spec in this file and its base model's digest, if a federation of these settings can be founded on them.
+    """Read the spec and the base model's digest from a file, and check them against the settings.
 
     Raises ConfigError, BaseModelMismatch.
     """
@@ -259,7 +259,7 @@ def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:
 
 
 def found(manifest: Manifest, blobs: BlobStore) -> Found:
-    """Makes manifest and seeded adapter durable. Raises ConfigError if the global rank does not fit the layers."""
+    """Store the manifest and the initial adapter durably. Raises ConfigError if the global rank does not fit."""
     try:
         adapter = manifest.first_adapter()
     except WrongRank as error:
@@ -268,7 +268,7 @@ def found(manifest: Manifest, blobs: BlobStore) -> Found:
 
 
 def check_base_model(expected: str, found_digest: str, whose: str) -> None:
-    """Raises BaseModelMismatch unless both sides hold the same weights; an empty `expected` accepts any."""
+    """Raise BaseModelMismatch unless both sides have the same weights. An empty `expected` accepts any."""
     if expected and expected != found_digest:
         raise BaseModelMismatch(
             f"{whose}: base model {found_digest[:12] or '(no digest)'}, but this federation trains {expected[:12]}; "
@@ -277,7 +277,7 @@ def check_base_model(expected: str, found_digest: str, whose: str) -> None:
 
 
 def check_spec(manifest: Manifest, spec: AdapterSpec, whose: str) -> None:
-    """Raises SpecMismatch, saying how they differ, unless the worker adapts exactly the manifest's layers."""
+    """Raise SpecMismatch, describing the difference, unless the worker adapts exactly the manifest's layers."""
     if spec == manifest.spec:
         return
     expected = {**{m.name: m for m in manifest.spec.modules}, **{t.name: t for t in manifest.spec.tensors}}
@@ -289,6 +289,6 @@ def check_spec(manifest: Manifest, spec: AdapterSpec, whose: str) -> None:
         name = next(n for n in sorted(expected) if expected[n] != have[n])
         difference = f"{name} is {have[name]}, expected {expected[name]}"
     raise SpecMismatch(
-        f"{whose}: other adapted layers than the federation's: {difference}; "
-        "is it the same model, and the same version of transformers?"
+        f"{whose}: the adapted layers differ from the federation's: {difference}; "
+        "check that the model and the transformers version are the same"
     )

@@ -1,4 +1,4 @@
-"""Keeps callers from filling the log: what is said again within a while is counted instead."""
+"""Log throttling, so that callers cannot flood the log. Repeats within an interval are counted instead of logged."""
 
 import math
 
@@ -7,24 +7,25 @@ MAX_REMEMBERED = 1000
 
 
 class LogThrottle:
-    """Counts what is said again within a while, for a bounded number of topics."""
+    """A counter of suppressed log messages for a bounded number of topics."""
 
     def __init__(self, seconds: float = QUIET_SECONDS, most: int = MAX_REMEMBERED) -> None:
         self._seconds = seconds
-        self._most = most
-        self._said: dict[str, tuple[float, int]] = {}  # when, and how often unsaid since; the oldest first
+        self._max_topics = most
+        # Topic -> (time it was last logged, messages suppressed since), oldest first.
+        self._last_logged: dict[str, tuple[float, int]] = {}
 
     def unsaid(self, topic: str, now: float) -> int:
-        """How often it was kept quiet since it was last said, if it is to be said now; else -1.
+        """Return -1 to suppress a message on this topic, or else the number suppressed since the last one was logged.
 
-        A topic must not hold a caller's own words: it could have a new one for every call.
+        A topic must not contain caller-supplied text, or a caller could create a new topic with every call.
         """
-        at, count = self._said.get(topic, (-math.inf, 0))
+        at, count = self._last_logged.get(topic, (-math.inf, 0))
         if now - at < self._seconds:
-            self._said[topic] = (at, count + 1)
+            self._last_logged[topic] = (at, count + 1)
             return -1
-        self._said.pop(topic, None)
-        while len(self._said) >= self._most:
-            del self._said[next(iter(self._said))]
-        self._said[topic] = (now, 0)
+        self._last_logged.pop(topic, None)
+        while len(self._last_logged) >= self._max_topics:
+            del self._last_logged[next(iter(self._last_logged))]
+        self._last_logged[topic] = (now, 0)
         return count

@@ -1,4 +1,4 @@
-"""The manifest: the frozen description of a federation, under one digest that every task and update refers to."""
+"""The manifest: the immutable description of a federation. Every task and update refers to its digest."""
 
 import hashlib
 import json
@@ -35,14 +35,14 @@ from raflora.coordinator.config import (
 )
 from raflora.coordinator.federation.state import Rules, Stopping
 
-FORMAT = 1  # of the manifest; a coordinator refuses one that it does not know
+FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
-_LAYOUTS_KEPT = 8  # ranks; a header of many layers is megabytes
-_NOT_PART = {  # changes no number
+_LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
+_NOT_PART = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
     "adapter": {"spec"},
-    "model": {"base_model_digest"},  # the manifest has the true one
-    # When rounds open and close may change with a restart; what is trained may not.
+    "model": {"base_model_digest"},  # the manifest records the actual digest
+    # Round scheduling may change with a restart, but the training setup may not.
     "rounds": {
         "min_clients",
         "fraction",
@@ -57,7 +57,7 @@ _NOT_PART = {  # changes no number
     },
 }
 
-# Settings that manifests did not always have: left out at this value, so that an older federation keeps its digest.
+# Settings that older manifests lack. They are omitted at these values, so that an older federation keeps its digest.
 _UNTOLD: Mapping[tuple[str, str], Any] = {
     ("adapter", "download"): "slice",
     ("adapter", "core"): False,
@@ -66,13 +66,13 @@ _UNTOLD: Mapping[tuple[str, str], Any] = {
     ("aggregation", "max_change"): None,
 }
 
-# The manifest has what the federation was founded with, and the rules what counts now.
+# For these settings, the manifest holds the initial value and the rules hold the current one.
 _MAY_CHANGE = {("rounds", "num_rounds")}
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """Everything that two sides must agree on."""
+    """Everything that the coordinator and the workers must agree on."""
 
     federation: str
     model: BaseModelConfig
@@ -83,12 +83,12 @@ class Manifest:
     training: TrainingConfig
     base_model_digest: str
     spec: AdapterSpec
-    # Not part of its content: it may change with a restart.
+    # Not part of `content`, because it may change with a restart.
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
 
     @classmethod
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
-        """The manifest of a federation that is about to be founded."""
+        """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in _FROZEN_SECTIONS}
         return cls(
             config.name, **sections, base_model_digest=base_model_digest, spec=spec, evaluation=config.evaluation
@@ -96,7 +96,7 @@ class Manifest:
 
     @cached_property
     def content(self) -> bytes:
-        """Its canonical JSON."""
+        """The manifest as canonical JSON."""
         text = json.dumps(
             {
                 "format": FORMAT,
@@ -113,10 +113,10 @@ class Manifest:
 
     @classmethod
     def from_content(cls, content: bytes) -> Self:
-        """The inverse of `content`. Raises CorruptStore for what this version does not know."""
+        """Parse the output of `content`. Raises CorruptStore for a format or setting unknown to this version."""
         fields = json.loads(content)
         if fields["format"] != FORMAT:
-            raise CorruptStore(f"manifest: format {fields['format']}, but this version knows {FORMAT}; upgrade it")
+            raise CorruptStore(f"manifest: format {fields['format']}, but this version reads {FORMAT}; upgrade raflora")
         try:
             return cls(
                 federation=fields["federation"],
@@ -132,72 +132,76 @@ class Manifest:
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
             raise CorruptStore(
-                f"manifest, {error.title}: {'.'.join(map(str, first['loc']))}: {first['msg']}; a newer version founded "
-                "this federation, start that one"
+                f"manifest, {error.title}: {'.'.join(map(str, first['loc']))}: {first['msg']}; a newer version created "
+                "this federation, so run that version"
             ) from None
 
     @cached_property
     def digest(self) -> str:
-        """Its name."""
+        """The digest of `content`, which identifies the manifest."""
         return digest_of(self.content)
 
     @cached_property
     def trains_core(self) -> bool:
-        """Whether clients train a core of the global rank for each layer, and no LoRA factors."""
+        """Whether clients train one core matrix of the global rank per layer instead of LoRA factors."""
         return make_method(self.aggregation.options).trains_core
 
     @cached_property
     def trained_spec(self) -> AdapterSpec:
-        """What travels and is merged: the factors of these layers, or cores in their place."""
+        """The spec of the tensors that are transferred and aggregated: LoRA factors, or core matrices instead."""
         return core_spec(self.spec, self.adapter.global_rank) if self.trains_core else self.spec
 
     @property
     def core_beside(self) -> int:
-        """The rank of the core that every client trains beside its slice; 0: none does."""
+        """The rank of the core matrix that every client trains alongside its slice, or 0 if there is none."""
         return self.adapter.global_rank if self.adapter.core else 0
 
     @cached_property
     def update_spec(self) -> AdapterSpec:
-        """What a client sends: what travels, and its cores where they are trained beside slices."""
+        """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
         return taught_spec(self.spec, self.core_beside) if self.core_beside else self.trained_spec
 
     def update_layout(self, rank: int) -> Layout:
-        """How a client's update of this rank lies in its file."""
+        """Return the file layout of an update at this rank."""
         return self._layout(self.update_spec, rank)
 
     def first_adapter(self) -> Adapter:
-        """What round 1 starts from. Raises WrongRank if the global rank does not fit the layers."""
+        """Return the initial adapter for round 1. Raises WrongRank if the global rank does not fit the layers."""
         begin = initial_cores if self.trains_core else initial_adapter
         return begin(self.spec, self.adapter.global_rank, self.rounds.seed)
 
     @cached_property
     def freezes_lora_A(self) -> bool:
-        """Whether clients train lora_B alone, because the method averages it over one common lora_A."""
+        """Whether clients train only lora_B, because the method averages it over a shared lora_A."""
         return make_method(self.aggregation.options).freezes_lora_A
 
     def layout(self, rank: int) -> Layout:
-        """How a client's slice of this rank lies in its file."""
+        """Return the file layout of a slice at this rank."""
         return self._layout(self.trained_spec, rank)
 
     def _layout(self, spec: AdapterSpec, rank: int) -> Layout:
-        """By the identity of a spec that lives as long as this manifest: to compare two takes as long as a header."""
+        """Return a cached layout.
+
+        The key is `id(spec)`, because comparing specs is as slow as building a header. The spec must live as long as
+        this manifest.
+        """
         if (known := self._layouts.get((id(spec), rank))) is not None:
-            return known  # whose header is made: of many layers that takes milliseconds, and every upload needs it
+            return known  # reuses the header, which every upload needs and which takes milliseconds for many layers
         if len(self._layouts) >= _LAYOUTS_KEPT:
             self._layouts.clear()
         return self._layouts.setdefault((id(spec), rank), Layout(spec, rank, self.adapter.wire_dtype))
 
     def update_bytes(self, rank: int) -> int:
-        """What a client of this rank uploads in a round."""
+        """Return the number of bytes that a client of this rank uploads per round."""
         return vector_bytes(self.trained_spec, rank) if self.aggregation.masked else self.update_layout(rank).size_bytes
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
-        """How what goes with a client's slice of this rank lies in its file."""
+        """Return the file layout of the remainder that accompanies a slice at this rank."""
         return RemainderLayout(self.spec, rank, self.adapter.global_rank)
 
     def remainder_bytes(self, rank: int) -> int:
-        """What a client of this rank downloads beside its slice; 0: nothing."""
-        if rank not in self._remainder_sizes:  # whose header would be made for every client that is shown
+        """Return the number of bytes that a client of this rank downloads in addition to its slice."""
+        if rank not in self._remainder_sizes:  # cached, or a header would be built for every client in a listing
             self._remainder_sizes[rank] = remainder_bytes(self.spec, self.adapter, rank)
         return self._remainder_sizes[rank]
 
@@ -210,13 +214,13 @@ class Manifest:
         return {}
 
     def slice_of(self, adapter: Adapter, rank: int) -> Adapter:
-        """What a client of this rank gets of an effective global adapter to train on."""
+        """Return the slice of an effective global adapter that a client of this rank trains."""
         if self.core_beside:
             adapter = Adapter({name: balanced(name, f) for name, f in adapter.modules.items()}, adapter.tensors)
         return slice_adapter(adapter, rank, scaling=self.scaling(rank))
 
     def scaling(self, rank: int) -> float:
-        """The factor before lora_B lora_A that a client of this rank uses."""
+        """Return the factor by which a client of this rank scales `lora_B @ lora_A`."""
         alpha = self.adapter.lora_alpha
         match self.adapter.scaling:
             case "constant":
@@ -227,9 +231,9 @@ class Manifest:
                 return alpha / sqrt(rank)
 
     def learning_rate(self, round_number: int, *, num_rounds: int = 0) -> float:
-        """Of a round, counted from 1: decayed from learning_rate to final_fraction of it in the last round.
+        """Return the learning rate of a round (counted from 1), which decays to `final_fraction` in the last round.
 
-        `num_rounds` is what counted when the round opened; 0: what the federation was founded with.
+        `num_rounds` is the value in effect when the round opened. With 0, the federation's initial value is used.
         """
         training, last = self.training, (num_rounds or self.rounds.num_rounds) - 1
         done = (round_number - 1) / last if last > 0 else 0.0
@@ -243,11 +247,11 @@ class Manifest:
         return training.learning_rate * (training.final_fraction + (1.0 - training.final_fraction) * left)
 
     def change_limit(self, round_number: int, num_examples: int, *, num_rounds: int = 0) -> float:
-        """How far a masked round lets a number move; `num_examples` are those of the largest site."""
+        """Return the largest change per parameter under secure aggregation. `num_examples` is the largest site's."""
         return limit_of(self.learning_rate(round_number, num_rounds=num_rounds), self.steps(num_examples))
 
     def steps(self, num_examples: int) -> int:
-        """That a site with so many examples trains in a round."""
+        """Return the number of optimizer steps per round for a site with this many examples."""
         training = self.training
         return steps_of(
             num_examples,
@@ -257,9 +261,10 @@ class Manifest:
         )
 
     def plan(self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1) -> TrainingPlan:
-        """The same for every attempt of a round, so that a repeated round gives the same bytes.
+        """Return a client's training plan. Every attempt at a round gets the same plan, so that it is reproducible.
 
-        Not where updates are masked: two sums of the same updates would differ by the site that is missing in one.
+        With secure aggregation the seed changes per attempt. Otherwise the difference between two sums would reveal
+        the update of a site that is missing from one of them.
         """
         again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
@@ -272,12 +277,12 @@ class Manifest:
 
     @property
     def rules(self) -> Rules:
-        """The state machine's part; of a manifest read from the store, rounds and stopping have only what is frozen."""
+        """The state machine's rules. A stored manifest has only the frozen settings for rounds and stopping."""
         return rules_of(self)
 
 
 def plan_by(training: TrainingConfig, *, learning_rate: float, seed: int, freezes_lora_A: bool) -> TrainingPlan:
-    """One client's part of one round under these settings."""
+    """Build one client's training plan for one round from these settings."""
     return TrainingPlan(
         learning_rate=learning_rate,
         local_steps=training.local_steps,
@@ -293,7 +298,7 @@ def plan_by(training: TrainingConfig, *, learning_rate: float, seed: int, freeze
 
 
 def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
-    """The state machine's part of a federation, founded or still in its settings."""
+    """Build the state machine's rules from a manifest or from the settings."""
     rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
     metric = evaluation.metric_of(source.model.task)
     return Rules(
@@ -328,17 +333,17 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
 
 
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:
-    """What a client of this rank downloads beside its slice; 0: nothing."""
+    """Return the number of bytes that a client of this rank downloads in addition to its slice."""
     has_more = adapter.gives_whole_adapter and rank < adapter.global_rank
     return RemainderLayout(spec, rank, adapter.global_rank).size_bytes if has_more else 0
 
 
 def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
-    """Raises ConfigError that names the key if a founded federation is started with other settings."""
+    """Raise ConfigError, naming the key, if an existing federation is restarted with a changed frozen setting."""
     if config.model.base_model_digest not in ("", manifest.base_model_digest):
         raise ConfigError(
             f"model.base_model_digest: {config.model.base_model_digest[:12]}, but federation {manifest.federation!r} "
-            f"trains {manifest.base_model_digest[:12]}; correct it, or leave it out"
+            f"trains {manifest.base_model_digest[:12]}; correct or remove the setting"
         )
     before, now = _frozen_settings(manifest), _frozen_settings(config)
     for section, settings in now.items():
@@ -346,25 +351,25 @@ def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
             value, found = (side.get(key, _UNTOLD.get((section, key))) for side in (settings, before[section]))
             if found != value and (section, key) not in _MAY_CHANGE:
                 raise ConfigError(
-                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was founded with {found!r}, "
-                    "which stays; set store.as_founded = true to go on with what it was founded with, or begin a new "
-                    f"one in another state_dir than {config.state_dir}"
+                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
+                    f"{found!r}, which cannot change; set store.as_founded = true to keep the original value, or start "
+                    f"a new federation in a state_dir other than {config.state_dir}"
                 )
 
 
 def as_founded(manifest: Manifest, config: CoordinatorConfig) -> CoordinatorConfig:
-    """These settings, but what is fixed as the federation was founded with."""
+    """Return `config` with every frozen setting reset to its value in the manifest."""
     before, now = _frozen_settings(manifest), _frozen_settings(config)
     sections = {}
     for name in _FROZEN_SECTIONS:
         fixed = {key for key in {**before[name], **now[name]} if (name, key) not in _MAY_CHANGE}
-        founded = {key: getattr(getattr(manifest, name), key) for key in fixed}
-        sections[name] = getattr(config, name).model_copy(update=founded)
+        original = {key: getattr(getattr(manifest, name), key) for key in fixed}
+        sections[name] = getattr(config, name).model_copy(update=original)
     return config.model_copy(update=sections)
 
 
 def spec_from_json(fields: Mapping[str, Any]) -> AdapterSpec:
-    """The spec in a manifest."""
+    """Parse the adapter spec from a manifest's JSON fields."""
     return AdapterSpec(
         tuple(ModuleShape(name, out, into) for name, out, into in fields["modules"]),
         tuple(TensorShape(name, tuple(shape)) for name, shape in fields["tensors"]),
@@ -372,7 +377,7 @@ def spec_from_json(fields: Mapping[str, Any]) -> AdapterSpec:
 
 
 def read_spec_file(path: Path) -> tuple[AdapterSpec, str]:
-    """What `raflora spec` wrote: the spec and the base model's digest. Raises ConfigError."""
+    """Read the spec and the base model's digest from a file written by `raflora spec`. Raises ConfigError."""
     try:
         fields = json.loads(read_text(path))
         spec = AdapterSpec(
@@ -383,12 +388,12 @@ def read_spec_file(path: Path) -> tuple[AdapterSpec, str]:
     except OSError as error:
         raise ConfigError(f"adapter.spec: {path.absolute()} cannot be read: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, InvalidRequest) as error:
-        raise ConfigError(f"adapter.spec: {path} is not what `raflora spec` writes: {error!r}") from None
+        raise ConfigError(f"adapter.spec: {path} is not a file written by `raflora spec`: {error!r}") from None
 
 
 def _frozen_settings(source: Manifest | CoordinatorConfig) -> dict[str, dict[str, Any]]:
-    told = {}
+    frozen = {}
     for name in _FROZEN_SECTIONS:
         settings = getattr(source, name).model_dump(mode="json", exclude=_NOT_PART.get(name))
-        told[name] = {key: value for key, value in settings.items() if value != _UNTOLD.get((name, key), ...)}
-    return told
+        frozen[name] = {key: value for key, value in settings.items() if value != _UNTOLD.get((name, key), ...)}
+    return frozen

@@ -1,4 +1,7 @@
-"""Carries out the command Aggregate: frozen inputs in, a durable global adapter and its report out."""
+"""Execution of the `Aggregate` command: turns a round's frozen inputs into a durable global adapter and a report.
+
+This module also derives a round's clipping rule from the settings and the previous round's report.
+"""
 
 import json
 import multiprocessing
@@ -34,59 +37,62 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.merging import merge_masked
 from raflora.coordinator.stores.blobs import FileBlobs
 
-MAX_THREADS = 4  # each holds a module's factors; more cores are worth processes
-_FEW_DIRECTIONS = 32  # stacked; with more of them the time goes into numpy, which needs no interpreter
-_REPORTS_KEPT = 64  # read: after every round the last twenty are looked at
-MAX_SHARE = 0.1  # of what an update may hold: who starts from an adapter at that bound could send nothing back
+MAX_THREADS = 4  # each thread holds one module's factors; use processes for more CPU cores
+_FEW_DIRECTIONS = 32  # with more stacked directions, the time is spent in numpy, which releases the GIL
+_REPORTS_KEPT = 64  # parsed reports to cache; the last 20 are read after every round
+# The fraction of an update's maximum magnitude that the adapter may reach. A client that started from an adapter at
+# the maximum could not upload a valid update.
+MAX_SHARE = 0.1
 
 log = structlog.get_logger()
 
 
 class AdapterDiverged(RafloraError):
-    """The merged adapter holds numbers that no trained one does; trying again will not mend that."""
+    """The aggregated adapter has values too large to result from normal training. Retrying does not help."""
 
     reason = "diverged"
 
 
 @dataclass(frozen=True)
 class MergedRound:
-    """What a round brought about."""
+    """The result of aggregating a round."""
 
     adapter: Adapter
     adapter_digest: str
     report: RoundReport
     seconds: float
-    train_loss: float | None = None  # of a masked round, whose clients tell no loss of their own
+    train_loss: float | None = None  # set under secure aggregation, where clients report no individual loss
 
     def to_json(self) -> str:
-        """For the journal."""
-        told = {} if self.train_loss is None else {"train_loss": self.train_loss}
-        return json.dumps({"report": self.report.to_json(), "aggregation_seconds": self.seconds, **told})
+        """Serialize the report for the journal."""
+        loss = {} if self.train_loss is None else {"train_loss": self.train_loss}
+        return json.dumps({"report": self.report.to_json(), "aggregation_seconds": self.seconds, **loss})
 
 
 @lru_cache(maxsize=_REPORTS_KEPT)
 def report_from_json(text: str) -> tuple[RoundReport, float]:
-    """The report and the seconds that the aggregation took. Raises CorruptStore for what this version does not know."""
+    """Parse a round's report and its aggregation time. Raises CorruptStore for fields unknown to this version."""
     content = json.loads(text)
     try:
         return RoundReport.from_json(content["report"]), float(content["aggregation_seconds"])
     except TypeError as error:
-        raise CorruptStore(f"a round's report: {error}; a newer version wrote it, start that one") from None
+        raise CorruptStore(f"round report: {error}; a newer version wrote it, so run that version") from None
 
 
 def train_loss_of(record: RoundRecord) -> float | None:
-    """The clients' mean training loss, by examples; None if nobody tells any."""
-    told = [c.update for c in record.contributions if "train_loss" in c.update.metrics]
-    if not told:
+    """Return the clients' mean training loss, weighted by examples, or None if no loss was reported."""
+    reported = [c.update for c in record.contributions if "train_loss" in c.update.metrics]
+    if not reported:
         summed: float | None = json.loads(record.report_json).get("train_loss")
         return summed
-    return sum(u.metrics["train_loss"] * u.num_examples for u in told) / sum(u.num_examples for u in told)
+    return sum(u.metrics["train_loss"] * u.num_examples for u in reported) / sum(u.num_examples for u in reported)
 
 
 def make_pool(processes: int) -> Executor:
-    """Who merges modules: fresh processes (a fork would inherit gRPC's threads and the state lock), or threads here.
+    """Create the pool that aggregates modules: spawned processes, or threads if `processes` is 0.
 
-    numpy works without the interpreter's lock, so threads use the cores too; processes never hold up the event loop.
+    Processes are not forked, because a fork would inherit gRPC's threads and the state lock. Threads also use several
+    CPU cores, since numpy releases the GIL, but processes never stall the event loop.
     """
     if processes == 0:
         return ThreadPoolExecutor(min(MAX_THREADS, os.cpu_count() or 1), thread_name_prefix="merge")
@@ -103,9 +109,10 @@ def merge(
     *,
     rule: ChangeRule | None = None,
 ) -> MergedRound:
-    """Verifies every input's digest, aggregates, and makes the result durable. Blocking.
+    """Verify the digest of every input, aggregate the updates, and store the result durably. Blocking.
 
-    Raises CorruptStore if a blob changed on disk, NotFinite if the result is not finite, Diverged if it is absurd.
+    Raises CorruptStore if a blob changed on disk, NotFinite if the result is not finite, and AdapterDiverged if its
+    values are too large.
     """
     started, train_loss = time.perf_counter(), None
     try:
@@ -166,51 +173,51 @@ def _merge_open(
         levels=levels,
         rule=rule,
     )
-    verifying = [pool.submit(blobs.verify, digest) for digest in digests]  # while they are merged
+    verifying = [pool.submit(blobs.verify, digest) for digest in digests]  # concurrently with the aggregation
     try:
         return aggregate(job, _run_of(job, pool))
     finally:
         for verified in verifying:
-            verified.result()  # bytes that changed on disk are told first: whatever else went wrong follows from them
+            verified.result()  # a corrupt input takes precedence, because it explains any other error
 
 
 def _run_of(job: AggregationJob, pool: Executor) -> Run:
-    """Who maps the modules: small ones go through one thread, for several would only wait for the interpreter."""
+    """Return the map function for the modules. Small jobs use one thread, since more would contend for the GIL."""
     directions = sum(entry.rank for entry in job.inputs)
     is_small = isinstance(pool, ThreadPoolExecutor) and directions <= _FEW_DIRECTIONS
     return map if is_small else pool.map
 
 
 def check_slices(adapter: Adapter, manifest: Manifest, ranks: Iterable[int]) -> None:
-    """Whether clients of these ranks, and of the global one, could train on from their slices. Raises Diverged."""
+    """Raise AdapterDiverged unless clients of these ranks and of the global rank could train from their slices."""
     ranks = {*ranks, manifest.adapter.global_rank}
     every = [*adapter.tensors.values(), *(matrix for f in adapter.modules.values() for matrix in (f.lora_A, f.lora_B))]
-    smallest = min(1.0, *(manifest.scaling(rank) for rank in ranks))  # what lora_B is divided by
+    smallest = min(1.0, *(manifest.scaling(rank) for rank in ranks))  # slicing divides lora_B by the scaling
     if all(extreme_of(matrix) / smallest <= MAX_SHARE * MAX_MAGNITUDE for matrix in every):
-        return  # whatever the ranks
+        return  # within the bound at every rank
     largest, where = max(_magnitudes(adapter, manifest, ranks))
     if largest > MAX_SHARE * MAX_MAGNITUDE:
         raise AdapterDiverged(
-            f"{DIVERGED}: {where} holds {largest:.3g}, at most {MAX_SHARE * MAX_MAGNITUDE:g} is "
-            "published; the last adapter stays; a lower training.learning_rate needs a new federation"
+            f"{DIVERGED}: {where} reaches {largest:.3g}, above the limit of {MAX_SHARE * MAX_MAGNITUDE:g}; "
+            "the previous adapter is kept; start a new federation with a lower training.learning_rate"
         )
 
 
 def _magnitudes(adapter: Adapter, manifest: Manifest, ranks: Iterable[int]) -> Iterator[tuple[float, str]]:
-    """The largest number of every tensor as it would be handed out, and its name."""
+    """Yield the largest magnitude and the name of every tensor, as it would be sent to clients."""
     yield 0.0, "nothing"
     for name, tensor in adapter.tensors.items():
         yield extreme_of(tensor), name
     for name, factors in adapter.modules.items():
         yield extreme_of(factors.lora_A), name_of_lora_A(name)
-        largest = np.maximum(factors.lora_B.max(axis=0), -factors.lora_B.min(axis=0))  # no copy, as abs would make
-        columns = np.maximum.accumulate(largest)  # [rank]: of the first 1, 2, 3 ... columns
+        largest = np.maximum(factors.lora_B.max(axis=0), -factors.lora_B.min(axis=0))  # abs() would make a copy
+        columns = np.maximum.accumulate(largest)  # [rank]: the maximum over the first 1, 2, 3 ... columns
         for rank in ranks:
             yield float(columns[min(rank, adapter.rank) - 1]) / manifest.scaling(rank), name_of_lora_B(name)
 
 
 def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
-    """For the open round; None: whatever a site sends is taken whole."""
+    """Return the clipping rule for the open round, or None if updates are not clipped."""
     times, opened = manifest.aggregation.max_change, state.open
     if times is None or opened is None:
         return None

@@ -1,4 +1,4 @@
-"""What follows a closed round: merge, publish, sweep, export. Carries out the state machine's commands."""
+"""The work that follows a closed round: aggregate, publish, collect garbage and export."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,23 +20,23 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.slices import published_form, read_global_adapter
 
-_LOOK_SECONDS = 60.0  # a bound: every change of the state ends the wait
+_LOOK_SECONDS = 60.0  # an upper bound; any state change ends the wait
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class PublishedAdapter:
-    """For whoever exports: the effective global adapter of a round."""
+    """The effective global adapter of a round, as passed to export callbacks."""
 
     adapter: Adapter
     manifest: Manifest
     round: int
-    num_rounds: int  # that the operator wants now; the manifest has what it was founded with
+    num_rounds: int  # the current setting; the manifest holds the initial one
 
 
 class Publisher:
-    """Merges one round at a time; the heavy work is done in threads or in a pool of processes."""
+    """The executor of the state machine's commands. Aggregates one round at a time, in threads or a process pool."""
 
     def __init__(
         self,
@@ -49,15 +49,15 @@ class Publisher:
         self._on_best = on_best
         self._pool = make_pool(foundation.config.aggregation.processes)
         self._merging = 0
-        self._exporting = asyncio.Lock()  # one folder is renewed by one writer
-        self._exported_round = 0  # by this process
+        self._exporting = asyncio.Lock()  # allows only one writer of the export folder
+        self._exported_round = 0  # the last round that this process exported
 
     def close(self) -> None:
-        """Ends the helpers."""
+        """Shut down the aggregation pool."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     async def carry_out(self, command: Aggregate) -> None:
-        """Publishes the merged adapter, or aborts the round with the reason. Any other error is fatal."""
+        """Aggregate and publish a round, or abort it with a reason. Any other error is fatal."""
         self._merging += 1
         reach("round.merging")
         try:
@@ -67,7 +67,7 @@ class Publisher:
                 with self._foundation.slices.holding(merged.adapter_digest, merged.adapter):
                     await wait(what, lambda: self._publish(command, merged))
                     await self._make_slices(merged.adapter_digest)
-                del merged  # nobody needs the adapter in memory any more
+                del merged  # frees the adapter's memory
         finally:
             self._merging -= 1
         reach("round.sweeping")
@@ -75,16 +75,16 @@ class Publisher:
         reach("round.swept")
 
     async def sweep(self) -> None:
-        """Brings the disk in line with the journal, at start and after every round: what a crash left undone is done.
+        """Reconcile the disk with the journal, at startup and after every round, finishing what a crash interrupted.
 
-        Deletes the blobs that nothing refers to and the uploads that nobody waits for any more, and exports the
-        newest adapter unless this process has done so.
+        Deletes unreferenced blobs and obsolete uploads, and exports the latest adapter unless this process has already
+        done so.
         """
         foundation = self._foundation
         if foundation.manifest is None:
             return
-        await foundation.slices.settle()  # a slice that is being written has no name yet to keep it by
-        if not self._merging:  # likewise what a merge writes; it sweeps when it is done
+        await foundation.slices.settle()  # a slice that is being written has no digest yet to protect it
+        if not self._merging:  # nor has the output of a running aggregation, which sweeps when it finishes
             aside = foundation.sweep()
             await foundation.on_disk(foundation.blobs.remove, aside)
         clients = foundation.engine.state.clients.values()
@@ -98,7 +98,7 @@ class Publisher:
             await self._export_newest(self._on_published)
 
     async def watch_attempts(self) -> None:
-        """Sweeps when a round is opened again: what came for the attempt before may fill the disk. Until the end."""
+        """Sweep whenever a round is retried, since the last attempt's uploads may fill the disk. Runs until stopped."""
         engine, version, swept = self._foundation.engine, -1, 1
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _LOOK_SECONDS)
@@ -108,14 +108,14 @@ class Publisher:
             swept = attempt
 
     async def sweep_if_possible(self) -> None:
-        """The same; what a full disk keeps it from is left for the next time."""
+        """Run `sweep`. If the disk is full, leave the remaining work to the next sweep."""
         try:
             await self.sweep()
         except TooBusy as error:  # the next sweep does what this one could not
             log.warning("not everything could be swept", why=str(error))
 
     async def watch_best(self) -> None:
-        """Exports the best adapter, once for every one that becomes it and once after a start. Until the end."""
+        """Export the best adapter once at startup and whenever it changes. Runs until stopped."""
         if self._on_best is None:
             return
         engine, version, exported = self._foundation.engine, -1, ""
@@ -125,7 +125,7 @@ class Publisher:
             if best is None or best.adapter_digest == exported or self._foundation.manifest is None:
                 continue
             exported = best.adapter_digest
-            with self._foundation.pinned(best.adapter_digest):  # another one may become the best meanwhile
+            with self._foundation.pinned(best.adapter_digest):  # the best adapter may change during the export
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
     async def _merge(self, command: Aggregate) -> MergedRound | None:
@@ -133,7 +133,7 @@ class Publisher:
         manifest, state = foundation.known_manifest, foundation.engine.state
         rule = change_rule(manifest, state)
         merging = partial(merge, command, manifest, state.rank_levels, foundation.blobs, rule=rule)
-        if command not in pending(state):  # aborted while it waited for room
+        if command not in pending(state):  # aborted while waiting for storage
             return None
         try:
             try:
@@ -147,7 +147,7 @@ class Publisher:
             raise
         except (RafloraError, OSError, MemoryError, BrokenExecutor) as error:
             if shortage := shortage_of(error):
-                raise TooBusy(f"the coordinator cannot do that now: {shortage}") from error
+                raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
             log.error("aggregation failed", round=command.number, error=str(error))
             opened = foundation.engine.state.open
             if opened is not None and (opened.number, opened.attempt) == (command.number, command.attempt):
@@ -164,7 +164,7 @@ class Publisher:
             log.info("the round was aborted while it was merged", round=command.number, attempt=command.attempt)
 
     async def _make_slices(self, adapter_digest: str) -> None:
-        """For the round that was opened on this adapter, if one was: its clients will ask for them at once."""
+        """Build the slices for a round that has opened on this adapter, since its clients are about to request them."""
         opened = self._foundation.engine.state.open
         if opened is None or self._foundation.engine.state.adapter_digest != adapter_digest:
             return
@@ -172,7 +172,7 @@ class Publisher:
             await self._foundation.slices.make(adapter_digest, {a.rank for a in opened.assignments})
         except StorageFailed:
             raise
-        except (RafloraError, OSError, MemoryError) as error:  # whoever asks for one makes it, or is told why not
+        except (RafloraError, OSError, MemoryError) as error:  # the next request rebuilds the slice or gets the error
             log.warning("a slice could not be made", why=str(error))
 
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
@@ -195,5 +195,5 @@ class Publisher:
             reach("adapter.exported")
         except StorageFailed:
             raise
-        except Exception as error:  # somebody else's code: what is published stays published
+        except Exception as error:  # the callback is external code; its failure does not undo the publication
             log.error("export failed", round=number, error=str(error), exc_info=error)

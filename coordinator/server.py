@@ -1,4 +1,4 @@
-"""Puts a coordinator together and runs it until a signal: lock, journal, blobs, engine, gRPC, health, reflection."""
+"""Assembly and main loop of a coordinator: state lock, journal, blobs, engine, gRPC, health checks and reflection."""
 
 import asyncio
 import signal
@@ -57,9 +57,9 @@ from raflora.v1 import (
     status_pb2_grpc,
 )
 
-_DISK_THREADS = 32  # most of them wait for an fsync, and the kernel makes one of many that come together
-_GRACE_SECONDS = 10.0  # for calls in progress at a clean end
-_FAILED_GRACE_SECONDS = 1.0  # after a failure: long enough for health's watchers to hear of it, and for answers
+_DISK_THREADS = 32  # most of them wait for fsync, and the kernel batches concurrent calls
+_GRACE_SECONDS = 10.0  # for calls in progress during a graceful shutdown
+_FAILED_GRACE_SECONDS = 1.0  # after a failure: long enough to notify health watchers and to send responses
 SERVICES = tuple(
     file.services_by_name[name].full_name
     for file, name in (
@@ -68,7 +68,7 @@ SERVICES = tuple(
         (admin_pb2.DESCRIPTOR, "AdminService"),
     )
 )
-IDENTITY_SERVICE = identity_pb2.DESCRIPTOR.services_by_name["IdentityService"].full_name  # with an authority only
+IDENTITY_SERVICE = identity_pb2.DESCRIPTOR.services_by_name["IdentityService"].full_name  # only with the built-in CA
 log = structlog.get_logger()
 
 
@@ -80,15 +80,21 @@ async def run_coordinator(
     on_listening: Callable[[str], None] | None = None,
     wall_clock: Callable[[], float] = time.time,
 ) -> None:
-    """Serves until SIGTERM or SIGINT. Raises ConfigError, StateInUse or CorruptStore if it cannot start.
+    """Run a coordinator until SIGTERM or SIGINT.
 
-    Raises StorageFailed as soon as the disk fails to keep what it was given, so that nothing is promised on top of it.
-    With a journal in PostgreSQL it serves as soon as it is the first coordinator. Raises NotFirst when it is that no
-    more: then the process has to begin anew, for its threads may still be at work.
+    With a PostgreSQL journal, the coordinator starts serving once it is the leader.
 
-    `on_listening` is told the address once calls are answered; `on_published` runs in a thread after each round,
-    `on_best` in another when an evaluation finds another adapter to be the best, and once after a start.
-    By `wall_clock` (unix seconds) certificates begin and end, and nothing else.
+    Args:
+        config: The federation's settings.
+        on_published: Called in a thread after each round.
+        on_best: Called in another thread once at startup, and whenever an evaluation finds a new best adapter.
+        on_listening: Called with the address once the server accepts calls.
+        wall_clock: Returns Unix time in seconds. Used only for the validity of certificates.
+
+    Raises:
+        ConfigError, StateInUse, CorruptStore: The coordinator cannot start.
+        StorageFailed: The disk failed to persist data. Raised immediately, so that nothing more is acknowledged.
+        NotFirst: The leadership was lost. The process must restart, because its threads may still be running.
     """
     check_settings(config)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="disk"))
@@ -104,13 +110,13 @@ async def run_coordinator(
 
 @dataclass(frozen=True)
 class _Given:
-    """What stays as it is, whatever the coordinator works with: how callers are known, and who is told what."""
+    """The parts of a run that do not depend on its storage: authentication and callbacks."""
 
     security: Security
     on_published: Callable[[PublishedAdapter], None] | None
     on_best: Callable[[PublishedAdapter], None] | None
     on_listening: Callable[[str], None] | None
-    stopping: asyncio.Event | None = None  # who waited for the first place has heard signals since then
+    stopping: asyncio.Event | None = None  # set up early when the coordinator has to wait for the leader lock
 
 
 async def _run_when_first(config: CoordinatorConfig, given: _Given) -> None:
@@ -118,22 +124,22 @@ async def _run_when_first(config: CoordinatorConfig, given: _Given) -> None:
     given = replace(given, stopping=stopping)
     try:
         waiting = Waiting(config, journal, lambda server: _bind(server, config.server.listen, given.security))
-        async with waiting.first_place(stopping) as quarters:
-            if quarters is None:
+        async with waiting.first_place(stopping) as resources:
+            if resources is None:
                 return
             server = config.server.model_copy(update={"listen": waiting.address or config.server.listen})
             config = config.model_copy(update={"server": server})
-            tidying = asyncio.create_task(quarters.tidy(config.state_dir))
+            cleanup = asyncio.create_task(resources.tidy(config.state_dir))
             try:
-                await _run(config, given, quarters.folder, lambda: journal, quarters)
+                await _run(config, given, resources.folder, lambda: journal, resources)
             finally:
-                tidying.cancel()
+                cleanup.cancel()
     except (NotFirst, TooBusy, Unavailable) as error:
         if stopping.is_set():
-            return  # there is nothing to begin anew for
+            return  # shutting down anyway, so no restart is needed
         if isinstance(error, NotFirst):
             raise
-        raise NotFirst(f"this coordinator could not go on: {error}") from error
+        raise NotFirst(f"this coordinator could not continue: {error}") from error
     finally:
         journal.close()
 
@@ -143,22 +149,22 @@ async def _run(
     given: _Given,
     folder: Path,
     open_journal: Callable[[], SqlJournal],
-    quarters: Quarters | None = None,
+    resources: Quarters | None = None,
 ) -> None:
-    """Serves from a folder that nobody else writes to."""
-    blobs, place = FileBlobs(folder / "blobs"), quarters.place if quarters else None
+    """Serve from a state folder that no other process writes to."""
+    blobs, place = FileBlobs(folder / "blobs"), resources.place if resources else None
     owner = Owner(config.name, place.journal_name) if place is not None else _owner_of(config)
     claim_state_folder(folder, owner, blobs)
     blobs.sweep()
     journal = open_journal()
     try:
-        replayed = quarters.replayed if quarters else replay(config.name, journal)
+        replayed = resources.replayed if resources else replay(config.name, journal)
         if config.store.blobs:
-            stocking = _in_object_store(config, replayed.state, folder, owner, place)
-            stocked = await unless(given.stopping or asyncio.Event(), stocking, place)
-            if stocked is None:
+            opening = _in_object_store(config, replayed.state, folder, owner, place)
+            opened = await unless(given.stopping or asyncio.Event(), opening, place)
+            if opened is None:
                 return
-            blobs = stocked
+            blobs = opened
         config = _as_founded(config, replayed.state, blobs)
         here = config.model_copy(update={"state_dir": folder})
         service = CoordinatorService(
@@ -208,7 +214,7 @@ async def _serve(
             running.append(group.create_task(service.place.watch()))
         running.append(group.create_task(track(service, trackers)))
         running.append(group.create_task(show_metrics(config.metrics, Meter(service))))
-        await service.has_rules.wait()  # or a worker could be told that a federation is over that goes on
+        await service.has_rules.wait()  # otherwise a worker could see an extended federation as finished
         await server.start()
         for name in ("", *served):
             await healthy.set(name, health_pb2.HealthCheckResponse.SERVING)
@@ -230,38 +236,39 @@ async def _serve(
 async def _in_object_store(
     config: CoordinatorConfig, state: State, folder: Path, owner: Owner, place: Place | None
 ) -> FileBlobs:
-    """Blobs that a coordinator elsewhere finds too. Waits for the store if only that has the manifest.
+    """Open the blobs in the object store, which other coordinators share. Waits if only the store has the manifest.
 
-    Raises ConfigError without obstore, or if another federation lives there, or the one that this is a copy of.
+    Raises ConfigError if obstore is not installed, or if the location belongs to another federation, including the one
+    that this federation is a copy of.
     """
     bucket, digest = Bucket(config.store.blobs), state.manifest_digest
     bucket.connect()
     here = f"{socket.gethostname()}:{config.state_dir.absolute()}"
     owner = Owner(config.name, owner.journal or here, state.copy_id)
     blobs = CachedBlobs(folder / "blobs", bucket, owner, digest, place.check if place else lambda: None)
-    with suppress(TooBusy):  # then it is done when the store is back
+    with suppress(TooBusy):  # the claim is repeated when the store is reachable again
         await asyncio.to_thread(blobs.claim)
-    quiet = LogThrottle()
+    throttle = LogThrottle()
     while digest:
         try:
             await asyncio.to_thread(blobs.verify, digest)
             break
         except TooBusy as error:
-            if quiet.unsaid("manifest", time.monotonic()) >= 0:
+            if throttle.unsaid("manifest", time.monotonic()) >= 0:
                 log.error("nothing can begin without the manifest", why=str(error))
             await asyncio.sleep(REST_SECONDS)
     return blobs
 
 
 def _as_founded(config: CoordinatorConfig, state: State, blobs: FileBlobs) -> CoordinatorConfig:
-    """The settings; where the operator wants it, with what the federation was founded with in place of what differs."""
+    """Return the settings, with the frozen ones reset to their initial values if `store.as_founded` is set."""
     digest = state.manifest_digest if config.store.as_founded else ""
     if not digest:
         return config
-    founded = as_founded(Manifest.from_content(blobs.verify(digest).read_bytes()), config)
-    if founded != config:
+    original = as_founded(Manifest.from_content(blobs.verify(digest).read_bytes()), config)
+    if original != config:
         log.info("going on with what the federation was founded with, where the settings say otherwise")
-    return founded
+    return original
 
 
 def _owner_of(config: CoordinatorConfig) -> Owner:
@@ -285,7 +292,7 @@ def _bind(server: grpc.aio.Server, listen: str, security: Security) -> str:
 
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The error that ended the tasks of a group; the others are those that it took along."""
+    """Return the error that stopped a task group. The group's other errors are consequences of it."""
     first = group.exceptions[0]
     return _first_of(first) if isinstance(first, BaseExceptionGroup) else first
 

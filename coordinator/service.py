@@ -1,4 +1,4 @@
-"""What the coordinator does for its callers, in domain words; servicers translate, the engine decides."""
+"""The coordinator's operations and in-memory counters. Servicers translate gRPC calls; the engine decides."""
 
 import asyncio
 from collections.abc import Callable
@@ -68,20 +68,20 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Progress:
-    """What a worker last said of its task."""
+    """A worker's last progress report for its task."""
 
     activity: str = ""
     step: int = 0
     total_steps: int = 0
     train_loss: float = 0.0
-    waiting_seconds: float = 0.0  # for its turn on a device that other federations of its site use, too
+    waiting_seconds: float = 0.0  # spent waiting for a device that is shared with the site's other federations
 
 
 @dataclass
 class Counters:
-    """Volatile; since this process started."""
+    """In-memory statistics about callers since this process started."""
 
-    bytes_sent: int = 0  # of adapters, on the wire: of byte planes what they take
+    bytes_sent: int = 0  # adapter bytes on the wire, after any byte-plane encoding
     bytes_received: int = 0
     progress: dict[str, Progress] = field(default_factory=dict)
     loading: Loading = field(default_factory=Loading)
@@ -90,7 +90,7 @@ class Counters:
 
 @dataclass(frozen=True)
 class Task:
-    """An order that a client has fetched."""
+    """A task that has been leased to a client."""
 
     kind: Kind
     number: int
@@ -101,21 +101,21 @@ class Task:
     slice: BlobReference
     plan: TrainingPlan
     deadline_seconds: float
-    remainder: BlobReference | None = None  # the frozen rest of the adapter, where clients get it whole
-    masked: MaskedTask | None = None  # where the coordinator learns the sum of the updates alone
+    remainder: BlobReference | None = None  # the frozen rest of the adapter, if clients download the full adapter
+    masked: MaskedTask | None = None  # set under secure aggregation
 
 
 @dataclass(frozen=True)
 class PublishedSlice:
-    """A published adapter, cut to a rank."""
+    """A published adapter, truncated to a rank."""
 
     reference: BlobReference
     rank: int
-    round: int  # that published it
+    round: int  # the round that published the adapter
 
 
 class CoordinatorService:
-    """One federation, served. Everything slow runs in threads; nothing here blocks the event loop."""
+    """The service for one federation. Slow work runs in threads, so that nothing blocks the event loop."""
 
     def __init__(
         self,
@@ -133,30 +133,30 @@ class CoordinatorService:
         self.blobs = blobs
         self.counters = Counters()
         self.sessions = Sessions()
-        self.engine = Engine(config.name, journal, self._carry_out, replayed=replayed)
-        self._told: tuple[object, str] | None = None  # the last sentence to the sites of a large cohort, and when
+        self.engine = Engine(config.name, journal, self._start_command, replayed=replayed)
+        self._cached_explanation: tuple[object, str] | None = None  # (cache key, text), for large cohorts
         self.foundation = CoordinatorContext(config, self.engine, blobs)
         self.intake = Intake(self.foundation, self.known_member, self.security.organisation_of)
         self.masked = MaskedRounds(self.foundation, self.known_member, self.intake.ledger.check_examples)
         self._publisher = Publisher(self.foundation, on_published, on_best)
         self._revocation = Revocation(self.engine, self.security.gate)
         self.removal = Removal(self.engine, self.security, self._publisher.sweep_if_possible)
-        self._pace = RateLimiter(config.limits.changes)
-        self._commands = asyncio.TaskGroup()  # an error in one of them is fatal, as in the engine
-        self.place: Place | None = None  # among several coordinators
-        self.has_rules = asyncio.Event()  # those of the settings count, or the disk has no room to say so
+        self._rate_limiter = RateLimiter(config.limits.changes)
+        self._commands = asyncio.TaskGroup()  # an error in any task is fatal, as in the engine
+        self.place: Place | None = None  # the leadership, if there can be several coordinators
+        self.has_rules = asyncio.Event()  # set once the configured rules apply, or a full disk has prevented that
 
     async def run(self) -> None:
-        """The engine, and the founding if the spec is known from a file. Until cancelled; an error is fatal."""
+        """Run the engine until canceled, and initialize the federation if a spec file is set. Any error is fatal."""
         async with self._commands:
             self._commands.create_task(self.engine.run())
             self._commands.create_task(self._revocation.watch())
             self._commands.create_task(self._publisher.watch_best())
             self._commands.create_task(self._publisher.watch_attempts())
-            await self.foundation.when_there_is_room("the start is not finished", self._start)
+            await self.foundation.when_there_is_room("startup is not finished", self._start)
 
     def close(self) -> None:
-        """Ends the helper processes and threads."""
+        """Shut down the background processes and threads."""
         self.intake.close()
         self._publisher.close()
         self.foundation.close()
@@ -170,12 +170,12 @@ class CoordinatorService:
         await self.foundation.found_from_file()
         await self._publisher.sweep()
 
-    def _carry_out(self, command: Command) -> None:
+    def _start_command(self, command: Command) -> None:
         self._commands.create_task(self._merge(command))
 
     async def _merge(self, command: Command) -> None:
-        # A site that was revoked before the round was closed is not merged, however fast the round was.
-        what = f"round {command.number} is closed but not yet merged"
+        # Apply revocations first: a site revoked before the round closed is never aggregated, even in a fast round.
+        what = f"round {command.number} is closed but not yet aggregated"
         await self.foundation.when_there_is_room(what, self._revocation.apply)
         await self._publisher.carry_out(command)
 
@@ -184,9 +184,9 @@ class CoordinatorService:
     async def join(
         self, client_id: str, enrol_key: str, profile: Profile, spec: AdapterSpec, base_model_digest: str
     ) -> Client:
-        """The client with its granted rank. The first one may found the federation."""
+        """Enroll a client and return it with its granted rank. The first client may initialize the federation."""
         request, whose = Join(client_id, enrol_key, profile), f"client {client_id[:80]!r}"
-        check_join(request)  # before it may found anything
+        check_join(request)  # validate before the request can initialize the federation
         self.intake.ledger.check_examples(
             client_id, max(request.profile.num_examples, request.profile.num_eval_examples)
         )
@@ -204,18 +204,18 @@ class CoordinatorService:
         return transition.state.clients[client_id]
 
     async def make_way(self, client_id: str, enrol_key: str) -> None:
-        """Frees a name from its earlier key, for a caller to whom the registry gave the name with this key."""
+        """Release a client ID from its previous key, after the registry has assigned the ID to this key."""
         known = self.engine.state.clients.get(client_id)
         if known is None or known.membership in (Membership.LEFT, Membership.EVICTED):
             return
         try:
             member(self.engine.state, client_id, enrol_key)
-        except (IdentityConflict, Evicted):  # evicted: it had withdrawn, and was invited anew
+        except (IdentityConflict, Evicted):  # Evicted: the client had withdrawn and was invited again
             log.info("client comes back with a new key", client=client_id)
             await self.engine.submit(Leave(client_id))
 
     async def leave(self, client_id: str, enrol_key: str, reason: str = "") -> None:
-        """The client says good-bye. Who gives up says why, and may never have joined."""
+        """Record that a client leaves. A client that gives up passes a reason, and may never have joined."""
         if not reason:
             self.counters.loading.ends(client_id)
         elif not self.counters.loading.declines(self.engine.state, client_id, enrol_key, reason, self.engine.now):
@@ -224,15 +224,15 @@ class CoordinatorService:
         await self.change(Leave(client_id, plain(reason, MAX_FAILURE_CHARS)))
 
     async def change(self, request: Join | Leave | Fail | ReportGain) -> Transition:
-        """What a known member asks to be written down, at its pace."""
-        self._check_pace(request.client_id)
+        """Submit a known member's request, subject to its rate limit."""
+        self._check_rate_limit(request.client_id)
         transition = await self.engine.submit(request)
         if transition.outcome is Outcome.ACCEPTED:
             self._spend(request.client_id)
         return transition
 
     async def known_member(self, client_id: str, enrol_key: str) -> Client:
-        """The client behind a call, noted as alive. Raises UnknownClient, Evicted or IdentityConflict."""
+        """Authenticate a client and mark it as alive. Raises UnknownClient, Evicted or IdentityConflict."""
         client = member(self.engine.state, client_id, enrol_key)
         self.engine.hear(client_id)
         if client.membership is Membership.LOST:
@@ -242,20 +242,20 @@ class CoordinatorService:
     # ------------------------------------------------------------ tasks
 
     async def next_task(self, client_id: str, enrol_key: str, wait_seconds: float, session: str = "") -> Task | None:
-        """The client's task, leased to it, as soon as there is one; None after the wait or at the end.
+        """Wait for the client's next task and lease it. Returns None on timeout, or if the federation has finished.
 
-        Raises IdentityConflict if a newer session speaks for the client, or begins to.
+        Raises IdentityConflict if the client has a newer session, or if one starts during the wait.
         """
         await self.known_member(client_id, enrol_key)
         self.sessions.hear(client_id, session, self.engine.now)
-        if not isfinite(wait_seconds):  # a timer that is due at NaN would never let the others come in order
+        if not isfinite(wait_seconds):  # a NaN deadline would break the ordering of the event loop's timers
             raise InvalidRequest(f"client {client_id!r}: wait_seconds {wait_seconds}; a finite number is expected")
         deadline = self.engine.now + min(max(wait_seconds, 0.0), MAX_POLL_SECONDS)
         while True:
             version = self.engine.version
             await self.known_member(client_id, enrol_key)
             if not self.sessions.is_newest(client_id, session):
-                raise conflict_of(client_id)  # or a caller that has died would take the task from its successor
+                raise conflict_of(client_id)  # otherwise a dead caller would take the task from its successor
             opened = self.engine.state.open
             assignment = self.engine.state.takeable_by(client_id)
             if opened is not None and assignment is not None:
@@ -265,12 +265,12 @@ class CoordinatorService:
             left = deadline - self.engine.now
             if left <= 0 or self.engine.state.phase is Phase.FINISHED or self.engine.is_stopping:
                 return None
-            # Who waits here is alive: it must be heard more often than its lease is long.
+            # A polling client is alive, so wake up often enough to record that before its lease expires.
             longest = self.config.rounds.lease_ttl_seconds / 3
             await self.engine.wait_for_news(client_id, version, min(left, longest))
 
     def holds_lease(self, client_id: str, lease_token: int, progress: Progress) -> bool:
-        """Whether the holder of the lease should go on; notes its progress."""
+        """Record a worker's progress, and return whether its lease is still valid."""
         opened = self.engine.state.open
         assignment = opened.assignment_of(client_id) if opened else None
         self.counters.progress[client_id] = progress
@@ -284,32 +284,32 @@ class CoordinatorService:
     async def fail_task(
         self, client_id: str, enrol_key: str, lease_token: int, failure: str, *, is_upload: bool
     ) -> bool:
-        """Takes a task back; True if the client may be given it again.
+        """Record a task failure, and return whether the client may be given the task again.
 
-        If its slice kept arriving damaged, what is on the disk is looked at and mended before the answer.
+        If the client's slice kept arriving corrupt, the copy on disk is verified and rebuilt before this returns.
         """
         await self.known_member(client_id, enrol_key)
         failure = plain(failure, MAX_FAILURE_CHARS)
-        has_waited = self.engine.lacks_room and is_upload  # for room, until its site gave up
+        has_waited = self.engine.lacks_room and is_upload  # the site gave up waiting for the coordinator's storage
         transition = await self.change(Fail(client_id, lease_token, failure, has_waited))
         if transition.outcome is Outcome.ACCEPTED:
             log.warning("task failed", client=client_id, failure=failure)
         opened = transition.state.open
         assignment = opened.assignment_of(client_id) if opened else None
-        # Bytes kept arriving that are not those of their digest.
+        # The downloaded bytes repeatedly failed to match their digest.
         if transition.outcome is Outcome.ACCEPTED and assignment and failure.startswith(f"{CorruptTransfer.reason}:"):
-            await self._mend_slice(assignment)
+            await self._rebuild_slice(assignment)
         return assignment is not None and not assignment.is_failed
 
     # ------------------------------------------------------------ bytes
 
     async def slice_path(self, client_id: str, enrol_key: str, digest: str) -> str:
-        """Checks that the client may have these bytes. Raises UnknownBlob."""
+        """Check that the client may download this blob, and return its digest. Raises UnknownBlob."""
         await self.known_member(client_id, enrol_key)
         check_digest(digest, f"client {client_id!r}")
         state, slices = self.engine.state, self.foundation.slices
         assignment = state.open.assignment_of(client_id) if state.open else None
-        # What was handed out stays good over a restart, when no slice has been made yet.
+        # An assigned slice stays valid after a restart, when the slice cache is still empty.
         is_own = assignment is not None and (
             assignment.slice_digest == digest or await slices.goes_with(state.adapter_digest, assignment.rank, digest)
         )
@@ -320,33 +320,33 @@ class CoordinatorService:
     # ------------------------------------------------------------ observers
 
     def explanation(self) -> str:
-        """Why nothing happens, in one sentence."""
+        """Return one sentence that explains what the federation is waiting for."""
         return self._explained(to_sites=False)
 
     def explanation_to_sites(self) -> str:
-        """The same for a worker. To make it for each of a large cohort takes too long: there it may be a second old."""
+        """Return the explanation for workers. For large cohorts it is slow to build, so it is cached for a second."""
         state = self.engine.state
         if state.open is None or len(state.open.assignments) < _LARGE_COHORT:
             return self._explained(to_sites=True)
         moment = state.open.number, state.attempt, state.phase, int(self.engine.now)
-        if self._told is None or self._told[0] != moment:
-            self._told = moment, self._explained(to_sites=True)
-        return self._told[1]
+        if self._cached_explanation is None or self._cached_explanation[0] != moment:
+            self._cached_explanation = moment, self._explained(to_sites=True)
+        return self._cached_explanation[1]
 
     def _explained(self, *, to_sites: bool) -> str:
         if self.foundation.is_founding:
-            return "being founded on adapter.spec"
+            return "initializing from adapter.spec"
         known = self.engine.state, self.engine.now
         return explain(*known) + self.counters.loading.beside(*known, to_sites=to_sites)
 
     def forecast(self) -> CollapseForecast:
-        """What a rank-agnostic average would do to these clients."""
+        """Forecast the rank collapse that rank-agnostic averaging would cause with the current clients."""
         clients, rounds = self.engine.state.enrolled_to_train, self.config.rounds
         cohort = max(rounds.min_clients, part_of(rounds.fraction, len(clients)))
         return forecast_collapse([(c.rank, c.profile.num_examples) for c in clients], cohort)
 
     async def published_slice(self, rank: int, *, best: bool = False) -> PublishedSlice:
-        """The newest adapter, or the best one, cut to a rank (0: the global one).
+        """Return the latest or the best adapter, truncated to `rank` (0 for the global rank).
 
         Raises NothingPublished, NoBestAdapter or WrongRank.
         """
@@ -363,27 +363,27 @@ class CoordinatorService:
 
     # ------------------------------------------------------------ inside
 
-    def _check_pace(self, client_id: str) -> None:
-        self._pace.check(client_id, self.engine.now, self.engine.state.round)
+    def _check_rate_limit(self, client_id: str) -> None:
+        self._rate_limiter.check(client_id, self.engine.now, self.engine.state.round)
 
     def _spend(self, client_id: str) -> None:
-        self._pace.spend(client_id, self.engine.now, self.engine.state.round)
+        self._rate_limiter.spend(client_id, self.engine.now, self.engine.state.round)
 
     async def _apply_rules(self) -> None:
-        """What the operator may change with a restart: when rounds open and close."""
+        """Apply the settings that may change with a restart, such as round scheduling."""
         manifest = self.foundation.manifest
         if manifest is not None:
             wanted = Manifest.of(self.config, manifest.spec, manifest.base_model_digest).rules
             if (await self.engine.submit(ChangeRules(wanted))).outcome is Outcome.ACCEPTED:
                 log.info("rules changed", why=self.explanation())
 
-    async def _mend_slice(self, assignment: Assignment) -> None:
-        """So that neither the next try nor anybody else of this rank gets damaged bytes."""
+    async def _rebuild_slice(self, assignment: Assignment) -> None:
+        """Rebuild a corrupt slice, so that neither the retry nor other clients of this rank receive corrupt bytes."""
         try:
             await self.foundation.slices.mend(
                 self.engine.state.adapter_digest, assignment.rank, assignment.slice_digest
             )
-        except CorruptStore as error:  # whoever asks for a task is told so from now on
+        except CorruptStore as error:  # from now on, every task request gets this error
             log.error("the global adapter is damaged, so no slice can be made of it", why=str(error))
 
     async def _claim(self, opened: OpenRound, assignment: Assignment, session: str) -> Task | None:
@@ -391,7 +391,7 @@ class CoordinatorService:
         held_token = self.sessions.lease_of(client_id, session)
         is_first = not assignment.lease_token and not assignment.failures
         if not is_first and assignment.lease_token != held_token:
-            self._check_pace(client_id)
+            self._check_rate_limit(client_id)
         reference = await self.foundation.slices.slice_of(self.engine.state.adapter_digest, assignment.rank)
         remainder = await self.foundation.slices.remainder_of(self.engine.state.adapter_digest, assignment.rank)
         masked = await self.masked.task(opened, client_id)

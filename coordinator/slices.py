@@ -1,8 +1,8 @@
-"""Rank slices of the global adapter: made once per adapter and rank, kept as blobs, served to all of that rank.
+"""Rank slices of the global adapter. Each is built once per adapter and rank, stored as a blob, and shared by clients.
 
-Where clients get the whole adapter, so is the remainder that goes with each slice. Where they train cores, what people
-take away is made as LoRA factors besides.
-Where a slice has the adapter's own bytes (the global rank, scaling 1, float32) the adapter's blob is the slice.
+If clients download the full adapter, the remainder of each slice is cached in the same way. If they train core
+matrices, slices are also built as LoRA factors for export. A slice that is byte-identical to the adapter (global rank,
+scaling 1, float32) reuses the adapter's blob.
 """
 
 import asyncio
@@ -24,15 +24,15 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
 
-MAX_MAKING = 2  # at a time: each holds a whole slice in memory
-MAX_FOREIGN = 8  # slices of ranks that no client was granted, for observers
+MAX_MAKING = 2  # slices built concurrently; each build holds a whole slice in memory
+MAX_FOREIGN = 8  # slices cached for observers at ranks that no client was granted
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class BlobReference:
-    """Bytes by content."""
+    """A content-addressed reference to a blob."""
 
     digest: str
     size_bytes: int
@@ -40,30 +40,30 @@ class BlobReference:
 
 @dataclass(frozen=True)
 class _Part:
-    """What a client of a rank gets of an adapter: its slice, or the remainder that goes with it."""
+    """The cache key of one download: an adapter's slice at a rank, or the remainder of that slice."""
 
     adapter_digest: str
     rank: int
     is_remainder: bool = False
-    is_as_lora: bool = False  # of an adapter with cores
+    is_as_lora: bool = False  # core matrices are converted to LoRA factors
 
     @property
     def name(self) -> str:
-        """For people."""
+        """The name of this kind of download in log messages."""
         return "remainder" if self.is_remainder else "slice"
 
 
 class _Reading:
-    """An adapter on its way into memory, and how many wait for it or use it."""
+    """An adapter that is being loaded into memory, with a count of its users."""
 
     def __init__(self, task: asyncio.Future[Adapter], users: int = 0) -> None:
         self.task = task
         self.users = users
         self._coarse: CoarseAdapter | None = None
-        self._coarsening = threading.Lock()  # every rank's remainder is a part of the same coarse adapter
+        self._coarsening = threading.Lock()  # the remainders of all ranks come from the same quantized adapter
 
     def coarse_of(self, adapter: Adapter) -> CoarseAdapter:
-        """The adapter in coarse numbers, which are made once. Blocking."""
+        """Return the quantized adapter, computing it on first use. Blocking."""
         with self._coarsening:
             if self._coarse is None:
                 self._coarse = coarsened(adapter)
@@ -71,7 +71,7 @@ class _Reading:
 
 
 class Slices:
-    """A cache over pure functions: the same adapter and rank always give the same bytes."""
+    """A cache of slices and remainders. The same adapter and rank always give the same bytes."""
 
     def __init__(
         self,
@@ -81,9 +81,10 @@ class Slices:
         on_dropped: Callable[[str], None] = lambda _: None,
         in_thread: Callable[..., Coroutine[Any, Any, BlobReference]] = asyncio.to_thread,
     ) -> None:
-        """`on_dropped` is told the digest of a slice of a rank that nobody trains, when newer ones take its place.
+        """Create an empty cache.
 
-        `in_thread` makes a slice and stores it.
+        `on_dropped` receives the digest of an evicted slice whose rank no client trains. `in_thread` runs the blocking
+        work of building and storing a slice.
         """
         self._blobs = blobs
         self._manifest = manifest
@@ -95,67 +96,67 @@ class Slices:
         self._read: dict[str, _Reading] = {}
 
     async def slice_of(self, adapter_digest: str, rank: int) -> BlobReference:
-        """The first `rank` directions, scaled for a client of that rank, in the wire dtype."""
+        """Return the first `rank` directions, scaled for a client of that rank, in the wire dtype."""
         return await self._part(_Part(adapter_digest, rank))
 
     async def to_keep(self, adapter_digest: str, rank: int) -> BlobReference:
-        """The same for who takes it away: LoRA factors, whatever clients train."""
+        """Return a slice for export: always LoRA factors, even if clients train core matrices."""
         is_another = self._manifest.trains_core or self._manifest.adapter.core
         return await self._part(_Part(adapter_digest, rank, is_as_lora=is_another))
 
     async def remainder_of(self, adapter_digest: str, rank: int) -> BlobReference | None:
-        """The directions above `rank`, coarse; None where clients of this rank get their slice alone."""
+        """Return the quantized directions above `rank`, or None if clients of this rank download only their slice."""
         if not self._manifest.remainder_bytes(rank):
             return None
         return await self._part(_Part(adapter_digest, rank, is_remainder=True))
 
     async def goes_with(self, adapter_digest: str, rank: int, digest: str) -> bool:
-        """Whether these bytes are that remainder: after a restart it is made when somebody goes on fetching it."""
+        """Return whether `digest` is this rank's remainder. After a restart, a resumed download rebuilds it here."""
         remainder = await self.remainder_of(adapter_digest, rank)
         return remainder is not None and remainder.digest == digest
 
     async def _part(self, part: "_Part") -> BlobReference:
         if part not in self._made:
-            self._made[part] = asyncio.create_task(self._make_in_turn(part))
+            self._made[part] = asyncio.create_task(self._build_with_limit(part))
         making = self._made[part]
         try:
-            # Shielded: a caller that hangs up must not take the slice from the others who wait for it.
+            # Shielded, so that a caller that disconnects does not cancel the build for the other waiters.
             reference = making.result() if _digest_in(making) else await asyncio.shield(making)
         except Exception:
             if self._made.get(part) is making:
                 del self._made[part]
             raise
-        self._drop_foreign(part)
+        self._evict_ungranted(part)
         return reference
 
     @contextmanager
     def holding(self, adapter_digest: str, adapter: Adapter) -> Generator[None]:
-        """Spares the slices that are wanted meanwhile from reading this adapter, whose blob was just stored."""
+        """Build slices from this in-memory adapter while the context is open, instead of reading its blob back."""
         held: asyncio.Future[Adapter] = asyncio.get_running_loop().create_future()
         held.set_result(adapter)
         self._read[adapter_digest] = reading = _Reading(held, users=1)
         try:
             yield
         finally:
-            self._leave(adapter_digest, reading)
+            self._release(adapter_digest, reading)
 
     async def make(self, adapter_digest: str, ranks: Iterable[int]) -> None:
-        """What clients of these ranks get, before they ask. Raises the error of a part that cannot be made."""
+        """Build the downloads for these ranks ahead of time. Raises the error of any build that fails."""
         wanted = sorted(set(ranks))
         parts = [part(adapter_digest, rank) for rank in wanted for part in (self.slice_of, self.remainder_of)]
         await asyncio.gather(*parts)
 
     async def mend(self, adapter_digest: str, rank: int, slice_digest: str) -> None:
-        """Makes anew what was handed out to a rank and whose bytes on disk are no longer what they were.
+        """Rebuild a rank's slice and remainder if they are corrupt on disk.
 
-        Raises CorruptStore, and makes nothing, if those of the adapter are not either.
+        Raises CorruptStore, and rebuilds nothing, if the adapter itself is corrupt.
         """
-        await self._mend(_Part(adapter_digest, rank), slice_digest)
+        await self._rebuild_if_corrupt(_Part(adapter_digest, rank), slice_digest)
         remainder = _Part(adapter_digest, rank, is_remainder=True)
         if remainder in self._made and (digest := _digest_in(self._made[remainder])):
-            await self._mend(remainder, digest)
+            await self._rebuild_if_corrupt(remainder, digest)
 
-    async def _mend(self, part: "_Part", digest: str) -> None:
+    async def _rebuild_if_corrupt(self, part: "_Part", digest: str) -> None:
         try:
             await asyncio.to_thread(self._blobs.verify, digest)
         except (CorruptStore, UnknownBlob) as error:
@@ -165,25 +166,25 @@ class Slices:
             await self._part(part)
 
     async def settle(self) -> None:
-        """Returns when no slice is being made."""
+        """Wait until no slice is being built."""
         while pending := [task for task in self._made.values() if not task.done()]:
             await asyncio.wait(pending)
 
     def keep_only(self, *adapter_digests: str) -> None:
-        """Forgets the slices of all other adapters."""
+        """Drop the cached slices of all other adapters."""
         self._made = {part: task for part, task in self._made.items() if part.adapter_digest in adapter_digests}
 
     def digests(self) -> set[str]:
-        """The blobs that are slices or remainders."""
+        """Return the digests of the cached slices and remainders."""
         return {_digest_in(task) for task in self._made.values()} - {""}
 
     def owns(self, digest: str) -> bool:
-        """Whether these bytes are a part that may be handed to a client."""
+        """Return whether `digest` is a slice or remainder that may be served to a client."""
         return digest in self.digests()
 
-    def _drop_foreign(self, wanted: "_Part") -> None:
+    def _evict_ungranted(self, wanted: "_Part") -> None:
         if len(self._made) <= MAX_FOREIGN:
-            return  # every claim comes by here, and the ranks are those of all clients
+            return  # fast path: every claim gets here, and collecting the granted ranks scans all clients
         granted = self._granted_ranks()
         foreign = [part for part, task in self._made.items() if part.rank not in granted and task.done()]
         for part in [part for part in foreign if part != wanted][: max(0, len(foreign) - MAX_FOREIGN)]:
@@ -192,9 +193,9 @@ class Slices:
             if digest and not self.owns(digest):
                 self._on_dropped(digest)
 
-    async def _make_in_turn(self, part: "_Part") -> BlobReference:
+    async def _build_with_limit(self, part: "_Part") -> BlobReference:
         async with self._global_adapter(part.adapter_digest) as reading, self._making:
-            adapter = await asyncio.shield(reading.task)  # which was verified or made by this process
+            adapter = await asyncio.shield(reading.task)  # verified or produced by this process
             if part.is_remainder:
                 return await self._in_thread(self._make_remainder, reading, adapter, part.rank)
             if self._is_the_adapter_itself(part):
@@ -202,14 +203,14 @@ class Slices:
             return await self._in_thread(self._make, adapter, part)
 
     def _is_the_adapter_itself(self, part: "_Part") -> bool:
-        """Whether a slice has the bytes of the adapter itself."""
+        """Return whether the slice is byte-identical to the adapter."""
         wanted = self._manifest.adapter
         is_same = part.rank == wanted.global_rank and self._manifest.scaling(part.rank) == 1.0
         return is_same and wanted.wire_dtype is WireDtype.FLOAT32 and part.is_as_lora == wanted.core
 
     @asynccontextmanager
     async def _global_adapter(self, digest: str) -> AsyncGenerator["_Reading"]:
-        """Read and verified once for all slices that are wanted at the same time, as when a round opens."""
+        """Read and verify the adapter once for all slices that are requested together, as when a round opens."""
         if digest not in self._read:
             read = partial(read_global_adapter, self._blobs, self._manifest, digest)
             self._read[digest] = _Reading(asyncio.create_task(asyncio.to_thread(read)))
@@ -218,9 +219,9 @@ class Slices:
         try:
             yield reading
         finally:
-            self._leave(digest, reading)
+            self._release(digest, reading)
 
-    def _leave(self, digest: str, reading: _Reading) -> None:
+    def _release(self, digest: str, reading: _Reading) -> None:
         reading.users -= 1
         if not reading.users and self._read.get(digest) is reading:
             del self._read[digest]
@@ -228,10 +229,10 @@ class Slices:
     def _make(self, adapter: Adapter, part: "_Part") -> BlobReference:
         manifest, rank = self._manifest, part.rank
         if part.is_as_lora:
-            cut = slice_adapter(published_form(manifest, adapter), rank, scaling=manifest.scaling(rank))
+            sliced = slice_adapter(published_form(manifest, adapter), rank, scaling=manifest.scaling(rank))
         else:
-            cut = manifest.slice_of(adapter, rank)
-        content = encoded_pieces(cut, manifest.adapter.wire_dtype)
+            sliced = manifest.slice_of(adapter, rank)
+        content = encoded_pieces(sliced, manifest.adapter.wire_dtype)
         reach("slice.made")
         reference = BlobReference(self._blobs.put_pieces(content), sum(map(len, content)))
         reach("slice.stored")
@@ -246,19 +247,19 @@ class Slices:
 
 
 def _digest_in(making: asyncio.Task[BlobReference]) -> str:
-    """Of the slice that was made; empty while there is none."""
+    """Return the digest of a finished build, or an empty string if it is pending or has failed."""
     is_made = making.done() and not making.cancelled() and making.exception() is None
     return making.result().digest if is_made else ""
 
 
 def read_global_adapter(blobs: BlobStore, manifest: Manifest, digest: str) -> Adapter:
-    """The effective global adapter (scaling 1, float32). Raises CorruptStore if its bytes changed on disk."""
+    """Read the effective global adapter (scaling 1, float32). Raises CorruptStore if its bytes changed on disk."""
     layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
     return decode(blobs.verify(digest).read_bytes(), layout, whose=f"global adapter {digest[:12]}")
 
 
 def published_form(manifest: Manifest, adapter: Adapter) -> Adapter:
-    """The global adapter as people take it away: effective LoRA factors, whatever clients train."""
+    """Return the global adapter in its export form: effective LoRA factors, even if clients train core matrices."""
     if not manifest.trains_core:
         return adapter
     return as_lora(adapter, manifest.spec, scaling=manifest.scaling(manifest.adapter.global_rank))

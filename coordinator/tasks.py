@@ -1,4 +1,4 @@
-"""The kinds of task that a federation can have, as far as a coordinator cares: what they are called and count by."""
+"""The task types as the coordinator sees them: their names, valid labels and default metrics."""
 
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
@@ -14,30 +14,30 @@ Task: TypeAlias = Literal[
 
 
 def refusal_of_labels(task: str, labels: Sequence[str]) -> str:
-    """Why a federation of this task cannot have these labels; empty if it can."""
+    """Return the reason why these labels are invalid for the task, or an empty string if they are valid."""
     if task == "causal-lm" and labels:
-        return "labels: task 'causal-lm' has no classes; leave them out"
+        return "labels: task 'causal-lm' has no classes; remove the labels"
     if task not in ("causal-lm", "custom") and len(labels) < 2:
         return f"labels: task {task!r} needs the names of at least two classes"
     if twice := next((label for label in labels if labels.count(label) > 1), None):
-        return f"labels: {twice!r} stands there twice, which every worker would refuse"
+        return f"labels: {twice!r} is listed twice; workers reject duplicate labels"
     if task == "token-classification":
         return _refusal_of_tags(labels)
     return ""
 
 
 def _refusal_of_tags(labels: Sequence[str]) -> str:
-    """Entities are told apart by where they begin: O, and for every kind B- and I-."""
+    """Return an error message unless the labels are BIO tags: O, plus B- and I- for every entity type."""
     kinds = {label[2:] for label in labels if label != "O"}
     expected = {"O"} | {f"{letter}-{kind}" for kind in kinds for letter in "BI"}
     if set(labels) == expected:
         return ""
     example = 'labels = ["O", "B-DRUG", "I-DRUG", "B-DOSE", "I-DOSE"]'
-    return f"labels: task 'token-classification' needs O, and B- and I- for every kind of entity, as in {example}"
+    return f"labels: task 'token-classification' needs O, plus B- and I- for every entity type, as in {example}"
 
 
 def metric_by_loss(task: str) -> str:
-    """What the best adapter is best in, if nobody says otherwise and it is evaluated by its loss."""
+    """Return the default metric for selecting the best adapter when the evaluation method is `loss`."""
     if task == "token-classification":
         return "f1"
     return "eval_loss" if task in ("causal-lm", "custom") else "accuracy"
