@@ -1,4 +1,4 @@
-"""What time and the state alone bring about: open, close, extend, abandon, stop, go on."""
+"""Events that follow from the state and the time alone: open, close, extend or abandon a round; stop or reopen."""
 
 from collections.abc import Iterator
 from math import inf
@@ -21,15 +21,15 @@ from raflora.coordinator.federation.state import Phase, State
 
 
 def due(state: State, now: float, full_at: float = -inf) -> Event | None:
-    """The next event that nobody has to ask for, or None.
+    """Return the next event that is due without a request, or None.
 
-    `full_at`: when the coordinator last had no room for what somebody brought.
+    `full_at` is the last time that the coordinator had no space to store a submission.
     """
     if state.open is None:
         return _due_between_rounds(state, now)
     if state.phase is Phase.AGGREGATING:
         return None
-    # Who found no room tries again: what is late is the coordinator's own fault, and given as much time once more.
+    # Clients retry after a full disk. That delay is the coordinator's fault, so the round gets another full deadline.
     had_no_room = full_at > state.open.deadline_at - state.known_rules.round_deadline_seconds
     if state.open.kind is Kind.EVALUATE:
         if not _is_awaiting(state, state.open):
@@ -41,19 +41,19 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
 
 
 def awaited(state: State, opened: OpenRound) -> tuple[Assignment, ...]:
-    """The parts of a round that may still come: not done, not failed, and their client is here."""
+    """Return the assignments that can still complete: not done, not failed, and with an active client."""
     return tuple(_awaited(state, opened))
 
 
 def next_deadline(state: State) -> float | None:
-    """When a Tick is needed even if nothing happens; federation seconds."""
+    """Return the time on the federation's clock at which a `Tick` is needed even if no request arrives."""
     if state.open is None:
         return state.rejoin_until if is_waiting_for_members(state) else None
     return None if state.phase is Phase.AGGREGATING else state.open.deadline_at
 
 
 def is_waiting_for_members(state: State) -> bool:
-    """Whether a round could open, but waits for some who took part in the last one."""
+    """Return whether a round could open but is waiting for clients of the previous round."""
     is_between = state.phase is Phase.WAITING_FOR_CLIENTS and not state.is_paused
     return is_between and state.rejoin_until > 0.0 and _has_enough(state) and bool(state.missing_members)
 
@@ -74,10 +74,10 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
     rules = state.known_rules
     deadline = now + rules.round_deadline_seconds
     if state.is_evaluation_due:
-        everybody = tuple((c.client_id, c.rank) for c in state.active_clients)
-        if not everybody:
-            return EvaluationClosed(now)  # nobody is left to ask
-        return RoundOpened(Kind.EVALUATE, state.round, state.attempt + 1, now, deadline, everybody)
+        all_active = tuple((c.client_id, c.rank) for c in state.active_clients)
+        if not all_active:
+            return EvaluationClosed(now)  # no client is left to evaluate
+        return RoundOpened(Kind.EVALUATE, state.round, state.attempt + 1, now, deadline, all_active)
     if state.round >= rules.num_rounds:
         return FederationStopped("")
     if reason := reason_to_stop(state.best, rules.stopping):
@@ -97,7 +97,7 @@ def _has_enough(state: State) -> bool:
 
 
 def _stood_still(state: State, now: float) -> bool:
-    """Whether time has passed since the coming round could have opened: then it was for want of clients, or a pause."""
+    """Return whether the next round was delayed, which happens only for lack of clients or during a pause."""
     if not state.history or state.attempt:
         return False
     last = state.history[-1]
@@ -105,10 +105,10 @@ def _stood_still(state: State, now: float) -> bool:
 
 
 def _has_rounds_left(state: State) -> bool:
-    """Whether the rules, which may be others than those by which a federation ended, want more of it."""
+    """Return whether the rules, which may have changed since the federation finished, call for more rounds."""
     rules = state.known_rules
-    is_still_in_vain = bool(state.stopped_early and reason_to_stop(state.best, rules.stopping))
-    return state.round < rules.num_rounds and not is_still_in_vain
+    is_still_stopped = bool(state.stopped_early and reason_to_stop(state.best, rules.stopping))
+    return state.round < rules.num_rounds and not is_still_stopped
 
 
 def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room: bool) -> Event | None:
@@ -120,7 +120,7 @@ def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room
     if have + opened.tally.outstanding < fewest:
         reason = f"only {have} of {fewest} {what}, and too many clients failed: {_failures(opened)}"
         return given_up(rules, opened, reason)
-    # A sum whose list was told is asked for until it can be opened: another one, with other members, would tell more.
+    # Once unmasking has begun, keep extending: a second sum over different members would leak information.
     if is_late and (is_opening or had_no_room or not opened.is_extended):
         return _extended(state, now)
     if is_late:
@@ -135,4 +135,4 @@ def _extended(state: State, now: float) -> RoundExtended:
 
 def _failures(opened: OpenRound) -> str:
     failed = [f"{a.client_id} ({a.failure or 'gone'})" for a in opened.assignments if a.is_failed]
-    return ", ".join(failed[:3]) or "their clients were evicted"
+    return ", ".join(failed[:3]) or "the clients were evicted"

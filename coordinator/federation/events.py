@@ -1,7 +1,7 @@
-"""What has happened, as it stands in the journal, and how each event changes the state.
+"""The journal's events, and how each one changes the state.
 
-Events are facts: they hold every decision (cohort, ranks, input list), so a replay never decides anew and
-later versions of the rules cannot rewrite an old federation. Names are for ever; an unknown one is refused at start.
+An event records its whole decision (cohort, ranks, input list), so a replay makes no decisions and later rule changes
+cannot rewrite a federation's history. Event names are permanent, and an unknown name is rejected at startup.
 """
 
 from dataclasses import dataclass, replace
@@ -26,7 +26,7 @@ from raflora.coordinator.federation.state import Client, Membership, Phase, Rule
 
 @dataclass(frozen=True)
 class FederationFounded:
-    """The manifest is frozen and the seeded adapter of round 0 exists."""
+    """The federation was initialized: its manifest is frozen and the initial adapter (round 0) exists."""
 
     rules: Rules
     manifest_digest: str
@@ -35,21 +35,21 @@ class FederationFounded:
 
 @dataclass(frozen=True)
 class RulesChanged:
-    """The operator restarted the coordinator with other rules for rounds."""
+    """The operator restarted the coordinator with different round rules."""
 
     rules: Rules
 
 
 @dataclass(frozen=True)
 class ClientJoined:
-    """A client is new, came back, or brought a new profile."""
+    """A client joined, rejoined, or sent a new profile."""
 
     client: Client
 
 
 @dataclass(frozen=True)
 class MembershipChanged:
-    """A client returned, left or was evicted; in older journals also: was lost."""
+    """A client returned, left or was evicted. Older journals also use this event for lost clients."""
 
     client_id: str
     membership: Membership
@@ -58,7 +58,7 @@ class MembershipChanged:
 
 @dataclass(frozen=True)
 class ClientRevoked:
-    """The operator took a client's identity back: it has left, and the open round is without it."""
+    """The operator revoked a client's identity. The client has left and is removed from the open round."""
 
     client_id: str
     reason: str
@@ -66,7 +66,7 @@ class ClientRevoked:
 
 @dataclass(frozen=True)
 class ClientWithdrawn:
-    """A client's site has left for good: nothing is kept of it but its part in published adapters."""
+    """A client's site withdrew permanently. Only the client's contributions to published adapters are kept."""
 
     client_id: str
 
@@ -81,19 +81,19 @@ class RankSet:
 
 @dataclass(frozen=True)
 class RoundOpened:
-    """Cohort, ranks and order are fixed."""
+    """A round opened with a fixed cohort, ranks and order."""
 
     kind: Kind
     number: int
     attempt: int
     opened_at: float
     deadline_at: float
-    cohort: tuple[tuple[str, int], ...]  # client id, rank; by client id
+    cohort: tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
 
 
 @dataclass(frozen=True)
 class TaskClaimed:
-    """A client fetched its task; every older lease of it is dead."""
+    """A client claimed its task, which invalidates all earlier leases on the task."""
 
     client_id: str
     lease_token: int
@@ -102,7 +102,7 @@ class TaskClaimed:
 
 @dataclass(frozen=True)
 class UpdateAccepted:
-    """Acknowledged only after this is in the journal."""
+    """An update was accepted. The client gets its acknowledgment only after this event is in the journal."""
 
     client_id: str
     update: Update
@@ -110,7 +110,7 @@ class UpdateAccepted:
 
 @dataclass(frozen=True)
 class StepAnswered:
-    """In a masked round, beside the update: its keys, its divided secrets, or its part in opening the sum."""
+    """A client answered a secure aggregation step with its keys, its secret shares, or its unmasking response."""
 
     client_id: str
     step: MaskedStep
@@ -119,7 +119,7 @@ class StepAnswered:
 
 @dataclass(frozen=True)
 class StepOpened:
-    """A masked round goes on with those who have answered; who has not, or was shut out, is left out from now on."""
+    """Secure aggregation advanced to the next step, without the clients that did not answer or were removed."""
 
     step: MaskedStep
     deadline_at: float
@@ -127,7 +127,7 @@ class StepOpened:
 
 @dataclass(frozen=True)
 class EvaluationAccepted:
-    """Likewise."""
+    """An evaluation was accepted. The client gets its acknowledgment only after this event is in the journal."""
 
     client_id: str
     evaluation: Evaluation
@@ -135,7 +135,7 @@ class EvaluationAccepted:
 
 @dataclass(frozen=True)
 class TaskFailed:
-    """A client gave its task back."""
+    """A client reported that its task failed."""
 
     client_id: str
     failure: str
@@ -144,14 +144,14 @@ class TaskFailed:
 
 @dataclass(frozen=True)
 class RoundExtended:
-    """The deadline passed without a quorum; it is moved once."""
+    """The deadline passed without a quorum and was extended."""
 
     deadline_at: float
 
 
 @dataclass(frozen=True)
 class RoundClosed:
-    """The input list is frozen: these updates, in this order, and no others."""
+    """A round closed. Exactly these updates are aggregated, in this order."""
 
     inputs: tuple[Contribution, ...]
     closed_at: float
@@ -159,7 +159,7 @@ class RoundClosed:
 
 @dataclass(frozen=True)
 class RoundAbandoned:
-    """No quorum, or an operator's or the aggregation's veto; the last adapter stays."""
+    """A round missed its quorum, or an operator or a failed aggregation aborted it. The previous adapter is kept."""
 
     reason: str
     is_pausing: bool = False
@@ -167,7 +167,7 @@ class RoundAbandoned:
 
 @dataclass(frozen=True)
 class AdapterPublished:
-    """The round's adapter is durable and is now the global one."""
+    """The round's adapter is durable and has become the global adapter."""
 
     adapter_digest: str
     report_json: str
@@ -176,43 +176,43 @@ class AdapterPublished:
 
 @dataclass(frozen=True)
 class EvaluationClosed:
-    """What is here is the round's evaluation."""
+    """A round's evaluation closed with the results received so far."""
 
     evaluated_at: float
 
 
 @dataclass(frozen=True)
 class FederationStopped:
-    """No further round will open: it is not worth it, or the operator has lowered num_rounds to what there is."""
+    """The federation stopped, by early stopping or because the operator lowered num_rounds to the rounds done."""
 
-    reason: str  # empty: num_rounds
+    reason: str  # empty: num_rounds was reached
 
 
 @dataclass(frozen=True)
 class FederationReopened:
-    """By new rules there are rounds left to train: a federation that had ended goes on from its last adapter."""
+    """A finished federation resumed from its last adapter, because new rules leave rounds to train."""
 
 
 @dataclass(frozen=True)
 class PauseSet:
-    """An operator paused or resumed."""
+    """An operator paused or resumed the federation."""
 
     is_paused: bool
 
 
 @dataclass(frozen=True)
 class MembersAwaited:
-    """After a standstill enough clients are here again, but not all of the last round: it waits for them until then."""
+    """After a stall, enough clients are active again, and the next round waits for the rest of the previous cohort."""
 
     until: float
 
 
 @dataclass(frozen=True)
 class LeasesSkipped:
-    """The journal was restored from a backup: leases up to this one may have been given in the time that is lost."""
+    """The journal was restored from a backup. Leases up to this token may have been issued after the backup."""
 
     last_lease_token: int
-    copy_id: str = ""  # of this restoration alone; empty: before 0.3
+    copy_id: str = ""  # unique to this restore; empty in journals written before 0.3
 
 
 Event: TypeAlias = (
@@ -245,8 +245,8 @@ Event: TypeAlias = (
 )
 
 
-def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one branch a kind of event
-    """The state after an event. Total: whatever is in the journal was decided when it was written."""
+def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one branch per event type
+    """Return the state after an event. Never rejects an event, since it was validated before it was journaled."""
     match event:
         case FederationFounded(rules, manifest, adapter):
             state = replace(state, phase=Phase.WAITING_FOR_CLIENTS, rules=rules)
@@ -308,13 +308,13 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
 
 
 def _open(state: State) -> OpenRound:
-    assert state.open is not None, "an event of a round, but none is open"  # noqa: S101
+    assert state.open is not None, "got a round event, but no round is open"  # noqa: S101
     return state.open
 
 
 def _assignment(state: State, client_id: str) -> Assignment:
     assignment = _open(state).assignment_of(client_id)
-    assert assignment is not None, f"{client_id} has no part in the open round"  # noqa: S101
+    assert assignment is not None, f"{client_id} has no assignment in the open round"  # noqa: S101
     return assignment
 
 

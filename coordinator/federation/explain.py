@@ -1,4 +1,4 @@
-"""Why nothing happens, and why there is no best adapter, in one sentence, for people."""
+"""One-sentence explanations for users: what the federation is waiting for, and why there is no best adapter."""
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.due import awaited, is_waiting_for_members
@@ -10,9 +10,9 @@ from raflora.coordinator.federation.state import Phase, State
 
 
 def explain(state: State, now: float) -> str:
-    """What the federation waits for: "2 of 3 updates, quorum 2, deadline in 42 s; waiting for bob"."""
+    """Describe what the federation is waiting for: "2 of 3 updates, quorum 2, deadline in 42 s; waiting for bob"."""
     if state.phase is Phase.WAITING_FOR_SPEC:
-        return "waiting for the first worker to say which layers are adapted"
+        return "waiting for the first worker to report the adapted layers"
     if state.phase is Phase.FINISHED:
         return _at_the_end(state)
     if state.open is None:
@@ -23,14 +23,14 @@ def explain(state: State, now: float) -> str:
 
 
 def explain_no_best(state: State) -> str:
-    """Why no published adapter is the best one; asked only if none is."""
+    """Explain why there is no best adapter. Call this only if there is none."""
     rules, evaluated = state.known_rules, state.newest_evaluated
     if not rules.evaluate_every:
-        return "no adapter is the best: rounds.evaluate_every is 0, so no round is evaluated"
+        return "there is no best adapter: rounds.evaluate_every is 0, so no round is evaluated"
     if evaluated is None:
-        return f"no adapter is the best yet: {state.round} rounds are published, and none of them is evaluated"
-    why = reason_not_counted(evaluated, rules.stopping) or "nobody took part"
-    return f"no adapter is the best yet: round {evaluated.number} was evaluated, but does not count: {why}"
+        return f"there is no best adapter yet: {state.round} rounds are published, and none of them is evaluated"
+    why = reason_not_counted(evaluated, rules.stopping) or "no client took part"
+    return f"there is no best adapter yet: round {evaluated.number} was evaluated, but does not count: {why}"
 
 
 def _at_the_end(state: State) -> str:
@@ -46,19 +46,19 @@ def _between_rounds(state: State, now: float) -> str:
     if state.is_paused:
         why = f" because {state.pause_reason}" if state.pause_reason else ""
         what = f"the evaluation of round {state.round}" if state.is_evaluation_due else f"round {state.round + 1}"
-        # Resumed after this, it would only come to the same end again.
-        advice = "" if state.pause_reason.startswith(DIVERGED) else "; `raflora resume` goes on"
+        # After a divergence, resuming would only diverge again.
+        advice = "" if state.pause_reason.startswith(DIVERGED) else "; run `raflora resume` to continue"
         return f"paused before {what}{why}{advice}"
     here, needed = len(state.training_clients), state.known_rules.min_clients
     if is_waiting_for_members(state):
         names, left = ", ".join(state.missing_members[:3]), max(0.0, state.rejoin_until - now)
         more = f" and {len(state.missing_members) - 3} more" if len(state.missing_members) > 3 else ""
-        return f"waiting up to {_span(left)} for {names}{more}, who took part in the last round; {here} are here"
+        return f"waiting up to {_span(left)} for {names}{more} from the last round; {here} are active"
     evaluators = len(state.active_clients) - here
-    noun = "evaluator, who trains" if evaluators == 1 else "evaluators, who train"
-    beside = f", beside {evaluators} {noun} nothing" if evaluators else ""
-    given_up = f"; round {state.round + 1} was given up: {state.last_abandoned}" if state.last_abandoned else ""
-    return f"waiting for clients: {here} of {needed} are here{beside}{given_up}"
+    noun = "evaluator" if evaluators == 1 else "evaluators"
+    beside = f", not counting {evaluators} {noun}" if evaluators else ""
+    abandoned = f"; round {state.round + 1} was abandoned: {state.last_abandoned}" if state.last_abandoned else ""
+    return f"waiting for clients: {here} of {needed} are active{beside}{abandoned}"
 
 
 def _in_round(state: State, opened: OpenRound, now: float) -> str:
@@ -85,5 +85,5 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
 
 
 def _span(seconds: float) -> str:
-    """42 -> "42 s", 3422 -> "57 min"; what is far away needs no seconds."""
+    """Format a duration, in minutes if it is long: 42 -> "42 s", 3422 -> "57 min"."""
     return f"{seconds:.0f} s" if seconds < 180 else f"{seconds / 60:.0f} min"

@@ -1,4 +1,4 @@
-"""What sites say that the federation gained them, and for how many of them it pays."""
+"""The gains over local-only training that sites report, and their summary across sites."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -11,23 +11,23 @@ KEPT = ("alone", "together", "home")
 
 @dataclass(frozen=True)
 class Gain:
-    """Shares of a site's held-out records that are right: trained alone, with the federation, and at home after it."""
+    """A site's test accuracy with local-only training (`alone`), federated (`together`) and personalized (`home`)."""
 
     alone: float
     together: float
     home: float
-    give_or_take: float  # of `difference`, 19 times of 20
-    kept: str  # one of KEPT: what the site goes on with
+    give_or_take: float  # half-width of the 95% confidence interval of `difference`
+    kept: str  # one of KEPT: the adapter that the site keeps
 
     @property
     def difference(self) -> float:
-        """What it has of the federation; below 0 if it would have been better off alone."""
+        """The site's gain from the federation. Negative if local-only training was better."""
         return (self.together if self.kept == "together" else self.home) - self.alone
 
 
 @dataclass(frozen=True)
 class GainReported:
-    """The event: a site tells what the federation gained it."""
+    """The journal event for a gain that a site reported."""
 
     client_id: str
     gain: Gain
@@ -35,29 +35,29 @@ class GainReported:
 
 @dataclass(frozen=True)
 class Gains:
-    """Those of all who tell it."""
+    """A summary of all reported gains."""
 
     sites: int
-    better: int  # by more than their uncertainty
-    worse: int  # likewise
+    better: int  # sites whose confidence interval lies above 0
+    worse: int  # sites whose confidence interval lies below 0
     mean: float
 
 
 def check_gain(gain: Gain, client_id: str) -> None:
-    """Raises InvalidRequest for what cannot be such shares."""
+    """Raise InvalidRequest unless all values are fractions from 0 to 1 and `kept` is valid."""
     shares = (gain.alone, gain.together, gain.home, gain.give_or_take)
     if not all(isfinite(share) and 0 <= share <= 1 for share in shares):
-        raise InvalidRequest(f"client {client_id!r}: a gain of {shares}; shares from 0 to 1 are expected, not percent")
+        raise InvalidRequest(f"client {client_id!r}: a gain of {shares}; expected fractions from 0 to 1, not percent")
     if gain.kept not in KEPT:
         raise InvalidRequest(f"client {client_id!r}: kept {gain.kept[:20]!r}; one of {', '.join(KEPT)} is expected")
 
 
 def gains_of(gains: Iterable[Gain]) -> Gains | None:
-    """All of them as one; None if nobody tells any."""
-    told = list(gains)
-    if not told:
+    """Summarize the gains, or return None if there are none."""
+    reported = list(gains)
+    if not reported:
         return None
-    clear = [gain.difference for gain in told if abs(gain.difference) > gain.give_or_take]
+    clear = [gain.difference for gain in reported if abs(gain.difference) > gain.give_or_take]
     better = sum(difference > 0 for difference in clear)
-    mean = sum(gain.difference for gain in told) / len(told)
-    return Gains(len(told), better, len(clear) - better, mean)
+    mean = sum(gain.difference for gain in reported) / len(reported)
+    return Gains(len(reported), better, len(clear) - better, mean)

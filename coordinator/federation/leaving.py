@@ -1,43 +1,43 @@
-"""How the state changes when a client goes: lost or with a good-bye, shut out, or withdrawn for good."""
+"""State transitions for a departing client: lost, left, evicted, revoked or withdrawn."""
 
 from dataclasses import dataclass, replace
 
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 
-NO_NAME = ""  # whose evaluation it was, once its client has withdrawn
+NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
 
 
 @dataclass(frozen=True)
 class ClientLost:
-    """An event: a client has been silent for longer than its lease."""
+    """The journal event for a client that has been silent for longer than its lease."""
 
     client_id: str
-    heard_at: float  # for the last time
+    heard_at: float  # the time of the last contact
 
 
 def with_membership(
     state: State, client_id: str, membership: Membership, reason: str = "", *, heard_at: float | None = None
 ) -> State:
-    """A client was lost, returned, left or was evicted; who is evicted leaves the open round."""
+    """Record that a client was lost, returned, left or was evicted. An evicted client also leaves the open round."""
     client = state.clients[client_id]
     failure = reason if reason or membership is Membership.EVICTED else client.last_failure
     state = state.with_client(replace(client, membership=membership, last_failure=failure, heard_at=heard_at))
     if len(state.training_clients) < state.known_rules.min_clients:
-        state = replace(state, rejoin_until=0.0)  # this standstill is another one
+        state = replace(state, rejoin_until=0.0)  # a new stall begins, so the rejoin timer is reset
     return _without_part(state, client_id) if membership is Membership.EVICTED else state
 
 
 def without_identity(state: State, client_id: str, reason: str) -> State:
-    """The operator took its identity back."""
+    """Record that the operator revoked a client's identity."""
     client = replace(state.clients[client_id], membership=Membership.LEFT, last_failure=reason)
     return _without_part(state.with_client(client), client_id)
 
 
 def withdrawn(state: State, client_id: str) -> State:
-    """Nothing is kept of the client but what published adapters are made of: its name, rank and weight in them.
+    """Erase a client, except for its ID, rank and weight in the published adapters.
 
-    Its evaluations stay in the means of their rounds, without its name.
+    Its evaluations are anonymized and still count toward the means of their rounds.
     """
     known = state.clients[client_id]
     profile = Profile(
@@ -66,7 +66,7 @@ def _without_name(record: RoundRecord, client_id: str) -> RoundRecord:
 
 
 def _without_part(state: State, client_id: str) -> State:
-    """The open round without this client; as it is if its inputs are frozen."""
+    """Remove the client from the open round, unless the round's inputs are already frozen."""
     if state.open is None or state.phase is Phase.AGGREGATING:
         return state
     return replace(state, open=state.open.without(client_id))

@@ -1,4 +1,4 @@
-"""Who is a client: enrolment, and the proof that a call comes from whom it says."""
+"""Enrollment and authentication of clients."""
 
 import hashlib
 import hmac
@@ -8,51 +8,51 @@ from raflora.coordinator.federation.ranks import grant_rank, keep_rank
 from raflora.coordinator.federation.requests import Join, check_join
 from raflora.coordinator.federation.state import Client, Membership, State
 
-UNTOLD_EVAL_FACTOR = 10  # times num_examples: for a worker that does not tell how much it evaluates on
+UNTOLD_EVAL_FACTOR = 10  # a worker that reports no evaluation size may evaluate this multiple of num_examples
 
 
 def member(state: State, client_id: str, enrol_key: str) -> Client:
-    """The client behind a call. Raises UnknownClient, Evicted or IdentityConflict."""
+    """Authenticate a call and return its client. Raises UnknownClient, Evicted or IdentityConflict."""
     client = state.clients.get(client_id)
     if client is None or client.membership is Membership.LEFT:
         raise UnknownClient(f"client {client_id!r} has not joined this federation, or has left it; join first")
     if client.membership is Membership.EVICTED:
         raise Evicted(f"client {client_id!r} was evicted by the operator: {client.last_failure or 'no reason given'}")
     if client.membership is Membership.WITHDRAWN:
-        raise Evicted(f"client {client_id!r} has withdrawn from this federation for good, and was removed from it")
+        raise Evicted(f"client {client_id!r} has permanently withdrawn from this federation and was removed")
     if not hmac.compare_digest(client.enrol_key_digest, _digest_of(enrol_key)):
         raise IdentityConflict(
-            f"client {client_id!r}: another worker joined under this name with another enrolment key; "
-            "give every worker a name of its own"
+            f"client {client_id!r}: another worker joined under this name with a different enrollment key; "
+            "give every worker a unique name"
         )
     return client
 
 
 def check_num_evaluated(client: Client, num_examples: int) -> None:
-    """Raises InvalidRequest if an evaluation claims more examples than its client joined with: they are its weight."""
-    told = client.profile.num_eval_examples
-    allowed = told or UNTOLD_EVAL_FACTOR * client.profile.num_examples
+    """Raise InvalidRequest if an evaluation is weighted by more examples than its client declared when joining."""
+    declared = client.profile.num_eval_examples
+    allowed = declared or UNTOLD_EVAL_FACTOR * client.profile.num_examples
     if num_examples > allowed:
-        bound = f"it joined with {told}" if told else f"it told no number at its join, and {allowed} is the most then"
+        bound = f"it joined with {declared}" if declared else f"it declared no count, so the limit is {allowed}"
         raise InvalidRequest(f"client {client.client_id!r}: an evaluation on {num_examples} examples, but {bound}")
 
 
 def enrolled(state: State, request: Join) -> Client:
-    """The client as it stands once it has joined, with its granted rank and why; an open round keeps its own ranks.
+    """Return the client's record after it joins, with its granted rank. An open round keeps its existing ranks.
 
-    Raises InvalidRequest, IdentityConflict, Evicted, or TooBusy: no more clients are let in, or one that holds a task
-    wants to evaluate instead of train or the other way round.
+    Raises InvalidRequest, IdentityConflict or Evicted. Raises TooBusy if the federation is full, or if a client that
+    holds a task tries to switch between training and evaluating.
     """
     check_join(request)
     rules, known = state.known_rules, state.clients.get(request.client_id)
-    # A name belongs to its key until the client leaves; silence gives it to nobody else.
+    # A client ID is bound to its key until the client leaves. Being lost does not release the ID.
     if known is not None and known.membership is not Membership.LEFT:
         member(state, request.client_id, request.enrol_key)
     if known is None and len(state.clients) >= rules.max_clients:
-        raise TooBusy(f"client {request.client_id!r}: {len(state.clients)} clients have joined; more are not let in")
+        raise TooBusy(f"client {request.client_id!r}: the federation is full; {len(state.clients)} clients have joined")
     if known is not None:
         _refuse_change_of_part(state, known, request)
-    # Evaluators take no turn: who trains at which level must not depend on who looks on.
+    # Evaluators are not counted, so that they do not affect the rank levels that training clients get.
     order = known.order if known else sum(not c.profile.evaluates_only for c in state.clients.values())
     if known is not None and known.rank_is_set:
         grant = keep_rank(known, request.profile)
@@ -73,14 +73,14 @@ def enrolled(state: State, request: Join) -> Client:
 
 
 def _refuse_change_of_part(state: State, known: Client, request: Join) -> None:
-    """Whoever holds a task ends it as what it was: its num_examples would mean something else half-way."""
+    """Reject a role change while the client holds a task, since the meaning of its num_examples would change."""
     if known.profile.evaluates_only == request.profile.evaluates_only or state.open is None:
         return
     if state.takeable_by(known.client_id) is not None:
         now, then = ("evaluates", "train") if known.profile.evaluates_only else ("trains", "evaluate")
         raise TooBusy(
             f"client {known.client_id!r} {now} and has a task in round {state.open.number}; it may join to {then} when "
-            "that round is over, and will be let in if it goes on asking"
+            "that round is over, and will be admitted if it keeps retrying"
         )
 
 
@@ -89,9 +89,9 @@ def _digest_of(enrol_key: str) -> str:
 
 
 def known_client(state: State, client_id: str) -> Client:
-    """A client that has ever joined, whatever became of it. Raises UnknownClient."""
+    """Return a client that has ever joined, regardless of its membership status. Raises UnknownClient."""
     client = state.clients.get(client_id)
     if client is None:
-        names = ", ".join(sorted(state.clients)[:5]) or "nobody"
+        names = ", ".join(sorted(state.clients)[:5]) or "none"
         raise UnknownClient(f"client {client_id!r} never joined; known: {names}")
     return client

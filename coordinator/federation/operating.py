@@ -1,4 +1,4 @@
-"""What operators may decide of a federation, and what comes of it."""
+"""The state machine's handlers for operator requests."""
 
 from raflora.common.errors import InvalidRequest, StaleRound, WrongRank
 from raflora.common.secure_aggregation.roster import MaskedStep
@@ -31,18 +31,18 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 
 
 def pause(state: State, _request: Pause, _now: float) -> Decision:
-    """No further round opens."""
+    """Pause the federation, so that no further round opens."""
     is_moot = state.is_paused or state.phase is Phase.FINISHED
     return NOTHING if is_moot else (Outcome.ACCEPTED, (PauseSet(True),))
 
 
 def resume(state: State, _request: Resume, _now: float) -> Decision:
-    """Goes on."""
+    """Resume a paused federation."""
     return (Outcome.ACCEPTED, (PauseSet(False),)) if state.is_paused else NOTHING
 
 
 def close_round(state: State, request: CloseRound, now: float) -> Decision:
-    """Ends the open round, or its step, with what is here."""
+    """Close the open round, or its current step, with the results received so far."""
     opened = _named_round(state, request.number)
     if opened.kind is Kind.EVALUATE:
         return Outcome.ACCEPTED, (EvaluationClosed(now),)
@@ -51,14 +51,14 @@ def close_round(state: State, request: CloseRound, now: float) -> Decision:
         raise InvalidRequest(f"round {opened.number} holds no update yet, so it cannot be closed; abort it instead")
     if opened.step is not MaskedStep.WORK and have < (fewest := needed(state.known_rules, opened)):
         raise InvalidRequest(
-            f"round {opened.number} is masked: its sum can be opened once {fewest} of {opened.roster_size} sites have "
-            f"answered, and {have} have; abort it instead"
+            f"round {opened.number} uses secure aggregation: unmasking needs answers from {fewest} of "
+            f"{opened.roster_size} sites, but {have} have answered; abort it instead"
         )
     return Outcome.ACCEPTED, (after_step(state.known_rules, opened, now),)
 
 
 def abort_round(state: State, request: AbortRound, now: float) -> Decision:
-    """Throws the open round's results away."""
+    """Abort the open round and discard its results."""
     opened = _named_round(state, request.number, may_aggregate=True)
     if opened.kind is Kind.EVALUATE:
         return Outcome.ACCEPTED, (EvaluationClosed(now),)
@@ -68,14 +68,14 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
 def _named_round(state: State, number: int, *, may_aggregate: bool = False) -> OpenRound:
     if state.open is None or state.open.number != number:
         now_open = f"round {state.open.number}" if state.open else "none"
-        raise StaleRound(f"round {number} is not open; open is {now_open}")
+        raise StaleRound(f"round {number} is not open; currently open: {now_open}")
     if state.phase is Phase.AGGREGATING and not may_aggregate:
-        raise StaleRound(f"round {number} is closed already and is being aggregated")
+        raise StaleRound(f"round {number} is already closed and is being aggregated")
     return state.open
 
 
 def evict(state: State, request: Evict, _now: float) -> Decision:
-    """Shuts a client out."""
+    """Evict a client, which then cannot rejoin."""
     client = known_client(state, request.client_id)
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
@@ -84,7 +84,7 @@ def evict(state: State, request: Evict, _now: float) -> Decision:
 
 
 def revoke(state: State, request: Revoke, _now: float) -> Decision:
-    """Takes a client's part out of the open round."""
+    """Remove a revoked client from the federation and from the open round."""
     client, opened = known_client(state, request.client_id), state.open
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
@@ -97,7 +97,7 @@ def revoke(state: State, request: Revoke, _now: float) -> Decision:
 
 
 def withdraw(state: State, request: Withdraw, _now: float) -> Decision:
-    """Takes a client out for good, whatever it was before."""
+    """Remove a client permanently, regardless of its membership status."""
     client = known_client(state, request.client_id)
     if client.membership is Membership.WITHDRAWN:
         return NOTHING
@@ -108,10 +108,10 @@ def withdraw(state: State, request: Withdraw, _now: float) -> Decision:
 
 
 def _unmerged(state: State, client_id: str, why: str) -> tuple[RoundAbandoned, ...]:
-    """The end of a closed round that holds an update of this client.
+    """Abandon a closed round if it contains an update from this client.
 
-    It must not be merged, and the frozen list must not change: the round is opened again. A masked one is merged all
-    the same: a second sum without this client would show its update.
+    The update must not be aggregated and the frozen input list must not change, so the round is retried. A secure
+    aggregation round is aggregated anyway, because a second sum without this client would reveal its update.
     """
     opened = state.open
     if opened is None or state.phase is not Phase.AGGREGATING or not _contributed(opened, client_id):
@@ -126,17 +126,17 @@ def _contributed(opened: OpenRound, client_id: str) -> bool:
 
 
 def set_rank(state: State, request: SetRank, _now: float) -> Decision:
-    """Grants a rank from the next round on."""
+    """Set a client's rank, effective from the next round."""
     client = known_client(state, request.client_id)
     if state.known_rules.trains_core:
         raise WrongRank(
             f"client {request.client_id!r}: rank {request.rank}, but every site of this federation trains the same "
-            f"core, of rank {state.known_rules.global_rank}, which only a new federation can change"
+            f"core matrices, of rank {state.known_rules.global_rank}, which only a new federation can change"
         )
     highest = min(client.profile.max_rank, state.known_rules.global_rank)
     if not 1 <= request.rank <= highest:
         raise WrongRank(
-            f"client {request.client_id!r}: rank {request.rank}, but 1 to {highest} is possible (the client declares "
+            f"client {request.client_id!r}: rank {request.rank}, but 1 to {highest} is allowed (the client declares "
             f"{client.profile.max_rank}, the global adapter has {state.known_rules.global_rank})"
         )
     return Outcome.ACCEPTED, (RankSet(request.client_id, request.rank),)

@@ -1,4 +1,4 @@
-"""Who trains at which rank and why, and who is invited to a round: pure, and the same on every machine."""
+"""Rank assignment and cohort selection, as pure functions that give the same result on every machine."""
 
 import hashlib
 from collections.abc import Sequence
@@ -16,17 +16,17 @@ _LOWERED = SET_BY_OPERATOR + ", then lowered to {} when it declared no more; `ra
 
 @dataclass(frozen=True)
 class Grant:
-    """A rank, and why it is this one, in a sentence that begins with whose decision it was."""
+    """A granted rank and its explanation. The first word of `reason` identifies the policy or the operator."""
 
     rank: int
     reason: str
 
 
 def grant_rank(rules: Rules, client_id: str, profile: Profile, order: int) -> Grant:
-    """The rank a client gets: the policy's, but never above what it declares or the global rank.
+    """Return the rank that the policy grants a client, capped at its declared maximum and at the global rank.
 
-    An evaluator trains nothing, so no policy is about it: it evaluates the slice of the rank that it declares. Where a
-    core is trained no rank is anybody's own.
+    Policies do not apply to evaluators, which evaluate the slice of their declared rank. If the method trains core
+    matrices, every client gets the global rank.
     """
     if rules.trains_core:
         return Grant(rules.global_rank, "core: every site trains the same, whatever its GPU")
@@ -49,7 +49,7 @@ def grant_rank(rules: Rules, client_id: str, profile: Profile, order: int) -> Gr
 
 
 def keep_rank(known: Client, profile: Profile) -> Grant:
-    """What an operator set stays, whatever the client now brings, but never above what it declares."""
+    """Keep a rank that an operator set when the client rejoins, capped at the client's declared maximum."""
     if known.rank < profile.max_rank:
         was_lowered = known.rank_reason not in ("", SET_BY_OPERATOR)
         return Grant(known.rank, _LOWERED.format(known.rank) if was_lowered else SET_BY_OPERATOR)
@@ -60,7 +60,7 @@ def keep_rank(known: Client, profile: Profile) -> Grant:
 
 
 def select_cohort(rules: Rules, clients: tuple[Client, ...], number: int, attempt: int) -> tuple[tuple[str, int], ...]:
-    """The clients of a round with their ranks, by client id; a seeded draw without replacement."""
+    """Sample a round's clients, seeded and without replacement. Returns (client ID, rank) pairs sorted by ID."""
     size = max(rules.min_clients, part_of(rules.fraction, len(clients)))
     if rules.masks_updates:
         size = min(size, largest_roster(len({client.rank for client in clients})))
@@ -82,7 +82,7 @@ def _from_table(rules: Rules, client_id: str, profile: Profile) -> Grant:
 
 
 def _from_hardware(rules: Rules, profile: Profile) -> Grant:
-    """The largest level that fits the measured memory; the smallest where nothing is known, or nothing fits."""
+    """Grant the highest level that fits the measured memory, or the lowest if none fits or the memory is unknown."""
     highest, levels = min(profile.max_rank, rules.global_rank), sorted(rules.rank_levels)
     allowed = [level for level in levels if level <= highest]
     if not allowed:
@@ -129,5 +129,5 @@ def _listed(levels: Sequence[int]) -> str:
 
 
 def _lot(seed: int, number: int, attempt: int, client_id: str) -> bytes:
-    # A hash per client: the draw does not depend on the order or number of the others.
+    # Hashing each client separately makes its draw independent of the order and number of the other clients.
     return hashlib.sha256(f"{seed}/{number}/{attempt}/{client_id}".encode()).digest()

@@ -1,6 +1,6 @@
-"""What somebody may ask of a federation; step.py decides what becomes of it.
+"""The requests that the state machine accepts, and the decisions that it makes on them in step.py.
 
-Workers ask the first eight, operators the next eight, the service itself the rest.
+Workers send the first eight requests, operators the next eight, and the service itself the rest.
 """
 
 import re
@@ -16,28 +16,32 @@ from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import Profile, Rules
 
-# What stands in metadata, file names of other systems and terminals: plain ASCII.
+# Restricted to plain ASCII, because these appear in metadata, in other systems' file names and in terminals.
 _CLIENT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _ENROL_KEY = re.compile(r"[!-~]{1,200}")
-MAX_EXAMPLES = 1 << 32  # of one client
-MAX_MEMORY_BYTES = 1 << 50  # of one client's device, or its group's
+MAX_EXAMPLES = 1 << 32  # per client
+MAX_MEMORY_BYTES = 1 << 50  # of one client's device, or of its process group
 MAX_MICRO_BATCH = 1 << 20
 QUANTIZATIONS = ("none", "8bit", "4bit")
 
 
 class Outcome(StrEnum):
-    """What became of a request that is normal life; what is wrong is an error."""
+    """The outcome of a valid request. An invalid request raises an error instead."""
 
     ACCEPTED = "accepted"
-    DUPLICATE = "duplicate"  # the same again; nothing changed
+    DUPLICATE = "duplicate"  # a repeated request; nothing changed
     STALE = "stale"  # for a round that is over
     SUPERSEDED = "superseded"  # a newer lease exists
     ROUND_CLOSED = "round_closed"  # the input list is frozen
 
 
+Decision: TypeAlias = tuple[Outcome, tuple[Event, ...]]  # a request's outcome and the events that bring it about
+NOTHING: Decision = (Outcome.DUPLICATE, ())
+
+
 @dataclass(frozen=True)
 class Join:
-    """A client wants a place, or brings a new profile."""
+    """A client's request to join or to update its profile."""
 
     client_id: str
     enrol_key: str
@@ -46,28 +50,28 @@ class Join:
 
 @dataclass(frozen=True)
 class Leave:
-    """A client says good-bye."""
+    """A client's request to leave."""
 
     client_id: str
-    reason: str = ""  # why it gives up; empty: its task is done, or it was told to end
+    reason: str = ""  # why the client gives up; empty if it has finished or was asked to stop
 
 
 @dataclass(frozen=True)
 class Claim:
-    """A client fetches its task; `slice_digest` is what it will be handed."""
+    """A client's request to lease its task. `slice_digest` identifies the slice that it will receive."""
 
     client_id: str
     kind: Kind
     number: int
     attempt: int
     slice_digest: str
-    held_token: int = 0  # the lease that the very same process was given before; 0: none, or nobody knows
+    held_token: int = 0  # the lease that the same worker process already holds; 0: none or unknown
     step: MaskedStep = MaskedStep.WORK
 
 
 @dataclass(frozen=True)
 class SubmitUpdate:
-    """A client commits a checked upload."""
+    """A client's submission of a validated upload."""
 
     client_id: str
     lease_token: int
@@ -79,7 +83,7 @@ class SubmitUpdate:
 
 @dataclass(frozen=True)
 class AnswerStep:
-    """A client answers a step of a masked round; the bytes are durable."""
+    """A client's answer to a secure aggregation step. The content is already durable."""
 
     client_id: str
     lease_token: int
@@ -91,7 +95,7 @@ class AnswerStep:
 
 @dataclass(frozen=True)
 class SubmitEvaluation:
-    """A client commits an evaluation."""
+    """A client's submission of an evaluation."""
 
     client_id: str
     lease_token: int
@@ -103,22 +107,22 @@ class SubmitEvaluation:
 
 @dataclass(frozen=True)
 class Fail:
-    """A client gives its task back."""
+    """A client's report that its task failed."""
 
     client_id: str
     lease_token: int
     failure: str
-    is_for_want_of_room: bool = False  # at the coordinator: it counts against nobody
+    is_for_want_of_room: bool = False  # caused by the coordinator's full disk, so not held against the client
 
     @property
     def is_no_evaluation(self) -> bool:
-        """Whether an evaluator would say the same again: it has nothing to evaluate on, or its policy is against it."""
+        """Whether retrying the evaluation is pointless: the site has no test data, or its policy forbids the task."""
         return self.failure.startswith(("no_test_data:", "policy_refused:"))
 
 
 @dataclass(frozen=True)
 class ReportGain:
-    """A client tells what the federation gained it."""
+    """A client's report of its gain over local-only training."""
 
     client_id: str
     gain: Gain
@@ -126,27 +130,28 @@ class ReportGain:
 
 @dataclass(frozen=True)
 class Pause:
-    """Open no further round."""
+    """A request to stop opening rounds."""
 
 
 @dataclass(frozen=True)
 class Resume:
-    """Go on."""
+    """A request to resume a paused federation."""
 
 
 @dataclass(frozen=True)
 class CloseRound:
-    """Close the open round with what is here."""
+    """A request to close the open round with the results received so far."""
 
     number: int
 
 
-DIVERGED = "the merged adapter has diverged"  # how the reason of a round begins that no further attempt mends
+# The prefix of the abort reason for a divergence, which retrying cannot fix. Journals store it, so it must not change.
+DIVERGED = "the merged adapter has diverged"
 
 
 @dataclass(frozen=True)
 class AbortRound:
-    """Throw the open round's results away."""
+    """A request to abort the open round and discard its results."""
 
     number: int
     reason: str = "aborted by the operator"
@@ -154,7 +159,7 @@ class AbortRound:
 
 @dataclass(frozen=True)
 class Evict:
-    """Shut a client out."""
+    """A request to evict a client."""
 
     client_id: str
     reason: str
@@ -162,7 +167,7 @@ class Evict:
 
 @dataclass(frozen=True)
 class Revoke:
-    """Take a client's part out of the open round; it is gone until it is let in again, and joins again."""
+    """A request to remove a revoked client, also from the open round, until it is enrolled again and rejoins."""
 
     client_id: str
     reason: str
@@ -170,14 +175,14 @@ class Revoke:
 
 @dataclass(frozen=True)
 class Withdraw:
-    """Take a client out for good, and keep nothing of it that published adapters are not made of."""
+    """A request to erase a client permanently, except for its contributions to published adapters."""
 
     client_id: str
 
 
 @dataclass(frozen=True)
 class SetRank:
-    """Grant a rank from the next round on."""
+    """A request to set a client's rank from the next round on."""
 
     client_id: str
     rank: int
@@ -185,7 +190,7 @@ class SetRank:
 
 @dataclass(frozen=True)
 class Found:
-    """The manifest is complete and the seeded adapter is durable."""
+    """A request to initialize the federation, once its manifest and initial adapter are durable."""
 
     rules: Rules
     manifest_digest: str
@@ -194,23 +199,23 @@ class Found:
 
 @dataclass(frozen=True)
 class ChangeRules:
-    """The coordinator was started with other rules for rounds."""
+    """A request to apply the round rules that the coordinator was restarted with."""
 
     rules: Rules
 
 
 @dataclass(frozen=True)
 class NoteSilence:
-    """A client was silent for longer than its lease, or is heard again."""
+    """A notice that a client was silent for longer than its lease, or has been heard from again."""
 
     client_id: str
     is_lost: bool
-    heard_at: float = 0.0  # before it fell silent
+    heard_at: float = 0.0  # the last contact before the silence
 
 
 @dataclass(frozen=True)
 class Publish:
-    """The aggregation of the frozen inputs is durable."""
+    """A request to publish a round's adapter, once the aggregation result is durable."""
 
     number: int
     attempt: int
@@ -220,7 +225,7 @@ class Publish:
 
 @dataclass(frozen=True)
 class Tick:
-    """Time has passed; nothing else."""
+    """A notice that time has passed, which triggers any due events."""
 
 
 Request: TypeAlias = (
@@ -249,12 +254,12 @@ Request: TypeAlias = (
 
 
 def check_join(request: Join) -> None:
-    """Raises InvalidRequest for what no federation takes, whatever its state."""
+    """Raise InvalidRequest if a join request is invalid regardless of the federation's state."""
     whose, profile = f"client {request.client_id[:80]!r}", request.profile
     if not _CLIENT_ID.fullmatch(request.client_id):
         raise InvalidRequest(f"{whose}: a client id is 1 to 100 letters, digits, dots, dashes or underscores")
     if not _ENROL_KEY.fullmatch(request.enrol_key):
-        raise InvalidRequest(f"{whose}: an enrolment key is 1 to 200 visible ASCII characters")
+        raise InvalidRequest(f"{whose}: an enrollment key is 1 to 200 visible ASCII characters")
     if profile.max_rank < 1 or profile.num_examples < 1:
         raise InvalidRequest(
             f"{whose}: max_rank {profile.max_rank} and num_examples {profile.num_examples}; both must be at least 1"
@@ -263,7 +268,7 @@ def check_join(request: Join) -> None:
         if count > MAX_EXAMPLES:
             raise InvalidRequest(f"{whose}: {name} {count}; at most {MAX_EXAMPLES} are accepted")
     _check_memory(profile, whose)
-    # JSON has no word for what is not finite: the journal could not be read again.
+    # JSON cannot represent NaN or infinity, so such a value would make the journal unreadable.
     if not (isfinite(profile.examples_per_second) and profile.examples_per_second >= 0.0):
         raise InvalidRequest(
             f"{whose}: examples_per_second {profile.examples_per_second}; a finite number, not below 0, is expected"
@@ -271,7 +276,7 @@ def check_join(request: Join) -> None:
 
 
 def _check_memory(profile: Profile, whose: str) -> None:
-    """Raises InvalidRequest for a memory or a measurement of it that no device has."""
+    """Raise InvalidRequest if the reported memory size or memory measurement is implausible."""
     if not 0 <= profile.memory_bytes <= MAX_MEMORY_BYTES:
         raise InvalidRequest(f"{whose}: memory_bytes {profile.memory_bytes}; 0 to {MAX_MEMORY_BYTES} is expected")
     measured = profile.measured
@@ -289,7 +294,3 @@ def _check_memory(profile: Profile, whose: str) -> None:
             f"{whose}: measured quantization {measured.quantization[:50]!r}; one of {', '.join(QUANTIZATIONS)} "
             "is expected"
         )
-
-
-Decision: TypeAlias = tuple[Outcome, tuple[Event, ...]]
-NOTHING: Decision = (Outcome.DUPLICATE, ())

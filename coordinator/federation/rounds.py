@@ -1,4 +1,4 @@
-"""An open round and its parts, and what is kept of a finished one: frozen values of the state."""
+"""Immutable records of the open round, its assignments, and finished rounds."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -10,7 +10,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 
 
 class Kind(StrEnum):
-    """What a round asks of its cohort."""
+    """The type of task that a round assigns to its cohort."""
 
     TRAIN = "train"
     EVALUATE = "evaluate"
@@ -18,7 +18,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True)
 class Update:
-    """An accepted upload; its bytes are a blob."""
+    """An accepted upload. Its content is stored as a blob."""
 
     digest: str
     size_bytes: int
@@ -29,38 +29,39 @@ class Update:
 
 @dataclass(frozen=True)
 class Evaluation:
-    """How the published adapter does at one client's rank on its data."""
+    """The metrics of the published adapter at one client's rank, on that client's data."""
 
     num_examples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
-    is_central: bool = False  # by an evaluator; decided when it was accepted, whatever the client becomes later
+    is_central: bool = False  # made by an evaluator; fixed on acceptance, even if the client's role changes later
 
 
-_ANSWERS = {MaskedStep.WORK: "keys", MaskedStep.SHARE: "shares", MaskedStep.OPEN: "opening"}  # fields of an assignment
+# The field of `Assignment` that holds the answer to each step.
+_ANSWERS = {MaskedStep.WORK: "keys", MaskedStep.SHARE: "shares", MaskedStep.OPEN: "opening"}
 
 
 @dataclass(frozen=True)
 class Assignment:
-    """One client's part in the open round."""
+    """One client's task in the open round."""
 
     client_id: str
     rank: int
-    lease_token: int = 0  # 0: nobody has fetched it
+    lease_token: int = 0  # 0: unclaimed
     slice_digest: str = ""
     failures: int = 0
     failure: str = ""
     is_failed: bool = False
     update: Update | None = None
     evaluation: Evaluation | None = None
-    step: MaskedStep = MaskedStep.WORK  # that it is asked for
-    # Of a masked round: what it has answered, as blobs by digest. Its answer to Step.MASK is the update.
+    step: MaskedStep = MaskedStep.WORK  # the step that the client must complete
+    # Under secure aggregation, the blob digests of the client's answers. Its answer to MaskedStep.MASK is `update`.
     keys: str = ""
     shares: str = ""
     opening: str = ""
 
     @property
     def is_done(self) -> bool:
-        """Whether what it is asked for is durable."""
+        """Whether the result of the current step is durable."""
         match self.step:
             case MaskedStep.WORK:
                 return self.update is not None or self.evaluation is not None or bool(self.keys)
@@ -72,33 +73,33 @@ class Assignment:
                 return bool(self.opening)
 
     def asked_for(self, step: MaskedStep) -> "Assignment":
-        """Its part in the next step: none if it has failed in this one, whatever it had answered."""
+        """Advance the assignment to `step`. If it did not complete the current step, fail it and drop that answer."""
         if self.is_done and not self.is_failed:
-            return replace(self, step=step, failures=0)  # who held it holds it still
+            return replace(self, step=step, failures=0)  # the lease stays valid
         answer: dict[str, Any] = {_ANSWERS[self.step]: ""} if self.step in _ANSWERS else {"update": None}
         return replace(self, step=step, lease_token=0, is_failed=True, **answer)
 
     def with_answer(self, step: MaskedStep, digest: str) -> "Assignment":
-        """The same with an answer to a step of a masked round."""
+        """Return a copy with the answer to a secure aggregation step."""
         answer: dict[str, Any] = {_ANSWERS[step]: digest}
         return replace(self, **answer)
 
     def answer_to(self, step: MaskedStep) -> str:
-        """Its answer to a step of a masked round; empty: none."""
+        """Return the digest of the answer to a secure aggregation step, or an empty string if there is none."""
         digest: str = getattr(self, _ANSWERS[step])
         return digest
 
 
 @dataclass(frozen=True)
 class Tally:
-    """How many of a round's parts have come to what."""
+    """Counts of a round's assignments by status."""
 
-    done: int  # what is asked for now
-    outstanding: int  # neither done nor failed: a lost client may come back before the deadline, a failed one will not
+    done: int  # completed the current step
+    outstanding: int  # neither done nor failed; includes lost clients, which may return before the deadline
 
     @classmethod
     def of(cls, assignments: Iterable[Assignment]) -> "Tally":
-        """Counted one by one."""
+        """Count the given assignments."""
         done = outstanding = 0
         for assignment in assignments:
             done += assignment.is_done and not assignment.is_failed
@@ -114,7 +115,7 @@ class Tally:
 
 @dataclass(frozen=True)
 class OpenRound:
-    """The round in which tasks are handed out; its cohort, ranks and order never change."""
+    """The round whose tasks are being assigned. Its cohort, ranks and order are fixed when it opens."""
 
     kind: Kind
     number: int
@@ -123,51 +124,51 @@ class OpenRound:
     deadline_at: float
     assignments: tuple[Assignment, ...]  # ordered by client id
     is_extended: bool = False
-    num_rounds: int = 0  # the rules' when it opened: the learning rate follows it; 0: as founded (older journals)
+    num_rounds: int = 0  # at opening, for the learning rate schedule; 0 (older journals): the initial value
 
     def assignment_of(self, client_id: str) -> Assignment | None:
-        """The client's part, if it has one."""
+        """Return the client's assignment, if it has one."""
         place = self._places.get(client_id)
         return None if place is None else self.assignments[place]
 
     def with_assignment(self, assignment: Assignment) -> "OpenRound":
-        """The same round with one part replaced."""
+        """Return a copy with one assignment replaced."""
         place = self._places[assignment.client_id]
         before, after = self.assignments[:place], self.assignments[place + 1 :]
         changed = replace(self, assignments=(*before, assignment, *after))
-        # One part differs: to count the others again with every request would make a round quadratic in its cohort.
+        # Update the tally incrementally. Recounting on every request would make a round quadratic in its cohort size.
         replaced = Tally.of([self.assignments[place]])
         changed.__dict__.update(_places=self._places, tally=self.tally - replaced + Tally.of([assignment]))
         return changed
 
     @property
     def step(self) -> MaskedStep:
-        """What it asks now."""
+        """The current step of the round."""
         return self.assignments[0].step if self.assignments else MaskedStep.WORK
 
     @property
     def roster_size(self) -> int:
-        """Of a masked round: who has offered keys."""
+        """The number of clients that have submitted keys for secure aggregation."""
         return sum(bool(assignment.keys) for assignment in self.assignments)
 
     def at(self, step: MaskedStep, deadline_at: float) -> "OpenRound":
-        """The same round as it asks for the next step."""
+        """Return a copy that has advanced to `step`."""
         assignments = tuple(assignment.asked_for(step) for assignment in self.assignments)
         return replace(self, assignments=assignments, deadline_at=deadline_at, is_extended=False)
 
     def without(self, client_id: str) -> "OpenRound":
-        """The same round, with nothing more asked of a client or taken from it.
+        """Return a copy that neither expects nor accepts anything more from the client.
 
-        Once others have masked their updates with its keys it stays in the list, as one that was lost.
+        Once other clients have masked their updates with its keys, the client stays in the list as a dropout.
         """
         if self.step is MaskedStep.WORK:
             return replace(self, assignments=tuple(a for a in self.assignments if a.client_id != client_id))
-        shut_out = (replace(a, is_failed=True) if a.client_id == client_id else a for a in self.assignments)
-        return replace(self, assignments=tuple(shut_out))
+        updated = (replace(a, is_failed=True) if a.client_id == client_id else a for a in self.assignments)
+        return replace(self, assignments=tuple(updated))
 
     @cached_property
     def tally(self) -> Tally:
-        """How far the round is."""
+        """The counts of completed and outstanding assignments."""
         return Tally.of(self.assignments)
 
     @cached_property
@@ -191,7 +192,7 @@ class Contribution:
 
 @dataclass(frozen=True)
 class RoundRecord:
-    """A finished round; the report is the aggregation's, as JSON."""
+    """A finished round, with its aggregation report as JSON."""
 
     number: int
     attempts: int
@@ -203,17 +204,17 @@ class RoundRecord:
     report_json: str = "{}"
     evaluations: tuple[tuple[str, int, Evaluation], ...] = ()  # client id, rank, result
     evaluated_at: float | None = None
-    num_rounds: int = 0  # as of the open round
+    num_rounds: int = 0  # copied from the open round
 
 
 @dataclass(frozen=True)
 class Best:
-    """The published adapter whose counted evaluation was best."""
+    """The published adapter with the best value of the tracked metric."""
 
     round: int
     adapter_digest: str
     value: float
-    evaluations_since: int = 0  # counted ones without an improvement
-    metric: str = ""  # what the value is of; these three are the rules' at that time
+    evaluations_since: int = 0  # valid evaluations without an improvement
+    metric: str = ""  # this field and the next two record the rules under which `value` was measured
     is_larger_better: bool = True
     is_central: bool = False

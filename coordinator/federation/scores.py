@@ -1,7 +1,8 @@
-"""How well the published adapters do: evaluations as means, which round's adapter is the best, and when to stop.
+"""Evaluation scores of the published adapters, selection of the best adapter, and early stopping, as pure functions.
 
-Pure. The federated score is that of the clients that train, each at its own rank; the central one is the evaluators'.
-Both weight by the num_examples that were evaluated; nothing here ever weighs an update. docs/evaluation.md tells it.
+The federated score averages over the training clients, each at its own rank, and the central score over the evaluators.
+Both are weighted by the number of evaluated examples. Scores never affect the weight of an update. See
+docs/how-to/evaluation.md.
 """
 
 from collections import Counter, defaultdict
@@ -12,24 +13,24 @@ from math import fsum, isclose, isfinite, isnan, nan
 from raflora.coordinator.federation.rounds import Best, Evaluation, RoundRecord
 from raflora.coordinator.federation.state import Stopping
 
-MAX_NAMES = 64  # of metrics that are reported: the names are the clients', who may tell others in every round
-_SHOWN = 8  # names of metrics in a sentence
+MAX_NAMES = 64  # metric names reported; clients choose the names and can send new ones in every round
+_SHOWN = 8  # metric names listed in a message
 
 
 @dataclass(frozen=True)
 class Score:
-    """What some evaluations come to together."""
+    """The combined result of several evaluations."""
 
     clients: int
     num_examples: int
-    metrics: Mapping[str, float]  # by name; each over those who told it, weighted by num_examples
+    metrics: Mapping[str, float]  # each metric's mean over the clients that reported it, weighted by num_examples
 
 
 @dataclass(frozen=True)
 class Scores:
-    """A round's evaluation; a part that nobody evaluated has no clients and no metrics.
+    """The scores of a round. A score without any evaluations has no clients and no metrics.
 
-    Of more than MAX_NAMES metrics those that most clients told are here, of equals the first by name.
+    Only the MAX_NAMES most frequently reported metrics are kept. Ties are broken by name.
     """
 
     federated: Score
@@ -38,7 +39,7 @@ class Scores:
 
 
 def scores_of(record: RoundRecord) -> Scores:
-    """What the evaluation of a round came to."""
+    """Compute a round's scores from its evaluations."""
     own: list[Evaluation] = []
     central: list[Evaluation] = []
     by_rank: dict[int, list[Evaluation]] = defaultdict(list)
@@ -52,34 +53,34 @@ def scores_of(record: RoundRecord) -> Scores:
     return Scores(
         federated=_score(own, names),
         by_rank=tuple((rank, _score(by_rank[rank], names)) for rank in sorted(by_rank)),
-        central=_score(central, _reported(central)),  # apart: who trains must not crowd the evaluators' names out
+        central=_score(central, _reported(central)),  # limited separately, so clients cannot displace these metrics
     )
 
 
 def counted_value(record: RoundRecord, stopping: Stopping) -> float:
-    """The metric that counts; NaN if nobody whose metrics count told it."""
+    """Return the mean of the tracked metric, or NaN if no client of the configured source reported it."""
     mean = _mean(_told(record, stopping))
     return mean if isfinite(mean) else nan
 
 
 def counted_examples(record: RoundRecord, stopping: Stopping) -> int:
-    """On how many examples that value rests."""
+    """Return the number of examples that `counted_value` is based on."""
     return sum(num_examples for _, num_examples in _told(record, stopping))
 
 
 def best_after(
     best: Best | None, record: RoundRecord, stopping: Stopping, history: Sequence[RoundRecord] = ()
 ) -> Best | None:
-    """The best adapter once this round is evaluated; NaN changes nothing.
+    """Return the best adapter after this round's evaluation. A NaN result changes nothing.
 
-    Of two that are equal the one with less of `tie_metric` is better, and else the earlier. That is no improvement
-    that patience would wait for. `history` has the earlier rounds.
+    A tie goes to the adapter with the lower `tie_metric`, and otherwise to the earlier one. Winning a tie does not
+    reset the early stopping patience. `history` holds the earlier rounds.
     """
     value, evaluations_since = counted_value(record, stopping), 0
     if isnan(value):
         return best
     if best is not None and _counts_alike(best, stopping):
-        # Rounded sums of the same answers differ in their last digits.
+        # Identical predictions can give sums that differ in their last digits because of rounding.
         is_tie = bool(stopping.tie_metric) and isclose(value, best.value, rel_tol=1e-9)
         if is_tie or not _is_better(value, best.value, stopping):
             evaluations_since = best.evaluations_since + 1
@@ -97,7 +98,7 @@ def best_after(
 
 
 def reason_to_stop(best: Best | None, stopping: Stopping) -> str:
-    """Why further rounds are not worth it, in a sentence; empty as long as they are."""
+    """Return the reason for stopping early, or an empty string if training should continue."""
     if best is None or not _counts_alike(best, stopping) or not 0 < stopping.patience <= best.evaluations_since:
         return ""
     noun = "evaluation" if best.evaluations_since == 1 else "evaluations"
@@ -108,7 +109,7 @@ def reason_to_stop(best: Best | None, stopping: Stopping) -> str:
 
 
 def reason_not_counted(record: RoundRecord, stopping: Stopping) -> str:
-    """Why an evaluation that took place does not count, in a sentence; empty if it does, or if nobody evaluated."""
+    """Return why a round's evaluation does not count, or an empty string if it counts or no client evaluated."""
     if not stopping.metric or not record.evaluations or not isnan(counted_value(record, stopping)):
         return ""
     counting = _counting(record, stopping)
@@ -117,8 +118,8 @@ def reason_not_counted(record: RoundRecord, stopping: Stopping) -> str:
     if not counting:
         return "evaluation.source is federated, but only evaluators took part"
     names = sorted(_reported(counting))
-    told = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
-    return f"evaluation.metric {stopping.metric!r} was not among {told or '(no metric at all)'}"
+    reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
+    return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
 
 
 def _counting(record: RoundRecord, stopping: Stopping) -> list[Evaluation]:
@@ -126,7 +127,7 @@ def _counting(record: RoundRecord, stopping: Stopping) -> list[Evaluation]:
 
 
 def _counts_alike(best: Best, stopping: Stopping) -> bool:
-    """Whether values of today can be held against the best one: the operator may have changed what counts."""
+    """Return whether new values are comparable with the best one. The operator may have changed the metric."""
     asked = (stopping.metric, stopping.is_larger_better, stopping.is_central)
     return (best.metric, best.is_larger_better, best.is_central) == asked
 
@@ -134,13 +135,13 @@ def _counts_alike(best: Best, stopping: Stopping) -> bool:
 def _wins_tie(record: RoundRecord, best: Best, stopping: Stopping, history: Sequence[RoundRecord]) -> bool:
     rule = replace(stopping, metric=stopping.tie_metric)
     before = next((counted_value(r, rule) for r in reversed(history) if r.number == best.round), nan)
-    return counted_value(record, rule) < before  # NaN is less than nothing
+    return counted_value(record, rule) < before  # False if either value is NaN
 
 
 def _told(record: RoundRecord, stopping: Stopping) -> list[tuple[float, int]]:
-    """The metric that counts, of everybody who told it, with the num_examples that it weighs."""
-    told = ((e.metrics.get(stopping.metric, nan), e.num_examples) for e in _counting(record, stopping))
-    return [pair for pair in told if isfinite(pair[0])]
+    """Return (value, num_examples) for every evaluation that reports a finite value of the tracked metric."""
+    reported = ((e.metrics.get(stopping.metric, nan), e.num_examples) for e in _counting(record, stopping))
+    return [pair for pair in reported if isfinite(pair[0])]
 
 
 def _is_better(value: float, best: float, stopping: Stopping) -> bool:
@@ -149,18 +150,18 @@ def _is_better(value: float, best: float, stopping: Stopping) -> bool:
 
 
 def _reported(evaluations: Sequence[Evaluation]) -> Set[str]:
-    """The names that a report has room for."""
-    told = Counter(name for e in evaluations for name, value in e.metrics.items() if isfinite(value))
-    return set(sorted(told, key=lambda name: (-told[name], name))[:MAX_NAMES])
+    """Return the MAX_NAMES most frequently reported metric names."""
+    reported = Counter(name for e in evaluations for name, value in e.metrics.items() if isfinite(value))
+    return set(sorted(reported, key=lambda name: (-reported[name], name))[:MAX_NAMES])
 
 
 def _score(evaluations: Sequence[Evaluation], names: Set[str]) -> Score:
-    told: dict[str, list[tuple[float, int]]] = defaultdict(list)
+    reported: dict[str, list[tuple[float, int]]] = defaultdict(list)
     for evaluation in evaluations:
         for name, value in evaluation.metrics.items():
             if name in names and isfinite(value):
-                told[name].append((value, evaluation.num_examples))
-    means = {name: _mean(told[name]) for name in sorted(told)}
+                reported[name].append((value, evaluation.num_examples))
+    means = {name: _mean(reported[name]) for name in sorted(reported)}
     return Score(
         clients=len(evaluations),
         num_examples=sum(evaluation.num_examples for evaluation in evaluations),
@@ -168,8 +169,8 @@ def _score(evaluations: Sequence[Evaluation], names: Set[str]) -> Score:
     )
 
 
-def _mean(told: Sequence[tuple[float, int]]) -> float:
-    """Of values with the num_examples that they weigh; NaN of none."""
-    total = sum(num_examples for _, num_examples in told)
-    # Exact before it is rounded once: the order of the clients' names must not decide which of two rounds is better.
-    return fsum(value * num_examples for value, num_examples in told) / total if total else nan
+def _mean(reported: Sequence[tuple[float, int]]) -> float:
+    """Return the weighted mean of (value, num_examples) pairs, or NaN if there are none."""
+    total = sum(num_examples for _, num_examples in reported)
+    # fsum rounds only once, so that the order of the client IDs cannot decide which of two rounds is better.
+    return fsum(value * num_examples for value, num_examples in reported) / total if total else nan

@@ -1,7 +1,10 @@
-"""What the coordinator knows of a federation: frozen values, rebuilt by folding the journal.
+"""The state of a federation as immutable values, rebuilt by replaying the journal, and the checks on its leases.
 
-Times are seconds of the federation's own clock: it counts while a coordinator runs and stands still while none does,
-so a restart never eats a deadline.
+Times are seconds on the federation's clock, which advances only while a coordinator runs, so downtime never counts
+against a deadline.
+
+Lease tokens are fencing tokens. A task gets a higher token each time it is assigned, so a previous holder can neither
+submit nor upload.
 """
 
 from collections.abc import Mapping
@@ -21,10 +24,10 @@ from raflora.coordinator.federation.rounds import (
 
 
 class Phase(StrEnum):
-    """Where the federation stands."""
+    """The phase of a federation."""
 
-    WAITING_FOR_SPEC = "waiting_for_spec"  # nobody has said yet which layers are adapted
-    WAITING_FOR_CLIENTS = "waiting_for_clients"  # too few clients are here to open a round
+    WAITING_FOR_SPEC = "waiting_for_spec"  # the adapted layers are not known yet
+    WAITING_FOR_CLIENTS = "waiting_for_clients"  # too few clients are active to open a round
     TRAINING = "training"
     AGGREGATING = "aggregating"  # the round's input list is frozen
     EVALUATING = "evaluating"
@@ -32,75 +35,76 @@ class Phase(StrEnum):
 
 
 class Membership(StrEnum):
-    """How a client stands to the federation."""
+    """A client's membership status."""
 
     ACTIVE = "active"
-    LOST = "lost"  # silent for longer than its lease; comes back with its next call
-    LEFT = "left"  # said good-bye; may join again
-    EVICTED = "evicted"  # by an operator; may not
-    WITHDRAWN = "withdrawn"  # left for good, and was deleted; comes in again only if the operator invites it anew
+    LOST = "lost"  # silent for longer than its lease; becomes active again with its next call
+    LEFT = "left"  # left voluntarily; may rejoin
+    EVICTED = "evicted"  # removed by an operator; may not rejoin
+    WITHDRAWN = "withdrawn"  # left permanently and was deleted; may rejoin only with a new invitation
 
 
-REVOKED = "revoked: the operator took its identity back"  # why a client has left that may only come back anew
+# The `last_failure` of a revoked client. Journals store this text and it is compared, so it must not change.
+REVOKED = "revoked: the operator took its identity back"
 
 
 class RankPolicy(StrEnum):
-    """Who decides a client's LoRA rank; never above what the client declares or the global rank."""
+    """How a client's LoRA rank is chosen. The rank never exceeds the client's declared maximum or the global rank."""
 
     DECLARED = "declared"  # the client's own max_rank
     TABLE = "table"  # the operator's table of client-id patterns
-    CYCLE = "cycle"  # the operator's levels in the order of joining: unequal ranks for equal machines
+    CYCLE = "cycle"  # the operator's levels in the order of joining, for heterogeneous ranks on identical machines
     HARDWARE = "hardware"  # the operator's largest level that fits the client's measured memory
 
 
 def part_of(share: float, count: int) -> int:
-    """The share of a count, rounded up to whole clients."""
-    # 0.07 * 100 is 7.000000000000001 in binary, and means seven.
+    """Return a fraction of a count, rounded up to whole clients."""
+    # Round first: in floating point, 0.07 * 100 is 7.000000000000001, which must not become 8.
     return ceil(round(share * count, 9))
 
 
 @dataclass(frozen=True)
 class Stopping:
-    """Which evaluation counts, what is better, and when to give up hope."""
+    """The rules for selecting the best adapter and for early stopping."""
 
-    metric: str = ""  # empty: nothing counts
+    metric: str = ""  # empty: no metric is tracked
     is_larger_better: bool = True
-    is_central: bool = False  # the evaluators' metrics; else the clients' own, by num_examples
-    min_delta: float = 0.0  # what is not better by more than this is no improvement
-    patience: int = 0  # counted evaluations without an improvement; 0: never
-    tie_metric: str = ""  # less of it wins where the metric is equal; empty: the earlier stays, as in older journals
+    is_central: bool = False  # use the evaluators' metrics instead of the clients' example-weighted mean
+    min_delta: float = 0.0  # an improvement must exceed this margin
+    patience: int = 0  # evaluations without an improvement before stopping; 0: never stop early
+    tie_metric: str = ""  # breaks ties, lower is better; empty (as in older journals): the earlier adapter wins
 
 
 @dataclass(frozen=True)
 class Rules:
-    """What the operator decided about rounds, ranks and the end; what the manifest does not freeze may change."""
+    """The operator's rules for rounds, ranks and stopping. Rules that the manifest does not freeze may change."""
 
     num_rounds: int
     global_rank: int
     seed: int
     min_clients: int
-    fraction: float  # of the active clients that a round invites
-    quorum: float  # of the cohort: a share up to 1, or a count above
+    fraction: float  # of the active clients that are selected for a round
+    quorum: float  # a fraction of the cohort if at most 1, otherwise a count
     round_deadline_seconds: float
     lease_ttl_seconds: float
-    evaluate_every: int  # rounds; 0: never
-    max_failures: int = 2  # of one client in one round
-    max_attempts: int = 3  # of one round, then the federation pauses itself
-    max_clients: int = 10_000  # that may ever join
+    evaluate_every: int  # in rounds; 0: never
+    max_failures: int = 2  # per client and round
+    max_attempts: int = 3  # per round, after which the federation pauses
+    max_clients: int = 10_000  # over the federation's lifetime
     rank_policy: RankPolicy = RankPolicy.DECLARED
     rank_table: tuple[tuple[str, int], ...] = ()  # (client-id pattern, rank), first match wins
-    rank_levels: tuple[int, ...] = ()  # cycle, hardware
-    memory_share: float = 0.9  # hardware: of a client's memory that a step may take
+    rank_levels: tuple[int, ...] = ()  # for the cycle and hardware policies
+    memory_share: float = 0.9  # for the hardware policy: the fraction of a client's memory that a step may use
     stopping: Stopping = Stopping()
-    rejoin_seconds: float = 0.0  # that a round waits after a standstill for who took part in the last one
-    masks_updates: bool = False  # the coordinator learns their sum alone, in the steps of masking.roster.Step
-    trains_core: bool = False  # every client trains the same core, of the global rank
+    rejoin_seconds: float = 0.0  # how long a round waits after a stall for the previous round's clients
+    masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
+    trains_core: bool = False  # every client trains the same core matrices, at the global rank
 
     def quorum_of(self, cohort: int) -> int:
-        """How many updates a round of this cohort needs: a share of it, or a count.
+        """Return the number of updates that a round with this cohort size needs.
 
-        Who is evicted leaves the cohort. A count up to `min_clients`, with which a round opens at least, stays what it
-        is: of two sites none shall make the next adapter alone.
+        Evicted clients leave the cohort. A count of up to `min_clients`, the smallest size at which a round opens, is
+        not reduced when that happens, so that one of two sites cannot determine the next adapter alone.
         """
         if self.quorum <= 1:
             return max(1, part_of(self.quorum, cohort))
@@ -109,7 +113,7 @@ class Rules:
 
 @dataclass(frozen=True)
 class MeasuredMemory:
-    """What a dry training step took on a client's device: base_bytes + rank * bytes_per_rank."""
+    """The memory used by a dry-run training step on a client's device: base_bytes + rank * bytes_per_rank."""
 
     base_bytes: int
     bytes_per_rank: int
@@ -119,7 +123,7 @@ class MeasuredMemory:
 
 @dataclass(frozen=True)
 class PrivacyClaim:
-    """What a site says of its differential privacy; nobody here can check it, and nothing is decided by it."""
+    """The differential privacy parameters that a site reports. The coordinator neither verifies nor acts on them."""
 
     epsilon: float
     delta: float
@@ -127,7 +131,7 @@ class PrivacyClaim:
 
 @dataclass(frozen=True)
 class Profile:
-    """What a client says it can do and holds."""
+    """A client's self-reported capacity and dataset size."""
 
     max_rank: int
     num_examples: int
@@ -136,54 +140,54 @@ class Profile:
     examples_per_second: float = 0.0
     software_version: str = ""
     measured: MeasuredMemory | None = None
-    evaluates_only: bool = False  # an evaluator: in no cohort that trains
-    num_eval_examples: int = 0  # that it evaluates on; 0: not told
+    evaluates_only: bool = False  # an evaluator, which is never part of a training cohort
+    num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
 
 
 @dataclass(frozen=True)
 class Client:
-    """One participant."""
+    """A participant in the federation."""
 
     client_id: str
-    enrol_key_digest: str  # SHA-256: the journal must not give the key away
+    enrol_key_digest: str  # SHA-256, so that the journal does not reveal the key
     profile: Profile
-    rank: int  # granted; used from the next round on
-    order: int  # of joining, from 0
+    rank: int  # the granted rank, used from the next round on
+    order: int  # position in the order of joining, from 0
     membership: Membership = Membership.ACTIVE
-    rank_is_set: bool = False  # by an operator: policies no longer touch it
-    rank_reason: str = ""  # why this rank, in a sentence
+    rank_is_set: bool = False  # set by an operator, which overrides the rank policy
+    rank_reason: str = ""  # a sentence that explains the granted rank
     rounds_contributed: int = 0
     last_failure: str = ""
-    gain: Gain | None = None  # what the federation gained it; None: it does not tell
-    heard_at: float | None = None  # for the last time, if it is lost; None: older journals do not tell
+    gain: Gain | None = None  # its gain over local-only training; None: not reported
+    heard_at: float | None = None  # the last contact of a lost client; None in older journals
 
     @property
     def is_active(self) -> bool:
-        """Whether rounds may count on it."""
+        """Whether the client is available for rounds."""
         return self.membership is Membership.ACTIVE
 
     @property
     def standing(self) -> str:
-        """Its membership, for people: who was revoked has not just left."""
+        """The membership status for display, which distinguishes a revoked client from one that left."""
         is_revoked = self.membership is Membership.LEFT and self.last_failure == REVOKED
         return "revoked" if is_revoked else self.membership.value
 
     @property
     def is_shut_out(self) -> bool:
-        """Whether the operator wants it here no more."""
+        """Whether the client was revoked or evicted, or has withdrawn."""
         return self.standing in ("revoked", Membership.EVICTED, Membership.WITHDRAWN)
 
 
 @dataclass(frozen=True)
 class State:
-    """Everything that survives a restart."""
+    """All state that survives a restart."""
 
     phase: Phase = Phase.WAITING_FOR_SPEC
     rules: Rules | None = None
     manifest_digest: str = ""
-    adapter_digest: str = ""  # of the newest published global adapter; round 0 is the seeded one
-    round: int = 0  # the newest published round
+    adapter_digest: str = ""  # of the latest published global adapter; in round 0, the initial adapter
+    round: int = 0  # the latest published round
     attempt: int = 0  # of the next or open round; 0: not opened yet
     open: OpenRound | None = None
     closed_at: float = 0.0
@@ -192,20 +196,20 @@ class State:
     last_lease_token: int = 0
     is_paused: bool = False
     pause_reason: str = ""
-    last_abandoned: str = ""  # why the newest attempt of the coming round was given up
+    last_abandoned: str = ""  # why the latest attempt at the next round was abandoned
     best: Best | None = None
     stopped_early: str = ""  # why the federation ended before its last round
-    rejoin_until: float = 0.0  # when the coming round opens without who is missing; 0: nobody is waited for
-    copy_id: str = ""  # tells a journal that was restored from a backup from the one that was backed up
+    rejoin_until: float = 0.0  # when the next round stops waiting for missing clients; 0: not waiting
+    copy_id: str = ""  # distinguishes a journal restored from a backup from the original
 
     @property
     def known_rules(self) -> Rules:
-        """The rules of a founded federation; asking earlier is our own mistake."""
-        assert self.rules is not None, "the federation is not founded yet"  # noqa: S101
+        """The rules. Accessing them before the federation is initialized is a programming error."""
+        assert self.rules is not None, "the federation is not initialized yet"  # noqa: S101
         return self.rules
 
     def standing_of(self, client: Client) -> str:
-        """For people: who falls silent after the end has done its work, and is not lost."""
+        """Return a client's status for display. A client that goes silent after the last round is done, not lost."""
         is_done = self.phase is Phase.FINISHED and client.membership is Membership.LOST
         if is_done and client.heard_at is not None and self.history:
             last = self.history[-1]
@@ -214,17 +218,17 @@ class State:
 
     @cached_property
     def active_clients(self) -> tuple[Client, ...]:
-        """By client id."""
+        """The active clients, sorted by ID."""
         return tuple(c for _, c in sorted(self.clients.items()) if c.is_active)
 
     @cached_property
     def training_clients(self) -> tuple[Client, ...]:
-        """The active ones without the evaluators: whom a round that trains may invite."""
+        """The active clients that can be selected for training, which excludes evaluators."""
         return tuple(c for c in self.active_clients if not c.profile.evaluates_only)
 
     @property
     def enrolled_to_train(self) -> tuple[Client, ...]:
-        """Those without the evaluators who are here or may come back: the federation's census."""
+        """The training clients that are active, or lost and able to return."""
         is_enrolled = (Membership.ACTIVE, Membership.LOST)
         return tuple(c for c in self.clients.values() if c.membership in is_enrolled and not c.profile.evaluates_only)
 
@@ -239,19 +243,19 @@ class State:
 
     @property
     def missing_members(self) -> tuple[str, ...]:
-        """Who took part in the last round and is not here now, but may come back."""
+        """The IDs of the previous round's contributors that are inactive now but may return."""
         took_part = [c.client_id for c in self.history[-1].contributions] if self.history else []
         known = (self.clients[client_id] for client_id in took_part)
         return tuple(client.client_id for client in known if not client.is_active and not client.is_shut_out)
 
     @property
     def newest_evaluated(self) -> RoundRecord | None:
-        """The newest round whose evaluation is over."""
+        """The latest round whose evaluation has finished."""
         return next((record for record in reversed(self.history) if record.evaluated_at is not None), None)
 
     @property
     def required_blobs(self) -> frozenset[str]:
-        """The digests that must not be lost: manifest, newest and best adapter, what the open round holds."""
+        """The blobs that must be kept: the manifest, the latest and best adapters, and those of the open round."""
         required = {self.manifest_digest, self.adapter_digest, self.best.adapter_digest if self.best else ""}
         if self.open is not None:
             required |= {c.update.digest for c in self.open.contributions}
@@ -259,16 +263,16 @@ class State:
         return frozenset(required - {""})
 
     def with_client(self, client: Client) -> "State":
-        """The same with a client that is new or has changed."""
+        """Return a copy with this client added or replaced."""
         return replace(self, clients={**self.clients, client.client_id: client})
 
     def with_assignment(self, assignment: Assignment) -> "State":
-        """The same with one part of the open round replaced."""
-        assert self.open is not None, "a part of a round, but none is open"  # noqa: S101
+        """Return a copy with one assignment of the open round replaced."""
+        assert self.open is not None, "got an assignment, but no round is open"  # noqa: S101
         return replace(self, open=self.open.with_assignment(assignment))
 
     def takeable_by(self, client_id: str) -> Assignment | None:
-        """The client's part of the open round if it can still be worked on."""
+        """Return the client's assignment in the open round if the client can still work on it."""
         if self.open is None or self.phase is Phase.AGGREGATING:
             return None
         assignment = self.open.assignment_of(client_id)
@@ -276,7 +280,7 @@ class State:
 
     @property
     def is_evaluation_due(self) -> bool:
-        """Whether the newest adapter is one that the rules want evaluated, and it is not yet."""
+        """Whether the rules require an evaluation of the latest adapter that has not happened yet."""
         every = self.known_rules.evaluate_every
         if not every or not self.history or self.history[-1].evaluated_at is not None:
             return False
@@ -284,20 +288,20 @@ class State:
 
 
 def check_lease_was_given(assignment: Assignment | None, lease_token: int, whose: str, *, newest: int = 0) -> None:
-    """Raises UnknownTask if this lease cannot be of this task; one from before passes.
+    """Raise UnknownTask if this lease cannot have been issued for this task. A superseded lease passes.
 
-    `newest` is the federation's last lease: while nobody has fetched the task (after a failure, or in a round that was
-    opened anew), any earlier one may have been this client's.
+    `newest` is the federation's latest lease token. While the task is unclaimed (after a failure, or in a retried
+    round), any token up to that one may have been this client's.
     """
     if not 0 < lease_token <= (_present(assignment) or newest):
-        raise UnknownTask(f"{whose}: lease {lease_token} was never given for this task; poll for the task again")
+        raise UnknownTask(f"{whose}: lease {lease_token} was never issued for this task; poll for the task again")
 
 
 def check_lease_holds(assignment: Assignment | None, lease_token: int, whose: str, *, newest: int = 0) -> None:
-    """Raises UnknownTask for a lease that was never given, LeaseSuperseded for one from before."""
+    """Raise UnknownTask for a lease that was never issued, and LeaseSuperseded for an outdated one."""
     check_lease_was_given(assignment, lease_token, whose, newest=newest)
     if lease_token != (present := _present(assignment)):
-        what = f"was followed by {present}" if present else "is over"
+        what = f"was superseded by {present}" if present else "has ended"
         raise LeaseSuperseded(f"{whose}: lease {lease_token} {what}; drop this task")
 
 

@@ -1,9 +1,9 @@
-"""One step of the federation: a request and the time, to events, commands and an outcome.
+"""The state machine's transition function, which maps a request and the time to events, commands and an outcome.
 
     transition = step(state, SubmitUpdate(...), now)
 
-The caller appends transition.events to the journal, adopts transition.state, carries out transition.commands and
-only then answers. A refused request raises a typed error and there is nothing to append.
+The caller appends `transition.events` to the journal, adopts `transition.state`, starts `transition.commands`, and only
+then responds. A rejected request raises a typed error and produces no events.
 """
 
 from collections.abc import Callable, Mapping
@@ -68,18 +68,18 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_given
 
-_MAX_CASCADE = 8  # one request can at most close, publish and open; more would be a loop of ours
+_MAX_CASCADE = 8  # one request can at most close, publish and open a round; more events would indicate a loop
 
 
 @dataclass(frozen=True)
 class Aggregate:
-    """Merge these updates into the adapter; answer with Publish or AbortRound."""
+    """The command to aggregate these updates. The executor responds with `Publish` or `AbortRound`."""
 
     number: int
     attempt: int
     previous_digest: str
     inputs: tuple[Contribution, ...]
-    masked: OpenRound | None = None  # of a round whose updates are masked: everybody's part in it
+    masked: OpenRound | None = None  # under secure aggregation, the round with all of its assignments
 
 
 Command: TypeAlias = Aggregate
@@ -87,7 +87,7 @@ Command: TypeAlias = Aggregate
 
 @dataclass(frozen=True)
 class Transition:
-    """What a request brings about."""
+    """The result of applying a request."""
 
     state: State
     events: tuple[Event, ...] = ()
@@ -96,9 +96,9 @@ class Transition:
 
 
 def step(state: State, request: Request, now: float, full_at: float = -inf) -> Transition:
-    """The request's own events, then everything that is due after them (see there for `full_at`).
+    """Apply a request's events, and then all events that become due (see `due` for `full_at`).
 
-    Raises typed errors, changing nothing.
+    Raises a typed error, and changes nothing, if the request is rejected.
     """
     outcome, decided = _DECISIONS[type(request)](state, request, now)
     events: list[Event] = []
@@ -117,7 +117,7 @@ def step(state: State, request: Request, now: float, full_at: float = -inf) -> T
 
 
 def pending(state: State) -> tuple[Command, ...]:
-    """The commands that are not finished; after a restart, all of them."""
+    """Return the unfinished commands, which the engine also starts again after a restart."""
     if state.phase is not Phase.AGGREGATING or state.open is None:
         return ()
     opened = state.open
@@ -125,7 +125,7 @@ def pending(state: State) -> tuple[Command, ...]:
     return (Aggregate(opened.number, opened.attempt, state.adapter_digest, opened.contributions, masked),)
 
 
-# ---------------------------------------------------------------- what workers ask
+# ---------------------------------------------------------------- worker requests
 
 
 def _join(state: State, request: Join, _now: float) -> Decision:
@@ -135,7 +135,7 @@ def _join(state: State, request: Join, _now: float) -> Decision:
 
 def _leave(state: State, request: Leave, _now: float) -> Decision:
     if known_client(state, request.client_id).membership in (Membership.LEFT, Membership.EVICTED):
-        return NOTHING  # an evicted client must not turn into one that may join again
+        return NOTHING  # leaving must not allow an evicted client to rejoin
     return Outcome.ACCEPTED, (MembershipChanged(request.client_id, Membership.LEFT, request.reason),)
 
 
@@ -151,7 +151,7 @@ def _claim(state: State, request: Claim, _now: float) -> Decision:
         return Outcome.ROUND_CLOSED, ()
     is_held = 0 < request.held_token == assignment.lease_token
     if is_held and request.slice_digest == assignment.slice_digest:
-        return NOTHING  # who asks again holds it already: there is nobody to keep out, and nothing to record
+        return NOTHING  # the caller already holds the lease, so there is nothing to fence or record
     token = state.last_lease_token + 1
     return Outcome.ACCEPTED, (TaskClaimed(request.client_id, token, request.slice_digest),)
 
@@ -165,15 +165,15 @@ def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision
             return NOTHING
         raise UpdateConflict(
             f"client {request.client_id!r}, round {request.number}: update {request.update.digest[:12]}, but "
-            f"{assignment.update.digest[:12]} was accepted before; the first one stays"
+            f"{assignment.update.digest[:12]} was already accepted; the first one is kept"
         )
     is_over = state.phase is Phase.AGGREGATING or assignment.step is MaskedStep.OPEN
     if is_over:
         return Outcome.ROUND_CLOSED, ()
     if state.known_rules.masks_updates and assignment.step is not MaskedStep.MASK:
         raise InvalidRequest(
-            f"client {request.client_id!r}, round {request.number}: an update in the clear, but this federation masks "
-            "them"
+            f"client {request.client_id!r}, round {request.number}: the update is not masked, but this federation uses "
+            "secure aggregation"
         )
     if not _does_lease_hold(state, assignment, request):
         return Outcome.SUPERSEDED, ()
@@ -205,10 +205,10 @@ def _fail(state: State, request: Fail, _now: float) -> Decision:
     if assignment is None or assignment.is_done or assignment.is_failed or state.phase is Phase.AGGREGATING:
         return Outcome.STALE, ()
     if request.lease_token == 0 or request.lease_token != assignment.lease_token:
-        return Outcome.SUPERSEDED, ()  # 0 is nobody's lease, also while nobody has fetched the task
-    is_for_good = state.phase is Phase.EVALUATING and request.is_no_evaluation
+        return Outcome.SUPERSEDED, ()  # 0 is never a valid lease, even while the task is unclaimed
+    is_permanent = state.phase is Phase.EVALUATING and request.is_no_evaluation
     has_failed_often = assignment.failures + 1 >= state.known_rules.max_failures and not request.is_for_want_of_room
-    is_final = has_failed_often or is_for_good
+    is_final = has_failed_often or is_permanent
     return Outcome.ACCEPTED, (TaskFailed(request.client_id, request.failure, is_final),)
 
 
@@ -220,7 +220,7 @@ def _report_gain(state: State, request: ReportGain, _now: float) -> Decision:
 
 
 def _submitted_to(state: State, request: SubmitUpdate | SubmitEvaluation, kind: Kind) -> Assignment | Outcome:
-    """The assignment a submission is for, or what became of a submission whose round is over."""
+    """Return the assignment that a submission belongs to, or the submission's outcome if its round is over."""
     opened = state.open
     if opened is not None and (opened.number, opened.attempt, opened.kind) == (
         request.number,
@@ -248,20 +248,19 @@ def _is_in_history(state: State, request: SubmitUpdate | SubmitEvaluation) -> bo
 
 
 def _does_lease_hold(state: State, assignment: Assignment, request: SubmitUpdate | SubmitEvaluation) -> bool:
-    """Whether it is made under the task's present lease. Raises UnknownTask, StaleSlice."""
+    """Return whether the submission was made under the task's current lease. Raises UnknownTask, StaleSlice."""
     whose = f"client {request.client_id!r}, round {request.number}"
     check_lease_was_given(assignment, request.lease_token, whose, newest=state.last_lease_token)
     if request.lease_token != assignment.lease_token:
         return False
     if request.slice_digest != assignment.slice_digest:
         raise StaleSlice(
-            f"{whose}: made from slice {request.slice_digest[:12]!r}, but {assignment.slice_digest[:12]!r} was handed "
-            "out"
+            f"{whose}: based on slice {request.slice_digest[:12]!r}, but {assignment.slice_digest[:12]!r} was assigned"
         )
     return True
 
 
-# ---------------------------------------------------------------- what the engine asks
+# ---------------------------------------------------------------- engine requests
 
 
 def _found(state: State, request: Found, _now: float) -> Decision:
