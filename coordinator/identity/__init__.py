@@ -1,1 +1,1 @@
-"""Who may call, and how they prove it: the authority, the registry of sites and people, the rules of access."""
+"""Authentication and authorization: the certificate authority (CA), the registry of sites and people, and roles."""

@@ -1,4 +1,4 @@
-"""Who may call what: one table and a pure function. What is not in the table, nobody may call."""
+"""Role-based access control for gRPC methods. A method that is not in the table is denied to all roles."""
 
 from collections.abc import Mapping
 
@@ -8,7 +8,7 @@ from raflora.common.errors import NotAllowed
 _EVERYBODY = frozenset({Role.WORKER, Role.OBSERVER, Role.OPERATOR, Role.JOIN})
 _LOOKS_ON = frozenset({Role.OBSERVER, Role.OPERATOR})
 
-# By service, or by a single method of it.
+# Keyed by service, or by a single method of a service.
 ROLES: Mapping[str, frozenset[Role]] = {
     "raflora.v1.FederationService": frozenset({Role.WORKER}),
     "raflora.v1.StatusService": _LOOKS_ON,
@@ -21,14 +21,14 @@ ROLES: Mapping[str, frozenset[Role]] = {
 
 
 def roles_of(method: str) -> frozenset[Role]:
-    """Who may call a method, given as gRPC names it: /package.Service/Method."""
+    """Return the roles that may call a method, given by its gRPC name: /package.Service/Method."""
     name = method.removeprefix("/")
     return ROLES.get(name) or ROLES.get(name.partition("/")[0], frozenset())
 
 
 def authorise(subject: Subject, method: str) -> None:
-    """Raises NotAllowed unless the subject's role may call this method."""
+    """Raise NotAllowed unless the subject's role may call this method."""
     allowed = roles_of(method)
     if subject.role not in allowed:
-        wanted = " or ".join(sorted(allowed)) or "no role at all"
-        raise NotAllowed(f"{subject} may not call {method.rpartition('/')[2]}: that takes {wanted}")
+        wanted = " or ".join(sorted(allowed)) or "no role"
+        raise NotAllowed(f"{subject} may not call {method.rpartition('/')[2]}: it is allowed for {wanted}")

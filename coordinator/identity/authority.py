@@ -1,6 +1,6 @@
-"""A federation's own certificate authority: one key, which signs certificates that are good for one thing each.
+"""A federation's built-in certificate authority (CA): one key that signs single-purpose certificates.
 
-It knows no sites and keeps no list; what it signs, the registry has admitted before.
+The CA keeps no records of sites or certificates. The registry approves each subject before the CA signs for it.
 """
 
 import ipaddress
@@ -21,7 +21,7 @@ from raflora.common.errors import ConfigError, NotAuthenticated
 from raflora.common.text.timestamps import DAY_SECONDS
 
 AUTHORITY_SECONDS = 3650 * DAY_SECONDS
-BACKDATED_SECONDS = 600.0  # a site whose clock is late must not find its certificate "not yet valid"
+BACKDATED_SECONDS = 600.0  # so that a site with a slow clock does not see its certificate as "not yet valid"
 CERTIFICATE_FILE = AUTHORITY_FILE
 KEY_FILE = "ca.key"
 _MAX_COMMON_NAME = 64
@@ -29,7 +29,7 @@ _MAX_COMMON_NAME = 64
 
 @dataclass(frozen=True)
 class Authority:
-    """The key that everybody's certificate goes back to."""
+    """The CA certificate and key that sign all of a federation's certificates."""
 
     certificate: bytes  # PEM
     key: bytes  # PEM
@@ -38,9 +38,10 @@ class Authority:
     def issue(
         self, subject: Subject, key: ec.EllipticCurvePublicKey, seconds: float, names: Sequence[str] = ()
     ) -> bytes:
-        """A certificate for that key, PEM; `names` are the coordinator's host names. Raises ConfigError for a bad one.
+        """Issue a PEM certificate for a public key. `names` are the coordinator's host names.
 
-        The coordinator's serves and does nothing else, everybody else's calls and does nothing else.
+        The coordinator's certificate is valid only for server authentication, and all others only for client
+        authentication. Raises ConfigError for an invalid host name.
         """
         authority = x509.load_pem_x509_certificate(self.certificate)
         is_server = subject.role is Role.COORDINATOR
@@ -64,10 +65,10 @@ class Authority:
 
 
 def new_authority(federation: str, now: Callable[[], float]) -> Authority:
-    """A fresh one, in memory.
+    """Create a new CA in memory.
 
-    It carries no name constraints: those for URIs speak of host names, and a subject's URI has none, so a verifier
-    would have to refuse it. What a certificate may be used for stands in its role and its extended key usage.
+    The CA has no name constraints. URI constraints apply to host names, which a subject's URI lacks, so verifiers would
+    reject the certificates. A certificate's role and extended key usage restrict its use instead.
     """
     pem = new_key()
     key = private_key(pem)
@@ -84,15 +85,17 @@ def new_authority(federation: str, now: Callable[[], float]) -> Authority:
 
 
 def load_authority(folder: Path, now: Callable[[], float]) -> Authority:
-    """The authority that `raflora init` wrote. Raises ConfigError that says what is missing or wrong."""
+    """Load the CA that `raflora init` created. Raises ConfigError if it is missing or invalid."""
     try:
         certificate, key = (folder / CERTIFICATE_FILE).read_bytes(), (folder / KEY_FILE).read_bytes()
         found = x509.load_pem_x509_certificate(certificate).public_key()
         fits = found == private_key(key).public_key()
     except FileNotFoundError:
-        raise ConfigError(f"{folder} holds no authority; `raflora init FOLDER` makes FOLDER/authority") from None
+        raise ConfigError(
+            f"{folder} contains no certificate authority; `raflora init FOLDER` creates FOLDER/authority"
+        ) from None
     except OSError as error:
-        raise ConfigError(f"{folder}: the authority cannot be read: {error.strerror}") from None
+        raise ConfigError(f"{folder}: the certificate authority cannot be read: {error.strerror}") from None
     except (*MALFORMED, NotAuthenticated):
         fits = False
     if not fits:
@@ -131,5 +134,5 @@ def _host_name(name: str) -> x509.GeneralName:
     except ValueError:
         pass
     if not name or not name.isascii() or any(character.isspace() or character in "/:" for character in name):
-        raise ConfigError(f"server.identity.names: {name!r} is no host name and no address (and no port belongs here)")
+        raise ConfigError(f"server.identity.names: {name!r} is not a host name or IP address (do not include a port)")
     return x509.DNSName(name)

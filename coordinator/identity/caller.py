@@ -1,4 +1,4 @@
-"""Who is calling, as far as the code behind the interceptor needs to know. In the clear nobody is anybody."""
+"""The authenticated caller of the current gRPC call, for code behind the interceptor. Without TLS there is none."""
 
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -10,10 +10,10 @@ from raflora.common.errors import NotAllowed
 
 @dataclass(frozen=True)
 class Caller:
-    """Somebody who may make the present call."""
+    """A caller that is authorized to make the current call."""
 
     certificate: Certificate
-    is_registered: bool  # the registry gave its name to its key alone
+    is_registered: bool  # the registry binds the caller's name to this key only
 
 
 _present: ContextVar[Caller | None] = ContextVar("caller", default=None)
@@ -21,40 +21,40 @@ _shown: ContextVar[str] = ContextVar("shown_subject", default="")
 
 
 def present_caller() -> Caller | None:
-    """Of the call that this task serves; None without certificates."""
+    """Return the caller of the call that this task serves, or None if certificates are not in use."""
     return _present.get()
 
 
 def set_present_caller(caller: Caller) -> None:
-    """For the rest of this call."""
+    """Set the caller for the rest of the current call."""
     _present.set(caller)
 
 
 def shown_subject() -> str:
-    """Whom the present call's certificate names, let in or not; "" without one."""
+    """Return the subject of the current call's certificate, even if it was rejected, or "" if there is none."""
     return _shown.get()
 
 
 def set_shown_subject(subject: str) -> None:
-    """For the rest of this call."""
+    """Set the presented subject for the rest of the current call."""
     _shown.set(subject)
 
 
 def own_client_id(asked: str) -> str:
-    """The client id of the call: the certificate's. Raises NotAllowed if the request says another."""
+    """Return the call's client ID, from the certificate if possible. Raises NotAllowed if the request names another."""
     caller = _present.get()
     if caller is None or caller.certificate.subject.role is not Role.WORKER:
         return asked
     subject = caller.certificate.subject
     if asked not in ("", subject.name):
-        raise NotAllowed(f"{subject} may not speak for client {asked[:100]!r}")
+        raise NotAllowed(f"{subject} may not act as client {asked[:100]!r}")
     return subject.name
 
 
 def own_enrol_key(asked: str) -> str:
-    """The enrolment key of the call: the certificate's key where the registry vouches for it, else the request's.
+    """Return the call's enrollment key: the certificate's key if the caller is registered, otherwise the request's.
 
-    So a worker that lost its folder comes back under its name with a new join token, and nobody else does.
+    This lets a worker that lost its folder rejoin under its name with a new join token, while no other caller can.
     """
     caller = _present.get()
     return f"certificate:{caller.certificate.key_digest}" if caller is not None and caller.is_registered else asked

@@ -1,4 +1,4 @@
-"""The gate: from the certificate that TLS has accepted to a caller who may make this call, or a typed refusal."""
+"""Admission of calls: turns a certificate that TLS has accepted into an authorized caller, or raises a typed error."""
 
 from collections.abc import Callable
 from functools import lru_cache
@@ -15,15 +15,18 @@ _read = lru_cache(_MAX_REMEMBERED)(read_certificate)
 
 
 class Gate:
-    """Lets calls in. Without a registry (an authority of the operator's own) the certificate is all that counts."""
+    """The admission check for calls. With an external CA there is no registry, and only the certificate is checked."""
 
     def __init__(self, registry: Registry | None, now: Callable[[], float]) -> None:
         self._registry = registry
         self._now = now
-        self._organisations: dict[str, str] = {}  # by client id, of those who called
+        self._organisations: dict[str, str] = {}  # client ID -> organization, for clients that have called
 
     def admit(self, pem: bytes, method: str) -> Caller:
-        """Who calls. Raises NotAuthenticated, NotAllowed, Revoked or BadJoinToken, each naming the subject."""
+        """Return the authorized caller.
+
+        Raises NotAuthenticated, NotAllowed, Revoked or BadJoinToken, each naming the subject.
+        """
         certificate = _read(pem)
         set_shown_subject(str(certificate.subject))
         self.check(certificate)
@@ -33,22 +36,22 @@ class Gate:
         return Caller(certificate, self._registry is not None)
 
     def check(self, certificate: Certificate) -> None:
-        """Whether it is still good: TLS looks at the dates only when a connection begins, and never at the registry."""
+        """Check that a certificate is still valid. TLS checks the dates only on connect, and never the registry."""
         now, subject = self._now(), certificate.subject
         if now >= certificate.not_after:
             refusal = BadJoinToken if subject.role is Role.JOIN else NotAuthenticated
             raise refusal(f"{subject}: the certificate has expired; renew it, or ask the operator for a join token")
         if now < certificate.not_before:
-            raise NotAuthenticated(f"{subject}: the certificate is not valid yet; is this clock right?")
+            raise NotAuthenticated(f"{subject}: the certificate is not valid yet; check the system clock")
         if self._registry is not None:
             self._registry.check(certificate)
 
     def knows(self, client_id: str) -> bool:
-        """Whether the operator has not taken this client's identity back. Raises CorruptStore or TooBusy."""
+        """Return whether the client's identity has not been revoked. Raises CorruptStore or TooBusy."""
         return self._registry is None or self._registry.knows(client_id)
 
     def organisation_of(self, client_id: str) -> str:
-        """Whose client this is, for quotas; its own where nobody said."""
+        """Return the client's organization for quotas, or the client ID if the organization is unknown."""
         if self._registry is not None:
             return organisation_of(client_id)
         return self._organisations.get(client_id, client_id)

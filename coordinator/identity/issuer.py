@@ -1,4 +1,4 @@
-"""Turns join tokens into certificates and old certificates into new ones. The registry decides, the authority signs."""
+"""Issuance of certificates for join tokens and renewals. The registry approves each request and the CA signs it."""
 
 from dataclasses import dataclass
 
@@ -28,14 +28,16 @@ from raflora.coordinator.identity.registry import (
 
 @dataclass(frozen=True)
 class Issuer:
-    """Both calls write files: run them in a thread."""
+    """The issuer of a federation's certificates. `enrol` and `renew` do file I/O, so call them in a thread."""
 
     authority: Authority
     registry: Registry
     certificate_seconds: float
 
     def enrol(self, token: Certificate, signing_request: bytes, worker: str) -> tuple[bytes, str]:
-        """A worker's first certificate, PEM, and its client id; the token's place is used before it is signed.
+        """Issue a worker's first certificate, and return it (PEM) with the client ID.
+
+        One use of the join token is consumed before the certificate is signed.
 
         Raises InvalidRequest, BadJoinToken, Revoked or IdentityConflict.
         """
@@ -44,19 +46,19 @@ class Issuer:
         return self.authority.issue(subject, key, self.certificate_seconds), subject.name
 
     def renew(self, caller: Certificate, signing_request: bytes) -> bytes:
-        """The next certificate of the caller's own key, PEM. Raises InvalidRequest, NotAllowed or Revoked."""
+        """Issue a new PEM certificate for the caller's key. Raises InvalidRequest, NotAllowed or Revoked."""
         key = key_of_request(signing_request)
         if digest_of_key(key) != caller.key_digest:
             raise NotAllowed(f"{caller.subject} may renew the certificate of its own key only")
         self.registry.check(caller)
         return self.authority.issue(caller.subject, key, self.certificate_seconds)
 
-    # ------------------------------------------------------------ for the operator, by the command line
+    # ------------------------------------------------------------ operator commands
 
     def invite(
         self, site: str, *, workers: int, days: float, again: bool, address: str
     ) -> tuple[Organisation, JoinToken]:
-        """A site with a new join token for so many workers. Raises ConfigError as Registry.add_site does."""
+        """Register a site with a new join token for `workers` workers. Raises ConfigError like `Registry.add_site`."""
         check_site_name(site)
         key = new_key()
         seconds = days * DAY_SECONDS
@@ -70,9 +72,9 @@ class Issuer:
         return added, JoinToken(address, site, self.authority.certificate.decode(), pem.decode(), key.decode())
 
     def give_access(self, name: str, role: Role, days: float, *, again: bool, key: bytes = b"") -> tuple[bytes, bytes]:
-        """An observer's or operator's certificate and key, PEM; a new key unless one is given.
+        """Issue an observer's or operator's certificate, and return it with its key (both PEM).
 
-        Raises ConfigError as Registry.add_person does.
+        A new key is generated unless one is given. Raises ConfigError like `Registry.add_person`.
         """
         check_name(name)
         key = key or new_key()

@@ -1,7 +1,7 @@
-"""The sites and people of a federation, as small files: who was let in, with which key, and who was shut out.
+"""The registry of a federation's sites and people: their enrolled keys and their revocations.
 
-One JSON file each, written durably under a lock, so the command line and a running coordinator may both change them.
-A file is read again as soon as it is another one: a revocation is noticed by the next call.
+Each entry is a JSON file, written durably under a lock, so that both the CLI and a running coordinator can change it.
+A file is reread whenever it changes, so a revocation takes effect on the next call.
 
     authority/sites/clinic-a.json    authority/people/eve.json
 """
@@ -33,48 +33,49 @@ from raflora.common.system.file_stamp import NO_FILE, Mark, mark_of
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import MAX_CERTIFICATE_DAYS
 
-MAX_WORKERS = 10_000  # of one token
-MAX_TAKEN_BACK = 2 * MAX_WORKERS  # of one site that are remembered, the newest
+MAX_WORKERS = 10_000  # per token
+MAX_TAKEN_BACK = 2 * MAX_WORKERS  # the most recently revoked keys that are remembered per site
 _LOCK_FILE = "registry.lock"
-_LOCK_SECONDS = 10.0  # it is held for milliseconds
+_LOCK_SECONDS = 10.0  # timeout; the lock is normally held for milliseconds
 _PRIVATE = 0o600
 
 
 @dataclass(frozen=True)
 class Token:
-    """The newest join token of a site; an older one is worth nothing."""
+    """A site's latest join token. Issuing it invalidates all earlier tokens."""
 
-    serial: str  # of its certificate, hex
-    workers: int  # how many keys it lets in
+    serial: str  # the serial number of its certificate, in hex
+    workers: int  # the number of keys that it can enroll
     is_for_one_name: bool  # the client id is the site's name, not SITE.WORKER
     expires_at: float  # unix seconds
-    keys: Mapping[str, str] = field(default_factory=dict)  # what it let in: client id to key digest
+    keys: Mapping[str, str] = field(default_factory=dict)  # enrolled with this token: client ID -> key digest
 
     @property
     def is_used_up(self) -> bool:
-        """Whether it lets nobody new in."""
+        """Whether the token has enrolled its maximum number of workers."""
         return len(self.keys) >= self.workers
 
 
 @dataclass(frozen=True)
 class Organisation:
-    """An organisation with workers."""
+    """A registered site, with its join token and the keys of its workers."""
 
     name: str
     token: Token
-    keys: Mapping[str, str] = field(default_factory=dict)  # who may call: client id to key digest
+    keys: Mapping[str, str] = field(default_factory=dict)  # authorized workers: client ID -> key digest
     is_revoked: bool = False
-    taken_back: Mapping[str, float] = field(default_factory=dict)  # key digest to unix seconds: let in by no new token
+    # Revoked keys that no new token may enroll: key digest -> expiry of the entry, in Unix seconds.
+    taken_back: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def has_withdrawn(self) -> bool:
-        """Whether it was removed: then nothing is kept but its name and the digests of keys that must not return."""
+        """Whether the site was removed, leaving only its name and the digests of its revoked keys."""
         return self.is_revoked and not self.token.serial
 
 
 @dataclass(frozen=True)
 class Person:
-    """Somebody who looks on or operates."""
+    """An observer or an operator."""
 
     name: str
     role: Role
@@ -86,7 +87,7 @@ Entry = TypeVar("Entry", Organisation, Person)
 
 
 class Registry:
-    """The files of one authority. Every method reads the disk; call the writing ones from a thread."""
+    """The registry files of one CA. Every method reads the disk; call the methods that write in a thread."""
 
     def __init__(self, folder: Path, now: Callable[[], float] = time.time) -> None:
         self._folder = folder
@@ -94,10 +95,10 @@ class Registry:
         self._sites = _Shelf(folder / "sites", _site_of)
         self._people = _Shelf(folder / "people", _person_of)
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ queries
 
     def check(self, certificate: Certificate) -> None:
-        """Raises Revoked or BadJoinToken unless this certificate's key is one that was let in and not taken back."""
+        """Raise Revoked or BadJoinToken unless the certificate's key is enrolled and not revoked."""
         subject = certificate.subject
         match subject.role:
             case Role.JOIN:
@@ -112,53 +113,53 @@ class Registry:
                 known = person.key_digest if person and is_in else None
                 _check_key(certificate, known, is_taken_back=person is not None and person.is_revoked)
             case Role.COORDINATOR:
-                _check_key(certificate, None)  # serves, never calls
+                _check_key(certificate, None)  # a server certificate is never valid for a caller
 
     def knows(self, client_id: str) -> bool:
-        """Whether somebody may call by this name: its site is not revoked and has let a key of it in."""
+        """Return whether a key is enrolled under this client ID and its site is not revoked."""
         site = self._sites.read(organisation_of(client_id))
         return site is not None and not site.is_revoked and client_id in site.keys
 
     def sites(self) -> list[Organisation]:
-        """All, by name."""
+        """Return all sites, sorted by name."""
         return self._sites.all()
 
     def people(self) -> list[Person]:
-        """All, by name."""
+        """Return all people, sorted by name."""
         return self._people.all()
 
     def site(self, name: str) -> Organisation | None:
-        """One, if it was ever added."""
+        """Return the site with this name, or None if it was never added."""
         return self._sites.read(name)
 
     def person(self, name: str) -> Person | None:
-        """One, if it was ever added."""
+        """Return the person with this name, or None if they were never added."""
         return self._people.read(name)
 
-    # ------------------------------------------------------------ changing
+    # ------------------------------------------------------------ changes
 
     def add_site(self, name: str, token: Token, *, again: bool) -> Organisation:
-        """Gives a site its token. Raises ConfigError if it has one already, unless it was revoked or `again` is set.
+        """Add a site with its join token. Raises ConfigError if it exists, unless it is revoked or `again` is set.
 
-        A revoked site begins anew: none of its earlier keys comes back.
+        Adding a revoked site does not restore any of its earlier keys.
         """
         check_site_name(name)
         with self._locked():
             known = self._sites.read(name)
             if known is not None and not known.is_revoked and not again:
                 raise ConfigError(
-                    f"site {name} is known; --again gives it a new token in place of the old one and keeps its "
-                    f"workers, `raflora site revoke {name} --folder FOLDER` shuts them out"
+                    f"site {name} already exists; --again replaces its token and keeps its workers, and "
+                    f"`raflora site revoke {name} --folder FOLDER` revokes them"
                 )
             keys = known.keys if known is not None and not known.is_revoked else {}
-            site = Organisation(name, token, keys, taken_back=self._taken_back(known) if known is not None else {})
+            site = Organisation(name, token, keys, taken_back=self._revoked_keys(known) if known is not None else {})
             self._sites.write(name, site)
             return site
 
     def add_person(self, person: Person, *, again: bool) -> None:
-        """Lets somebody in, with this key alone. Raises ConfigError if the name is in already, but for `again`.
+        """Register a person with exactly this key. Raises ConfigError if the name is taken, unless `again` is set.
 
-        The same person with the same key again changes nothing.
+        Adding the same person with the same key is a no-op.
         """
         with self._locked():
             if self._people.read(person.name) != person:
@@ -166,14 +167,14 @@ class Registry:
                 self._people.write(person.name, person)
 
     def check_is_new(self, name: str, *, again: bool) -> None:
-        """Raises ConfigError if a person of this name is in already, but for `again`."""
+        """Raise ConfigError if a person with this name is registered, unless `again` is set."""
         check_name(name)
         known = self._people.read(name)
         if known is not None and not known.is_revoked and not again:
-            raise ConfigError(f"{known.role} {known.name} is known; --again gives a new identity for the old one")
+            raise ConfigError(f"{known.role} {known.name} already exists; --again replaces the old identity")
 
     def revoke_site(self, name: str) -> Organisation:
-        """Takes back its token and the identities of all its workers. Raises ConfigError if nobody knows it."""
+        """Revoke a site's token and the identities of all its workers. Raises ConfigError if the site is unknown."""
         with self._locked():
             known = self._sites.read(name)
             if known is None:
@@ -183,30 +184,30 @@ class Registry:
             return revoked
 
     def remove_site(self, name: str) -> bool:
-        """Shuts a site out and forgets its token, its workers and their keys; whether there was anything to forget."""
+        """Revoke a site and erase its token and workers. Returns whether there was anything to erase."""
         with self._locked():
             known = self._sites.read(name)
             if known is None or known.has_withdrawn:
                 return False
             nothing = Token(serial="", workers=0, is_for_one_name=False, expires_at=0.0)
-            kept = self._taken_back(replace(known, is_revoked=True))
+            kept = self._revoked_keys(replace(known, is_revoked=True))
             self._sites.write(name, Organisation(name, nothing, is_revoked=True, taken_back=kept))
             return True
 
     def revoke_person(self, name: str) -> Person:
-        """Takes an observer's or operator's identity back. Raises ConfigError if nobody knows it."""
+        """Revoke an observer's or operator's identity. Raises ConfigError if the name is unknown."""
         with self._locked():
             known = self._people.read(name)
             if known is None:
-                raise ConfigError(f"{name[:100]!r} is not known; `raflora access list --folder FOLDER` shows everybody")
+                raise ConfigError(f"{name[:100]!r} is not known; `raflora access list --folder FOLDER` shows all names")
             revoked = replace(known, is_revoked=True)
             self._people.write(name, revoked)
             return revoked
 
     def admit(self, token: Certificate, key_digest: str, worker: str) -> Subject:
-        """Uses a place of a join token for this key, durably, and says who it is now.
+        """Durably enroll a key with one use of a join token, and return the worker's subject.
 
-        The same key again changes nothing. Raises BadJoinToken, Revoked, IdentityConflict or InvalidRequest.
+        Enrolling the same key again is a no-op. Raises BadJoinToken, Revoked, IdentityConflict or InvalidRequest.
         """
         with self._locked():
             site = self._check_token(token)
@@ -215,19 +216,19 @@ class Registry:
                 return Subject(Role.WORKER, admitted[key_digest], site.name)
             if key_digest in site.taken_back:
                 raise Revoked(
-                    f"this worker's key was taken back when site {site.name} was revoked; it takes a new one, "
-                    "which the worker makes by itself"
+                    f"this worker's key was revoked together with site {site.name}; a new key is required, "
+                    "which the worker generates automatically"
                 )
             client_id = _client_id(site, worker)
             if site.token.is_used_up:
                 raise BadJoinToken(
-                    f"the join token of site {site.name} has let in its {site.token.workers} worker(s); "
-                    f"the operator can make a new one: raflora site add {site.name} --again --folder FOLDER"
+                    f"the join token of site {site.name} has already enrolled its {site.token.workers} worker(s); "
+                    f"the operator can create a new one: raflora site add {site.name} --again --folder FOLDER"
                 )
             if client_id in site.token.keys:
                 raise IdentityConflict(
-                    f"another worker of site {site.name} came in as {client_id} with this join token; "
-                    "give every worker a name of its own"
+                    f"another worker of site {site.name} enrolled as {client_id} with this join token; "
+                    "give every worker a unique name"
                 )
             keys = {**site.token.keys, client_id: key_digest}
             self._sites.write(
@@ -243,13 +244,13 @@ class Registry:
         if site is None:
             raise BadJoinToken(f"this join token is for site {name}, which this federation does not know")
         if site.is_revoked:
-            raise Revoked(f"site {name} was revoked by the operator; it takes a new join token")
+            raise Revoked(f"site {name} was revoked by the operator; a new join token is required")
         if site.token.serial != serial_of(certificate):
             raise BadJoinToken(f"this join token of site {name} was replaced by a newer one")
         return site
 
-    def _taken_back(self, site: Organisation) -> Mapping[str, float]:
-        """The keys that must not return, each until no certificate of it can be good any more."""
+    def _revoked_keys(self, site: Organisation) -> Mapping[str, float]:
+        """Return the site's revoked keys, each with the time by which all of its certificates will have expired."""
         now = self._now()
         found = {key: until for key, until in site.taken_back.items() if until > now}
         if site.is_revoked:
@@ -259,7 +260,7 @@ class Registry:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """One reader and writer at a time, of all processes and threads. Raises TooBusy."""
+        """Hold the registry's exclusive lock, across all processes and threads. Raises TooBusy on timeout."""
         descriptor = os.open(self._folder / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE)
         try:
             _lock(descriptor)
@@ -275,12 +276,12 @@ def _lock(descriptor: int) -> None:
             return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             if time.monotonic() >= gives_up_at:
-                raise TooBusy("another process holds the registry of identities; try again in a minute") from None
+                raise TooBusy("another process has locked the identity registry; try again in a minute") from None
             time.sleep(0.01)
 
 
 class _Shelf(Generic[Entry]):
-    """A folder of entries, each read once for each time that it was written."""
+    """A folder of JSON entries, each cached until its file changes."""
 
     def __init__(self, folder: Path, parse: Callable[[dict[str, Any]], Entry]) -> None:
         self._folder = folder
@@ -288,12 +289,15 @@ class _Shelf(Generic[Entry]):
         self._known: dict[str, tuple[Mark, Entry]] = {}
 
     def read(self, name: str) -> Entry | None:
-        """Raises CorruptStore if it cannot be read, so that nobody is let in by mistake; TooBusy if not now."""
+        """Return an entry, or None if it does not exist.
+
+        Fails closed: raises CorruptStore if the file is unreadable, or TooBusy if the failure is temporary.
+        """
         if not is_name(name):
             return None
         path = self._path(name)
         try:
-            mark = mark_of(path)  # before its content: what changes in between is read again by the next call
+            mark = mark_of(path)  # taken before reading, so that the next call picks up a concurrent change
             known = self._known.get(name)
             if known is None or known[0] != mark or mark == NO_FILE:
                 entry: Entry = self._parse(json.loads(path.read_bytes()))
@@ -305,11 +309,11 @@ class _Shelf(Generic[Entry]):
         except (OSError, ValueError, TypeError, KeyError) as error:
             if shortage := shortage_of(error):
                 raise TooBusy(f"{path.name}: {shortage}; try again later") from None
-            raise CorruptStore(f"{path}: cannot be read, so nobody is let in by it: {type(error).__name__}") from None
+            raise CorruptStore(f"{path}: cannot be read, so access is denied: {type(error).__name__}") from None
 
     def write(self, name: str, entry: Entry) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        sweep_parts(self._folder)  # of a writer that died: the lock is held, so nobody else writes
+        sweep_parts(self._folder)  # left by a crashed writer; the lock rules out a running one
         content = json.dumps(asdict(entry), indent=1).encode() + b"\n"
         write_durably(self._path(name), content, mode=_PRIVATE)
 
@@ -322,24 +326,24 @@ class _Shelf(Generic[Entry]):
 
 
 def serial_of(certificate: Certificate) -> str:
-    """As a token keeps it."""
+    """Return the certificate's serial number in the format of `Token.serial`."""
     return f"{certificate.serial:x}"
 
 
 def check_name(name: str) -> None:
-    """Of a person. Raises ConfigError."""
+    """Raise ConfigError unless this is a valid name for a person."""
     if not is_name(name):
-        raise ConfigError(f"{name[:100]!r}: a name has letters, digits, dots and dashes, at most 100")
+        raise ConfigError(f"{name[:100]!r}: a name must have at most 100 letters, digits, dots and dashes")
 
 
 def check_site_name(name: str) -> None:
-    """Raises ConfigError. A dot parts the site from the worker in a client id, so a site's name has none."""
+    """Raise ConfigError unless this is a valid site name. Dots are reserved to separate site and worker in an ID."""
     if not is_name(name) or "." in name or len(name) > 50:
-        raise ConfigError(f"site {name[:100]!r}: a name has letters, digits and dashes, at most 50, and no dot")
+        raise ConfigError(f"site {name[:100]!r}: a name must have at most 50 letters, digits and dashes, and no dot")
 
 
 def organisation_of(client_id: str) -> str:
-    """The site behind a client id that this registry gave out."""
+    """Return the site name of a client ID that this registry issued."""
     return client_id.partition(".")[0]
 
 
@@ -349,8 +353,8 @@ def _client_id(site: Organisation, worker: str) -> str:
     client_id = f"{site.name}.{worker}"
     if not is_name(worker) or not is_name(client_id):
         raise InvalidRequest(
-            f"worker {worker[:100]!r}: site {site.name} has several, so each needs a name of letters, digits, dots "
-            "and dashes, at most 49 (`name` in its settings, or its host name)"
+            f"worker {worker[:100]!r}: site {site.name} has several workers, so each needs a name of at most 49 "
+            "letters, digits, dots and dashes (`name` in its settings, or its host name)"
         )
     return client_id
 
@@ -359,8 +363,8 @@ def _check_key(certificate: Certificate, known: str | None, *, is_taken_back: bo
     if known == certificate.key_digest:
         return
     if is_taken_back:
-        raise Revoked(f"{certificate.subject}: the operator took this identity back; it takes a new one to come in")
-    raise Revoked(f"{certificate.subject}: no such key is let in by this name; it takes a new join token to come in")
+        raise Revoked(f"{certificate.subject}: the operator revoked this identity; a new one is required")
+    raise Revoked(f"{certificate.subject}: this key is not enrolled under this name; a new join token is required")
 
 
 def _site_of(fields: dict[str, Any]) -> Organisation:

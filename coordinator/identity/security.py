@@ -1,4 +1,4 @@
-"""How a coordinator knows its callers, from its settings: in the clear, by an authority of its own, or by another's."""
+"""The coordinator's authentication mode, built from its settings: no TLS, the built-in CA, or an external CA."""
 
 import time
 from collections.abc import Callable
@@ -14,35 +14,35 @@ from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.server_certificates import IssuedCertificates, Papers, WatchedCertificates
 
-_PRIVATE_FOLDER = 0o077  # rights that nobody but the owner may have
+_PRIVATE_FOLDER = 0o077  # the group and other permission bits, which must be clear
 
 
 @dataclass(frozen=True)
 class Security:
-    """Who may connect and how."""
+    """The TLS and authentication setup of a coordinator."""
 
-    sentence: str  # for the status
-    papers: Papers | None = None  # None: in the clear
+    sentence: str  # a description for the status
+    papers: Papers | None = None  # supplies the server certificate; None: no TLS
     gate: Gate | None = None  # None: every caller has every role
-    issuer: Issuer | None = None  # None: certificates come from elsewhere
+    issuer: Issuer | None = None  # None: the coordinator issues no certificates
     asks_for_certificates: bool = False
 
     def organisation_of(self, client_id: str) -> str:
-        """Whose client this is; without certificates every client is its own organisation."""
+        """Return the client's organization. Without certificates, each client is its own organization."""
         return self.gate.organisation_of(client_id) if self.gate else client_id
 
 
 def security_of(server: ServerConfig, now: Callable[[], float] = time.time) -> Security:
-    """What [server] says. Raises ConfigError if that would let strangers in without saying so."""
+    """Build the setup from `[server]`. Raises ConfigError if it would admit unknown callers without an opt-in."""
     if server.identity is not None and server.tls is not None:
-        raise ConfigError("[server.identity] and [server.tls] exclude each other: whose authority counts?")
+        raise ConfigError("[server.identity] and [server.tls] are mutually exclusive; remove one of them")
     if server.identity is not None:
         if server.insecure:
-            raise ConfigError("server.insecure contradicts [server.identity]; leave one of the two out")
+            raise ConfigError("server.insecure contradicts [server.identity]; remove one of them")
         return _own_authority(server.identity, now)
     if server.tls is not None and server.tls.ca_file is not None:
         if server.insecure:
-            raise ConfigError("server.insecure contradicts server.tls.ca_file; leave one of the two out")
+            raise ConfigError("server.insecure contradicts server.tls.ca_file; remove one of them")
         return _other_authority(server.tls, now)
     return _nobody_is_known(server)
 
@@ -51,12 +51,12 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
     authority = load_authority(identity.folder, now)
     if identity.folder.stat().st_mode & _PRIVATE_FOLDER:
         raise ConfigError(
-            f"server.identity.folder: others on this machine can look into {identity.folder}; "
-            f"it holds the authority's key: chmod 700 {identity.folder}"
+            f"server.identity.folder: other users on this machine can access {identity.folder}, "
+            f"which holds the CA's private key; run chmod 700 {identity.folder}"
         )
     registry, seconds = Registry(identity.folder), identity.certificate_days * DAY_SECONDS
     return Security(
-        "mutual TLS: every caller shows a certificate of this federation's own authority",
+        "mutual TLS: every caller presents a certificate from this federation's own CA",
         IssuedCertificates(authority, identity.names, seconds),
         Gate(registry, now),
         Issuer(authority, registry, seconds),
@@ -66,7 +66,7 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
 
 def _other_authority(tls: TlsConfig, now: Callable[[], float]) -> Security:
     return Security(
-        f"mutual TLS: every caller shows a certificate of the authority in {tls.ca_file}",
+        f"mutual TLS: every caller presents a certificate from the CA in {tls.ca_file}",
         WatchedCertificates(Tls(tls.ca_file, tls.certificate_file, tls.key_file)),
         Gate(None, now),
         asks_for_certificates=True,
@@ -76,15 +76,15 @@ def _other_authority(tls: TlsConfig, now: Callable[[], float]) -> Security:
 def _nobody_is_known(server: ServerConfig) -> Security:
     is_local = is_loopback(server.listen)
     if not is_local and not server.insecure:
-        found = "has no ca_file, so it asks nobody for a certificate" if server.tls else "is not set"
+        found = "has no ca_file, so clients are not authenticated" if server.tls else "is not set"
         raise ConfigError(
             f"server.listen: {server.listen} can be reached from other machines, but [server.tls] {found}. "
-            "`raflora init FOLDER` makes an authority and settings with certificates for everybody; or set "
+            "Run `raflora init FOLDER` to create a certificate authority and settings for mutual TLS, or set "
             "server.insecure = true if a private network or a tunnel protects it"
         )
     warning = "" if is_local else "INSECURE: "
-    whom = "everybody on this machine" if is_local else "EVERYBODY WHO REACHES THIS ADDRESS"
+    whom = "anyone on this machine" if is_local else "ANYONE WHO CAN REACH THIS ADDRESS"
     if server.tls is None:
-        return Security(f"{warning}in the clear: {whom} may do everything")
+        return Security(f"{warning}no TLS: {whom} has full access")
     papers = WatchedCertificates(Tls(None, server.tls.certificate_file, server.tls.key_file))
-    return Security(f"{warning}TLS that asks nobody for a certificate: {whom} may do everything", papers)
+    return Security(f"{warning}TLS without client certificates: {whom} has full access", papers)

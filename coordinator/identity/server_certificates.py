@@ -1,4 +1,4 @@
-"""What the coordinator shows to callers: certificates that change while it runs, without a restart."""
+"""The coordinator's TLS server certificates, which are rotated without a restart."""
 
 import threading
 from collections.abc import Callable, Sequence
@@ -18,13 +18,14 @@ _COORDINATOR = Subject(Role.COORDINATOR, "coordinator", "coordinator")
 
 
 class IssuedCertificates:
-    """A certificate that the coordinator issues to itself, and again when a third of its life is left.
+    """A server certificate that the coordinator issues itself and renews when a third of its validity remains.
 
-    Its key is never on disk and changes with each certificate. Called for every new connection, from gRPC's threads.
+    The key is never written to disk and changes with each certificate. gRPC's threads call this object for every new
+    connection.
     """
 
     def __init__(self, authority: Authority, names: Sequence[str], seconds: float) -> None:
-        """Issues the first. Raises ConfigError for a name that is none."""
+        """Issue the first certificate. Raises ConfigError for an invalid host name."""
         self._authority = authority
         self._names = tuple(names)
         self._seconds = seconds
@@ -32,7 +33,7 @@ class IssuedCertificates:
         self._pem, self._certificate = self._issue()
 
     def __call__(self) -> Pem:
-        """What to show now."""
+        """Return the current certificate, renewing it first if it is due."""
         with self._lock:
             if self._certificate.is_due(self._authority.now()):
                 self._pem, self._certificate = self._issue()
@@ -47,16 +48,16 @@ class IssuedCertificates:
 
 
 class WatchedCertificates:
-    """The files of [server.tls]: read again when they change; while they are broken the last good ones stay."""
+    """The files of `[server.tls]`, reloaded when they change. While they are invalid, the last valid ones are used."""
 
     def __init__(self, tls: Tls) -> None:
-        """Reads them. Raises ConfigError if they cannot be used."""
+        """Read the files. Raises ConfigError if they cannot be used."""
         self._tls = tls
         self._lock = threading.Lock()
         self._mark, self._pem = self._marks(), _checked(tls)
 
     def __call__(self) -> Pem:
-        """What to show now."""
+        """Return the current certificate, reloading the files first if they have changed."""
         with self._lock:
             mark = self._marks()
             if mark != self._mark:
