@@ -1,4 +1,4 @@
-"""A coordinator that waits until it is the first: it answers health checks, and sends everybody else to another one."""
+"""Standby mode: wait for the leader lock, answer health checks, and reject other calls so that clients fail over."""
 
 import asyncio
 import math
@@ -29,13 +29,13 @@ from raflora.coordinator.stores.lock import StateLock
 from raflora.coordinator.stores.replay import Replayed, replay
 from raflora.coordinator.stores.term_folders import check_shared, clear_left, enter
 
-_PATIENCE_SECONDS = 1.0  # for a place that is just being left: nobody need hear of it
-_TAKE_SECONDS = 5.0  # of one attempt; the server wakes us as soon as the place is free
-_PAUSE_SECONDS = 1.0  # while the server cannot be reached
+_PATIENCE_SECONDS = 1.0  # wait this long for a lock that is being released before entering standby mode
+_TAKE_SECONDS = 5.0  # per attempt; the database server responds as soon as the lock is free
+_PAUSE_SECONDS = 1.0  # between attempts while the database server is unreachable
 _TIDY_SECONDS = 60.0
 _ELSEWHERE = OnStandby("this coordinator is on standby: another one serves the federation")
-_NOWHERE = DatabaseAway("this coordinator waits to take over, but the database that holds the journal does not answer")
-_NOT_AGAIN = ("grpc-retry-pushback-ms", "-1")  # tells gRPC that the same call will get the same answer
+_NOWHERE = DatabaseAway("this coordinator is waiting to take over, but the journal's database does not respond")
+_NOT_AGAIN = ("grpc-retry-pushback-ms", "-1")  # disables gRPC's retries, which would get the same response
 
 log = structlog.get_logger()
 _T = TypeVar("_T")
@@ -43,60 +43,60 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True)
 class Quarters:
-    """What the first coordinator works with."""
+    """The resources of the coordinator that has become the leader."""
 
-    folder: Path  # nobody else writes there
+    folder: Path  # no other coordinator writes here
     place: Place
-    replayed: Replayed  # when the place was taken: nobody else writes while it is held
+    replayed: Replayed  # read after the lock was acquired, so no other coordinator can have written since
 
     async def tidy(self, state_dir: Path) -> None:
-        """Removes what the ones before have left, as soon as they have gone."""
+        """Remove the files of earlier leaders once their processes have exited."""
         clear = partial(clear_left, state_dir, self.folder, self.place.term)
-        while await asyncio.to_thread(clear):  # noqa: ASYNC110 - nobody says when they go
+        while await asyncio.to_thread(clear):  # noqa: ASYNC110 - there is no notification of their exit
             await asyncio.sleep(_TIDY_SECONDS)
 
 
 class Waiting:
-    """One coordinator's way to the first place."""
+    """One coordinator's attempt to become the leader."""
 
     def __init__(self, config: CoordinatorConfig, journal: SqlJournal, bind: Callable[[grpc.aio.Server], str]) -> None:
-        self.address = ""  # at which it answered while it waited; empty: it did not have to
-        self._refusal: Unavailable = _ELSEWHERE  # of everybody who calls meanwhile
-        self._waits_since = math.inf  # for somebody else to make room: since the server first answered
-        self._quiet = LogThrottle()
+        self.address = ""  # the address served in standby mode; empty if the lock was acquired right away
+        self._refusal: Unavailable = _ELSEWHERE  # returned to every caller in standby mode
+        self._waits_since = math.inf  # the start of the wait for the lock, counted from the server's first response
+        self._throttle = LogThrottle()
         self._config = config
         self._journal = journal
         self._bind = bind
-        self._seat = LeaderLock(config.store.journal, config.name, socket.gethostname())
+        self._leader_lock = LeaderLock(config.store.journal, config.name, socket.gethostname())
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="seat")
 
     @asynccontextmanager
     async def first_place(self, stopping: asyncio.Event) -> AsyncIterator[Quarters | None]:
-        """Waits until this is the first coordinator; None if it was to stop before.
+        """Wait until this coordinator is the leader. Yields None if it is stopped first.
 
-        Raises ConfigError if it could not go on from where the others are.
+        Raises ConfigError if this coordinator could not resume from the other coordinators' state.
         """
         term = None
         try:
-            term = await self._take(_PATIENCE_SECONDS) or await self._wait(stopping)
+            term = await self._acquire(_PATIENCE_SECONDS) or await self._wait(stopping)
         finally:
             if term is None:
-                self._seat.lines.hang_up()  # under the attempt that is under way
+                self._leader_lock.lines.hang_up()  # aborts the attempt in progress
             await asyncio.to_thread(self._thread.shutdown)
             if term is None:
-                self._seat.close()
+                self._leader_lock.close()
         if term is None:
             yield None
             return
-        # A dead one's place is free after so long: who has waited longer, has waited for one that lived.
+        # A dead leader's lock expires after SILENCE_SECONDS, so a longer wait means that another coordinator was alive.
         had_others = time.monotonic() - self._waits_since >= SILENCE_SECONDS
-        place = Place(self._seat, self._journal, term, had_others=had_others)
+        place = Place(self._leader_lock, self._journal, term, had_others=had_others)
         try:
-            folder, lock, replayed = await asyncio.to_thread(self._settle, term)
+            folder, lock, replayed = await asyncio.to_thread(self._start_term, term)
             try:
                 yield Quarters(folder, place, replayed)
             except NotFirst:
-                raise  # threads of ours may still write there: the lock goes with this process
+                raise  # our threads may still write to the folder, so its lock is held until the process exits
             except BaseException:
                 lock.release()
                 raise
@@ -104,31 +104,31 @@ class Waiting:
         finally:
             await asyncio.to_thread(place.leave)
 
-    async def _take(self, wait_seconds: float) -> Term | None:
-        return await self._ask(partial(self._seat.take, wait_seconds))
+    async def _acquire(self, wait_seconds: float) -> Term | None:
+        return await self._query(partial(self._leader_lock.take, wait_seconds))
 
-    async def _ask(self, question: Callable[[], _T]) -> _T | None:
-        """The answer of the journal's server; None, after a pause, while it is away or has no room."""
+    async def _query(self, query: Callable[[], _T]) -> _T | None:
+        """Run a query on the journal's database server. Returns None after a pause if it is unreachable or full."""
         asked_at = time.monotonic()
         try:
-            answer = await asyncio.get_running_loop().run_in_executor(self._thread, question)
+            answer = await asyncio.get_running_loop().run_in_executor(self._thread, query)
             self._refusal, self._waits_since = _ELSEWHERE, min(self._waits_since, asked_at)
             return answer
         except (TooBusy, Unavailable) as error:
             self._refusal = _NOWHERE
-            if self._quiet.unsaid(type(error).__name__, asked_at) >= 0:
+            if self._throttle.unsaid(type(error).__name__, asked_at) >= 0:
                 log.warning("the journal's server cannot be reached; trying again", why=str(error))
             await asyncio.sleep(_PAUSE_SECONDS)
             return None
 
-    def _settle(self, term: Term) -> tuple[Path, StateLock, Replayed]:
-        """Where to go on, and from what."""
+    def _start_term(self, term: Term) -> tuple[Path, StateLock, Replayed]:
+        """Start the term, and return its state folder, the folder's lock and the replayed state."""
         self._journal.serve_in(term.number)
-        config, replayed = self._config, replay(self._config.name, self._journal)  # nobody else writes from now on
+        config, replayed = self._config, replay(self._config.name, self._journal)  # other writers are now fenced
         state, has_store, keep_rounds = replayed.state, bool(config.store.blobs), config.store.keep_rounds
         folder, lock = enter(config.state_dir, term.folder, term.number, state, keep_rounds, has_store=has_store)
         if folder != config.state_dir / term.folder:
-            self._seat.move(term.number, "" if folder == config.state_dir else folder.name)
+            self._leader_lock.move(term.number, "" if folder == config.state_dir else folder.name)
         log.info("this is the first coordinator", term=term.number, folder=str(folder))
         return folder, lock, replayed
 
@@ -140,21 +140,21 @@ class Waiting:
         self.address = self._bind(server)
         await server.start()
         try:
-            has_looked = False
+            has_checked = False
             while not stopping.is_set():
-                if not has_looked:
-                    has_looked = bool(await unless(stopping, self._ask(self._look)))
+                if not has_checked:
+                    has_checked = bool(await unless(stopping, self._query(self._check_leader)))
                     continue
-                term = await unless(stopping, self._take(_TAKE_SECONDS))
+                term = await unless(stopping, self._acquire(_TAKE_SECONDS))
                 if term is not None:
                     return term
             return None
         finally:
             await server.stop(None)
 
-    def _look(self) -> bool:
-        """Says for whom we wait; then True. Raises ConfigError if this one could not go on from there."""
-        term, holder, folder = self._seat.first() or (0, "", "")
+    def _check_leader(self) -> bool:
+        """Log the current leader and return True. Raises ConfigError if this coordinator could not take over."""
+        term, holder, folder = self._leader_lock.first() or (0, "", "")
         if not self._config.store.blobs:
             check_shared(self._config.state_dir / folder, replay(self._config.name, self._journal)[0])
         log.info("on standby", address=self.address, first=holder, term=term)
@@ -162,7 +162,7 @@ class Waiting:
 
 
 async def unless(stopping: asyncio.Event, work: Awaitable[_T | None], place: Place | None = None) -> _T | None:
-    """What the work brings, or None as soon as this process is to stop. Raises NotFirst if the place is lost."""
+    """Return the work's result, or None as soon as `stopping` is set. Raises NotFirst if the leadership is lost."""
     task, stopped = asyncio.ensure_future(work), asyncio.create_task(stopping.wait())
     lost = None if place is None else asyncio.create_task(place.watch())
     waiting = {each for each in (task, stopped, lost) if each is not None}
@@ -177,7 +177,7 @@ async def unless(stopping: asyncio.Event, work: Awaitable[_T | None], place: Pla
 
 
 class _Elsewhere(grpc.GenericRpcHandler):
-    """Every method of every service, refused."""
+    """A gRPC handler that rejects every method of every service."""
 
     def __init__(self, refusal: Callable[[], Unavailable]) -> None:
         self._refusal = refusal

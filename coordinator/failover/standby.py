@@ -1,6 +1,7 @@
-"""One of several coordinators: holds the first place while it serves, and notices when that is lost.
+"""Leadership among several coordinators: renews the leader lock while serving, and detects its loss.
 
-Nothing here compares times of two machines: the journal's server waits for a sign of life, and so do we for its answer.
+Clocks of different machines are never compared. The database server times out the coordinator's heartbeats, and the
+coordinator times out the server's responses.
 """
 
 import asyncio
@@ -18,40 +19,40 @@ from raflora.coordinator.stores.leader_lock import LeaderLock, Term
 
 RENEW_SECONDS = 2.0
 _LOOK_SECONDS = 0.5
-_REMEMBERED_SECONDS = 60.0  # that another one was waiting, while the server cannot be asked
+_REMEMBERED_SECONDS = 60.0  # how long a standby is assumed to exist while the server is unreachable
 
 log = structlog.get_logger()
 
 
 class Place:
-    """The first place, renewed by a thread of its own: the event loop may be busy for longer than the server waits."""
+    """The held leader lock. A dedicated thread renews it, because the event loop can block past the timeout."""
 
     def __init__(self, seat: LeaderLock, journal: SqlJournal, term: Term, *, had_others: bool) -> None:
         self.term = term.number
         self.journal_name = term.journal
-        self.others = 0  # who wait for it
-        self._had_others = had_others  # so that there should be another one
-        self._is_alone = False
-        self._seat = seat
+        self.others = 0  # the number of standby coordinators
+        self._had_others = had_others  # if so, a missing standby triggers a warning
+        self._has_lost_standby = False
+        self._leader_lock = seat
         self._journal = journal
         self._heard_at = self._tried_at = time.monotonic()
         self._others_at = -_REMEMBERED_SECONDS
         self._failure: Exception | None = None
-        self._asking, self._asked_at, self._doubt = asyncio.Lock(), -math.inf, ""
+        self._confirming, self._confirmed_at, self._last_error = asyncio.Lock(), -math.inf, ""
         self._is_over = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="first place", daemon=True)
+        self._thread = threading.Thread(target=self._renew_loop, name="first place", daemon=True)
         self._thread.start()
 
     def warnings(self) -> tuple[str, ...]:
-        """What its operator should look at."""
+        """Return a warning if there was a standby coordinator and none is left."""
         return (
-            ("no other coordinator waits to take over any more: start it again, if there should be one",)
-            if self._is_alone
+            ("no standby coordinator is waiting to take over any more: start it again if you need failover",)
+            if self._has_lost_standby
             else ()
         )
 
     async def watch(self) -> NoReturn:
-        """Raises NotFirst as soon as this coordinator is not the first any more, or had better not be."""
+        """Raise NotFirst as soon as this coordinator loses the leadership or should step down."""
         while self._failure is None:
             await asyncio.sleep(_LOOK_SECONDS)
             now = time.monotonic()
@@ -61,64 +62,64 @@ class Place:
             self._tried_at = now
             if now - self._others_at <= _REMEMBERED_SECONDS + SILENCE_SECONDS:
                 raise NotFirst(
-                    f"nothing was heard from the journal's server for {now - self._heard_at:.0f} s, and another "
-                    "coordinator waits to take over"
+                    f"the journal's database server has not responded for {now - self._heard_at:.0f} s, and a standby "
+                    "coordinator is waiting to take over"
                 )
         raise self._failure
 
     async def confirm(self) -> None:
-        """Raises Unavailable unless this was the first coordinator after the call began.
+        """Raise Unavailable unless this coordinator was the leader at some point after the call began.
 
-        Whoever lost the place learns it a moment late. What is recorded meanwhile is refused by the journal; what
-        only memory says, as that a lease was never given, another coordinator may know better.
+        A coordinator detects a lost lock with a short delay. The journal rejects its writes in that window, but answers
+        from memory (for example, that a lease was never issued) could be stale.
         """
         called_at = time.monotonic()
-        async with self._asking:
-            if self._asked_at < called_at:  # else somebody has asked for all who waited
+        async with self._confirming:
+            if self._confirmed_at < called_at:  # otherwise another caller has already checked for all waiters
                 asked_at = time.monotonic()
-                self._doubt = await asyncio.to_thread(self._doubted)
-                self._asked_at = asked_at
-            if self._doubt:
-                raise OnStandby(self._doubt)
+                self._last_error = await asyncio.to_thread(self._query_leadership)
+                self._confirmed_at = asked_at
+            if self._last_error:
+                raise OnStandby(self._last_error)
 
     def check(self) -> None:
-        """The same for a thread."""
-        if doubt := self._doubted():
-            raise OnStandby(doubt)
+        """Confirm the leadership like `confirm`, but blocking, for use in a thread."""
+        if reason := self._query_leadership():
+            raise OnStandby(reason)
 
     def hang_up(self) -> None:
-        """Ends whatever waits for the server."""
-        self._seat.lines.hang_up()
+        """Abort all calls that are waiting for the database server."""
+        self._leader_lock.lines.hang_up()
         self._journal.lines.hang_up()
 
     def leave(self) -> None:
-        """Makes room for the next one."""
+        """Release the leader lock for the next coordinator."""
         self._is_over.set()
         self._thread.join(RENEW_SECONDS)
-        self._seat.lines.hang_up()  # of a thread that still waits
+        self._leader_lock.lines.hang_up()  # in case the thread is still waiting for the server
         self._thread.join()
-        self._seat.close()
+        self._leader_lock.close()
 
-    def _doubted(self) -> str:
-        """Why this may not be the first coordinator; empty: it is."""
+    def _query_leadership(self) -> str:
+        """Return why this coordinator may not be the leader, or an empty string if it is the leader."""
         try:
-            first = self._seat.first()
+            first = self._leader_lock.first()
         except (TooBusy, Unavailable) as error:
             return str(error)
         is_first = first is not None and first[0] == self.term
         return "" if is_first else "another coordinator serves the federation now"
 
-    def _keep(self) -> None:
+    def _renew_loop(self) -> None:
         while not self._is_over.wait(RENEW_SECONDS):
             try:
-                self.others = self._seat.renew(self.term)
+                self.others = self._leader_lock.renew(self.term)
             except (TooBusy, Unavailable) as error:
                 log.warning("the first place cannot be renewed; trying again", why=str(error))
                 continue
-            except Exception as error:  # handed on to the event loop
+            except Exception as error:  # re-raised in the event loop by `watch`
                 self._failure = error
                 return
             self._heard_at = time.monotonic()
             if self.others:
                 self._others_at, self._had_others = self._heard_at, True
-            self._is_alone = self._had_others and not self.others
+            self._has_lost_standby = self._had_others and not self.others
