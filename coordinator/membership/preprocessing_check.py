@@ -1,6 +1,7 @@
-"""Whether all sites make the same numbers of the same text or picture: workers say so by digests when they join.
+"""A check that all sites preprocess text and images identically, based on digests that workers send when they join.
 
-Volatile: it compares who has joined since this process started. Nobody is refused for it.
+The digests are kept in memory, so only clients that joined since this process started are compared. A mismatch causes
+a warning, never a rejection.
 """
 
 from collections import Counter
@@ -9,47 +10,47 @@ from itertools import islice
 
 from raflora.common.text.formatting import plain
 
-_MOST_KINDS = 8  # of one client; there are three
-_MOST_CHARACTERS = 64  # of a kind or a digest
-_SHOWN = 3  # names in a sentence
-_ADVICE = "every site needs the files that lie beside the base model's weights"
+_MOST_KINDS = 8  # preprocessor kinds accepted per client; three exist
+_MOST_CHARACTERS = 64  # per kind name or digest
+_SHOWN = 3  # client IDs listed in a message
+_ADVICE = "every site needs the files that come with the base model's weights"
 
 
 class Readings:
-    """What each client's tokenizer, chat template or image processor does, by the digests that it told."""
+    """The digests that each client reported for its tokenizer, chat template or image processor."""
 
     def __init__(self) -> None:
         self._by_client: dict[str, Mapping[str, str]] = {}
 
     def note(self, client_id: str, told: Mapping[str, str]) -> None:
-        """What a client said when it joined."""
+        """Record the digests that a client sent when it joined."""
         self._by_client[client_id] = {
             plain(kind, _MOST_CHARACTERS): digest[:_MOST_CHARACTERS]
             for kind, digest in islice(sorted(told.items()), _MOST_KINDS)
         }
 
     def warnings(self, members: Collection[str]) -> Iterator[str]:
-        """For the operator: the clients, of these, that differ from most others."""
+        """Yield warnings for the operator about the members whose preprocessing differs from the majority's."""
         for kind, usual, by_client in self._kinds(members):
             odd = sorted(client for client, digest in by_client.items() if digest != usual)
             if odd:
                 same = sorted(client for client, digest in by_client.items() if digest == usual)
-                yield f"the {kind} of {_names(odd)} does something else than that of {_names(same)}: {_ADVICE}"
+                yield f"the {kind} of {_names(odd)} differs from that of {_names(same)}: {_ADVICE}"
 
     def warnings_to(self, client_id: str, members: Collection[str]) -> Iterator[str]:
-        """For a client: whom of these it differs from, unless it is they who differ from most."""
+        """Yield warnings for a client about the members that it differs from, unless it is in the majority."""
         for kind, usual, by_client in self._kinds(members):
             own = by_client.get(client_id)
             others = sorted(client for client, digest in by_client.items() if digest != own)
             count = Counter(by_client.values())
             if own is not None and others and (own != usual or count[own] * 2 <= len(by_client)):
-                yield f"this site's {kind} does something else than that of {_names(others)}: {_ADVICE}"
+                yield f"this site's {kind} differs from that of {_names(others)}: {_ADVICE}"
 
     def _kinds(self, members: Collection[str]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
-        """Each kind with its most frequent digest, that of who joined first among equals, and all digests."""
-        known = {client: told for client, told in self._by_client.items() if client in members}
-        for kind in sorted({kind for told in known.values() for kind in told}):
-            by_client = {client: told[kind] for client, told in known.items() if kind in told}
+        """Yield each kind with its most common digest (the earliest on a tie) and the digests of all members."""
+        known = {client: digests for client, digests in self._by_client.items() if client in members}
+        for kind in sorted({kind for digests in known.values() for kind in digests}):
+            by_client = {client: digests[kind] for client, digests in known.items() if kind in digests}
             yield kind, Counter(by_client.values()).most_common(1)[0][0], by_client
 
 

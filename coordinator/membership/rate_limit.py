@@ -1,15 +1,16 @@
-"""How often a caller may make the coordinator write or sign: enough for every real worker, too little to fill a disk.
+"""A token-bucket rate limit on calls that make the coordinator write or sign.
 
-The clock is an argument. Volatile: a restart forgives everything, and restarts are not the caller's to make.
+The limit is high enough for any real worker and too low to fill a disk. The time is passed as an argument. Balances are
+kept in memory and reset by a restart, which callers cannot trigger.
 """
 
 from dataclasses import dataclass
 
 from raflora.common.errors import QuotaExceeded
 
-BURST = 60  # records at once: a worker that crashes, comes back and fails all day long does not need more
-SECONDS_PER_RECORD = 10.0  # afterwards
-MAX_CALLERS = 20_000  # that are remembered; more than `rounds.max_clients` of one federation
+BURST = 60  # bucket size; enough even for a worker that keeps crashing and rejoining all day
+SECONDS_PER_RECORD = 10.0  # refill interval
+MAX_CALLERS = 20_000  # callers tracked; more than the default `rounds.max_clients`
 
 
 @dataclass
@@ -20,25 +21,25 @@ class _Balance:
 
 
 class RateLimiter:
-    """What each caller has left. A published round gives everything back, so that fast rounds are never slowed."""
+    """One token bucket per caller. Publishing a round refills all buckets, so that fast rounds are never throttled."""
 
     def __init__(self, burst: int = BURST, seconds_per_record: float = SECONDS_PER_RECORD) -> None:
         self._burst = burst
         self._seconds_per_record = seconds_per_record
-        self._balances: dict[str, _Balance] = {}  # the longest unheard first
+        self._balances: dict[str, _Balance] = {}  # least recently used first
 
     def check(self, who: str, now: float, round: int = 0) -> None:
-        """Raises QuotaExceeded if nothing is left. Takes nothing."""
+        """Raise QuotaExceeded if the caller's bucket is empty. Does not consume a token."""
         left = self._left(who, now, round)
         if left < 1.0:
             wait = (1.0 - left) * self._seconds_per_record
             raise QuotaExceeded(
-                f"{who}: {self._burst} changes that the coordinator must record, and more than one in "
-                f"{self._seconds_per_record:g} s since; try again in {wait:.0f} s"
+                f"{who}: exceeded the rate limit of {self._burst} recorded changes, then one every "
+                f"{self._seconds_per_record:g} s; try again in {wait:.0f} s"
             )
 
     def spend(self, who: str, now: float, round: int = 0) -> None:
-        """Counts one, also one too many: calls in the same moment were all checked before the first was counted."""
+        """Consume one token. The balance can go negative, because concurrent calls are checked before any is spent."""
         left = self._left(who, now, round)
         self._balances.pop(who, None)
         while len(self._balances) >= MAX_CALLERS:

@@ -1,4 +1,4 @@
-"""A site leaves for good: what of it is deleted, and what remains because published adapters are made of it."""
+"""Permanent removal of a site. Its data is deleted, except for its contributions to published adapters."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -18,25 +18,25 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Remains:
-    """What cannot be deleted of one client."""
+    """The contributions of one client that cannot be deleted."""
 
     client_id: str
-    rounds: tuple[int, ...]  # whose adapter has an update of it inside
-    evaluations: tuple[int, ...]  # rounds whose mean has an evaluation of it inside
+    rounds: tuple[int, ...]  # rounds whose adapter includes an update from the client
+    evaluations: tuple[int, ...]  # rounds whose mean includes an evaluation from the client
 
 
 @dataclass(frozen=True)
 class Removed:
-    """What became of a site."""
+    """The result of removing a site."""
 
     site: str
     clients: tuple[Remains, ...]
     had_identity: bool
-    dropped_round: int  # whose update went with it; 0: none
+    dropped_round: int  # the open round from which the site's update was dropped; 0: none
 
 
 class Removal:
-    """Takes sites out of the federation for good."""
+    """The service that removes sites from the federation permanently."""
 
     def __init__(self, engine: Engine, security: Security, sweep: Callable[[], Awaitable[None]]) -> None:
         self._engine = engine
@@ -44,13 +44,13 @@ class Removal:
         self._sweep = sweep
 
     async def preview(self, site: str) -> Removed:
-        """What `remove` would answer. Raises UnknownClient if nobody knows the site."""
+        """Return what `remove` would return, without changing anything. Raises UnknownClient for an unknown site."""
         state, issuer = self._engine.state, self._security.issuer
         known = await asyncio.to_thread(issuer.registry.site, site) if issuer else None
         clients = tuple(name for name in sorted(state.clients) if self._security.organisation_of(name) == site)
         if not clients and known is None:
             sites = sorted({self._security.organisation_of(name) for name in state.clients})
-            raise UnknownClient(f"site {site[:100]!r} never joined; known: {', '.join(sites[:5]) or 'nobody'}")
+            raise UnknownClient(f"site {site[:100]!r} never joined; known: {', '.join(sites[:5]) or 'none'}")
         return Removed(
             site,
             tuple(_remains(state, name) for name in clients),
@@ -59,14 +59,14 @@ class Removal:
         )
 
     async def remove(self, site: str) -> Removed:
-        """Durable when it returns; a repetition changes nothing. Raises UnknownClient if nobody knows the site."""
+        """Remove a site durably. Idempotent. Raises UnknownClient for an unknown site."""
         removed = await self.preview(site)
-        if self._security.issuer is not None:  # first, so that none of its workers joins again meanwhile
+        if self._security.issuer is not None:  # revoke first, so that the site's workers cannot rejoin in between
             await asyncio.to_thread(self._security.issuer.registry.remove_site, site)
         for client in removed.clients:
             if (await self._engine.submit(Withdraw(client.client_id))).outcome is Outcome.ACCEPTED:
                 log.warning("client withdrawn", client=client.client_id, rounds=len(client.rounds))
-        await self._sweep()  # its uploads, and the update that the open round had of it
+        await self._sweep()  # deletes the site's uploads and its update in the open round
         return removed
 
 
@@ -78,7 +78,7 @@ def _remains(state: State, client_id: str) -> Remains:
 
 
 def _sent(state: State) -> frozenset[str]:
-    """Whose update the open round holds."""
+    """Return the IDs of the clients that have an update in the open round."""
     return frozenset(c.client_id for c in state.open.contributions) if state.open is not None else frozenset()
 
 
@@ -87,7 +87,7 @@ def _number_of_open(state: State) -> int:
 
 
 def _is_in_masked_sum(state: State) -> bool:
-    """Whether the open round's updates are summed already, and none can be taken out any more."""
+    """Return whether secure aggregation has already summed the open round's updates, so none can be removed."""
     if state.open is None or not state.known_rules.masks_updates:
         return False
     return state.phase is Phase.AGGREGATING or state.open.step is MaskedStep.OPEN

@@ -1,6 +1,6 @@
-"""Takes those out of the federation whose identity the operator took back, whether or not they ever call again.
+"""Removal of revoked clients from the federation, even if they never call again.
 
-The registry's files are looked at about once a second, and once more before a closed round is merged.
+The registry is checked about once per second, and once more before a closed round is aggregated.
 """
 
 import asyncio
@@ -20,14 +20,14 @@ log = structlog.get_logger()
 
 
 class Revocation:
-    """Compares the members with the registry. Without a gate nobody is ever revoked."""
+    """A watcher that checks the members against the registry. Without a gate, no client is ever revoked."""
 
     def __init__(self, engine: Engine, gate: Gate | None) -> None:
         self._engine = engine
         self._gate = gate
 
     async def watch(self) -> None:
-        """Until cancelled. What cannot be read or recorded now is looked at again."""
+        """Apply revocations until canceled. A temporary failure is retried at the next check."""
         while self._gate is not None:
             await asyncio.sleep(_CHECK_SECONDS)
             try:
@@ -36,9 +36,9 @@ class Revocation:
                 log.warning("revocations wait", why=str(error))
 
     async def apply(self) -> None:
-        """Durable when it returns: no update of a client that was revoked before is in the open round.
+        """Durably remove all revoked clients, so that the open round contains none of their updates.
 
-        Raises TooBusy or Unavailable if that cannot be recorded now.
+        Raises TooBusy or Unavailable if the removal cannot be recorded now.
         """
         if self._gate is None:
             return
@@ -50,7 +50,7 @@ class Revocation:
 
 
 def _present(state: State) -> Iterable[str]:
-    """Who may be counted on, and who has a part in the open round although it left."""
+    """Yield the active and lost clients, and those that have left but still have an assignment in the open round."""
     parts = {a.client_id for a in state.open.assignments} if state.open is not None else set()
     for client_id, client in state.clients.items():
         if client.membership in (Membership.ACTIVE, Membership.LOST) or client_id in parts:
@@ -58,7 +58,7 @@ def _present(state: State) -> Iterable[str]:
 
 
 def _revoked(gate: Gate, client_ids: Iterable[str]) -> list[str]:
-    # In a thread: it looks at a file for each of them.
+    # Runs in a thread, because it checks one file per client.
     return [client_id for client_id in client_ids if _is_revoked(gate, client_id)]
 
 
@@ -66,4 +66,4 @@ def _is_revoked(gate: Gate, client_id: str) -> bool:
     try:
         return not gate.knows(client_id)
     except RafloraError:
-        return False  # a file that cannot be read lets nobody in, and is no operator's word either
+        return False  # an unreadable file denies access, but is not a revocation by the operator
