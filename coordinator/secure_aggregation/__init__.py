@@ -1,1 +1,1 @@
-"""Masked rounds: the coordinator hands on what it cannot read, and learns a sum of updates alone."""
+"""Secure aggregation: the coordinator relays messages that it cannot read, and learns only the sum of the updates."""

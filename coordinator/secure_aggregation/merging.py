@@ -1,4 +1,4 @@
-"""Merging a masked round: what its members sent is verified, and their sum moves the global adapter."""
+"""Aggregation of a secure aggregation round: verifies the members' messages and applies their sum to the adapter."""
 
 import structlog
 
@@ -11,7 +11,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 
-_MUCH_CUT = 1e-3  # of a round's changes: more is no rare step of an optimizer
+_MUCH_CUT = 1e-3  # clipping a larger fraction of a round's changes is not explained by rare optimizer steps
 
 log = structlog.get_logger()
 
@@ -19,7 +19,7 @@ log = structlog.get_logger()
 def merge_masked(
     command: Aggregate, closed: OpenRound, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs
 ) -> tuple[Aggregated, float | None]:
-    """The adapter that follows from the sum, and the mean training loss."""
+    """Return the adapter that results from the sum of the updates, and the mean training loss."""
     for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
         blobs.verify(digest)
     job = MaskedJob(
@@ -41,7 +41,7 @@ def merge_masked(
 
 
 def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore) -> MaskedInputs:
-    """All that a closed round's members have sent. Blocking."""
+    """Collect all messages that the members of a closed round have sent. Blocking."""
     roster = roster_of(manifest, closed, blobs)
     sharers, arrived = sharers_of(closed), arrived_of(closed)
     shares = {part.client_id: shares_of(part, roster, blobs) for part in closed.assignments if part.shares}

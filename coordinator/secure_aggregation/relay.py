@@ -1,7 +1,7 @@
-"""What the members of a masked round send each other through the coordinator: checked, kept, and handed on.
+"""The relay that validates, stores and forwards the messages between the members of a secure aggregation round.
 
-The coordinator is a letter box here: it can read the keys and who takes part, and of secrets and vectors nothing.
-docs/protocol.md has the exchange, federation/masked_rounds.py when a step is over.
+The coordinator can read the public keys and the member list, but neither the secrets nor the update vectors.
+docs/reference/protocol.md describes the exchange, and federation/masked_rounds.py decides when a step is complete.
 """
 
 import asyncio
@@ -29,26 +29,26 @@ from raflora.coordinator.stores.blobs import BlobStore
 
 @dataclass(frozen=True)
 class Letter:
-    """What a client is told of one member."""
+    """The data about one member that is relayed to a client."""
 
     client_id: str
     rank: int
-    offer: bytes  # its keys, as it sent them
-    sealed: bytes = b""  # its secrets' shares for the reader; empty: not yet, or it has shared none
-    has_arrived: bool = False  # its vector, once the list of them is fixed
+    offer: bytes  # the member's public keys, exactly as sent
+    sealed: bytes = b""  # the member's secret shares, encrypted for the recipient; empty if not available
+    has_arrived: bool = False  # whether the member's masked update arrived; set once the list of updates is fixed
 
 
 @dataclass(frozen=True)
 class MaskedTask:
-    """What a task of a masked round asks for."""
+    """The secure aggregation part of a task."""
 
     step: MaskedStep
     min_organisations: int
-    letters: tuple[Letter, ...] = ()  # of the whole roster, once it is fixed
+    letters: tuple[Letter, ...] = ()  # one per member, once the roster is fixed
 
 
 class MaskedRounds:
-    """Hands out the steps, and takes the answers in."""
+    """The relay that assigns secure aggregation steps to clients and accepts their answers."""
 
     def __init__(
         self,
@@ -56,48 +56,48 @@ class MaskedRounds:
         known_member: Callable[[str, str], Awaitable[Client]],
         check_examples: Callable[[str, int], None],
     ) -> None:
-        """`check_examples` raises TooManyExamples for a weight that this client may not have."""
+        """Create the relay. `check_examples` must raise TooManyExamples for a weight above the client's limit."""
         self._foundation = foundation
         self._known_member = known_member
         self._check_examples = check_examples
-        self._mail: _Mail | None = None  # of the open round
+        self._cache: _Mail | None = None  # for the open round
 
     async def task(self, opened: OpenRound, client_id: str) -> MaskedTask | None:
-        """What this client is asked for; None where rounds are not masked."""
+        """Return the client's secure aggregation task, or None if the round does not use secure aggregation."""
         state, manifest = self._foundation.engine.state, self._foundation.known_manifest
         if not is_masked(state.known_rules, opened):
             return None
         task = MaskedTask(opened.step, manifest.aggregation.min_organisations)
         if opened.step is MaskedStep.WORK:
             return task
-        mail = self._mail_of(opened)
-        letters = await asyncio.to_thread(mail.letters, client_id, opened)  # which reads the roster, too
-        if not mail.roster.opens(0, mail.roster.places):
+        cache = self._cache_for(opened)
+        letters = await asyncio.to_thread(cache.letters, client_id, opened)  # also loads the roster
+        if not cache.roster.opens(0, cache.roster.places):
             reason = (
-                f"its {len(letters)} sites are of too few organisations for a masked sum: let in more, "
-                f"{task.min_organisations} are the least"
+                f"its {len(letters)} sites belong to too few organizations for secure aggregation: let more join, "
+                f"at least {task.min_organisations} are required"
             )
             await self._foundation.engine.submit(AbortRound(opened.number, reason))
             return None
         return replace(task, letters=letters)
 
     async def answer(self, request: AnswerStep, enrol_key: str, content: bytes) -> Outcome:
-        """Checks an answer, makes it durable and records it. `request` has no digest yet."""
+        """Validate, store and record an answer. The digest of `request` is computed here from `content`."""
         client = await self._known_member(request.client_id, enrol_key)
         state = self._foundation.engine.state
         opened, part = state.open, state.takeable_by(request.client_id)
         request = replace(request, digest=digest_of(content))
         with self._foundation.pinned(request.digest):
-            # What nobody waits for is not kept; the engine says what it is.
+            # An unexpected answer is not stored. The engine determines its outcome.
             if opened is not None and part is not None and part.step is request.step and part.lease_token:
-                await self._foundation.on_disk(self._take, request, content, opened, client)
+                await self._foundation.on_disk(self._store_answer, request, content, opened, client)
                 reach("step.stored")
             outcome = (await self._foundation.engine.submit(request)).outcome
         reach("step.recorded")
         return outcome
 
     def warnings(self, organisation_of: Callable[[str], str]) -> list[str]:
-        """The rank partitions whose sums are never opened with the clients that are there."""
+        """Return a warning for each rank partition that has too few organizations for its sum to be unmasked."""
         state, config = self._foundation.engine.state, self._foundation.config.aggregation
         found: list[str] = []
         if not config.masked:
@@ -108,13 +108,13 @@ class MaskedRounds:
                 found.append(never_opened(low, high, len(owners), config.min_organisations))
         return found
 
-    def _take(self, request: AnswerStep, content: bytes, opened: OpenRound, client: Client) -> None:
-        """Checks and keeps it: one turn of a thread, for all members answer in the same moment."""
+    def _store_answer(self, request: AnswerStep, content: bytes, opened: OpenRound, client: Client) -> None:
+        """Validate and store an answer in a single thread call, because all members answer at about the same time."""
         self._check(request, content, opened, client)
         self._foundation.blobs.put(content)
 
     def _check(self, request: AnswerStep, content: bytes, opened: OpenRound, client: Client) -> None:
-        """Raises InvalidRequest for an answer that the others, or the sum, could do nothing with."""
+        """Raise InvalidRequest if the other members or the unmasking could not use this answer."""
         whose = f"client {request.client_id!r}, round {request.number}"
         if request.step is MaskedStep.WORK:
             offer = read_offer(content, whose)
@@ -125,32 +125,32 @@ class MaskedRounds:
             others, ranks = len(opened.assignments), len({part.rank for part in opened.assignments})
             if len(content) > (room := room_for_keys(others, ranks)):
                 raise InvalidRequest(
-                    f"{whose}: keys and certificate of {len(content)} bytes; a round of {others} sites has room for "
-                    f"{room} of each: shorter certificates (of elliptic curves) help, or a smaller rounds.fraction"
+                    f"{whose}: keys and certificate take {len(content)} bytes, but a round of {others} sites allows "
+                    f"{room} per site: use shorter (elliptic-curve) certificates or a smaller rounds.fraction"
                 )
             attempt = attempt_of(self._foundation.known_manifest, opened)
             signer, caller = signer_of(offer, attempt, client.client_id), present_caller()
-            # Of another authority, say, which the other members would not take.
+            # For example, a certificate from another CA, which the other members would reject.
             if caller is not None and (signer is None or signer.key_digest != caller.certificate.key_digest):
-                raise InvalidRequest(f"{whose}: keys that are not signed with the certificate that it shows")
+                raise InvalidRequest(f"{whose}: the keys are not signed with the certificate that the client presents")
             return
-        roster = self._mail_of(opened).roster
+        roster = self._cache_for(opened).roster
         if request.step is MaskedStep.SHARE:
             read_shares(content, roster, roster.member(request.client_id))
         else:
             read_opening(content, roster, sharers_of(opened), arrived_of(opened), whose)
 
-    def _mail_of(self, opened: OpenRound) -> "_Mail":
-        """Read once for all members, who ask in the same moment."""
+    def _cache_for(self, opened: OpenRound) -> "_Mail":
+        """Return the round's message cache, which is shared because all members ask at about the same time."""
         parts = tuple((opened.number, opened.attempt, part.client_id, part.keys) for part in opened.assignments)
-        if self._mail is None or self._mail.of != parts:
+        if self._cache is None or self._cache.of != parts:
             manifest, blobs = self._foundation.known_manifest, self._foundation.blobs
-            self._mail = _Mail(parts, partial(roster_of, manifest, opened, blobs), blobs)
-        return self._mail
+            self._cache = _Mail(parts, partial(roster_of, manifest, opened, blobs), blobs)
+        return self._cache
 
 
 class _Mail:
-    """What one roster's members have sent each other, as far as it was asked for."""
+    """A lazily filled cache of the messages that one roster's members have sent each other."""
 
     def __init__(self, of: tuple[Any, ...], read_roster: Callable[[], Roster], blobs: BlobStore) -> None:
         self.of = of
@@ -161,11 +161,11 @@ class _Mail:
 
     @cached_property
     def roster(self) -> Roster:
-        """Who they are."""
+        """The round's roster, read on first access."""
         return self._read_roster()
 
     def letters(self, client_id: str, opened: OpenRound) -> tuple[Letter, ...]:
-        """All that is for this client. Blocking."""
+        """Return all messages for this client. Blocking."""
         roster, letters = self.roster, []
         for part in opened.assignments:
             if not part.keys:
@@ -184,10 +184,10 @@ class _Mail:
 
 
 def never_opened(low: int, high: int, owners: int, fewest: int) -> str:
-    """What becomes of a rank partition that too few organisations can train; indices from `low`, up to `high`."""
+    """Return the warning for a rank partition, indices `low` up to `high`, that too few organizations can train."""
     ranks = f"rank {high}" if high == low + 1 else f"ranks {low + 1}-{high}"
-    whose = "one organisation trains" if owners == 1 else f"{owners} organisations train"
+    whose = "one organization trains" if owners == 1 else f"{owners} organizations train"
     return (
-        f"{ranks}: {whose} them, and no masked sum of fewer than {fewest} is opened, so nothing is learnt there; let "
-        "more sites train them, or lower the rank of these"
+        f"{ranks}: {whose} them, but secure aggregation needs at least {fewest}, so nothing is learned there; let "
+        "more sites train them, or lower these sites' rank"
     )

@@ -1,4 +1,4 @@
-"""Who sums what with whom in a masked round, read from what its members have sent."""
+"""The roster of a secure aggregation round, reconstructed from its members' stored messages."""
 
 from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Roster
@@ -9,7 +9,7 @@ from raflora.coordinator.stores.blobs import BlobStore
 
 
 def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster:
-    """Who sums what with whom, once that is fixed. Blocking."""
+    """Build the round's roster, once its members are fixed. Blocking."""
     attempt = attempt_of(manifest, opened)
     members = []
     for part in opened.assignments:
@@ -22,7 +22,7 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster
 
 
 def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:
-    """Which attempt of which round of which federation."""
+    """Return the identifier of this attempt: the manifest digest, the round number and the attempt number."""
     return Attempt(manifest.digest, opened.number, opened.attempt)
 
 
@@ -31,15 +31,15 @@ def _offer(part: Assignment, blobs: BlobStore) -> Offer:
 
 
 def shares_of(part: Assignment, roster: Roster, blobs: BlobStore) -> Shares:
-    """The secrets that a member has divided, sealed for the others. Blocking."""
+    """Read a member's secret shares, which are encrypted for the other members. Blocking."""
     return read_shares(blobs.verify(part.shares).read_bytes(), roster, roster.member(part.client_id))
 
 
 def sharers_of(opened: OpenRound) -> frozenset[str]:
-    """Who has divided its secrets."""
+    """Return the IDs of the clients that have sent their secret shares."""
     return frozenset(part.client_id for part in opened.assignments if part.shares)
 
 
 def arrived_of(opened: OpenRound) -> frozenset[str]:
-    """Whose masked changes are here."""
+    """Return the IDs of the clients whose masked updates have arrived."""
     return frozenset(part.client_id for part in opened.assignments if part.update)
