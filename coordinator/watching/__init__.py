@@ -1,1 +1,1 @@
-"""What people learn of a running federation: its log, its warnings, its trackers."""
+"""Monitoring of a running federation: its log, warnings and experiment trackers."""

@@ -1,4 +1,4 @@
-"""Tells the log what the federation does: one line a round, and why it waits when it waits."""
+"""Progress logging for a federation: one line per round, and the reason whenever it is waiting."""
 
 from collections.abc import Mapping, Sequence, Set
 
@@ -16,11 +16,11 @@ log = structlog.get_logger()
 
 
 async def narrate(service: CoordinatorService) -> None:
-    """Until the coordinator stops."""
+    """Log state changes until the coordinator stops."""
     engine = service.engine
-    told = engine.state  # what is in the journal already was told when it happened
-    log.info("starting" if told == State() else "going on", why=service.explanation())
-    signs: Set[str] = {sign.about for sign in _signs(service, told)}
+    logged = engine.state  # events that are already in the journal were logged when they happened
+    log.info("starting" if logged == State() else "going on", why=service.explanation())
+    signs: Set[str] = {sign.about for sign in _signs(service, logged)}
     version = -1
     while True:
         version_now = await engine.wait_for_change(version, _REMIND_SECONDS)
@@ -29,10 +29,10 @@ async def narrate(service: CoordinatorService) -> None:
             return
         if version_now == version and state.phase is not Phase.FINISHED:
             log.info("still waiting", why=service.explanation())
-        _tell(service, told, state)
-        if state.history is not told.history:
+        _tell(service, logged, state)
+        if state.history is not logged.history:
             signs = _tell_of_signs(_signs(service, state), signs)
-        version, told = version_now, state
+        version, logged = version_now, state
 
 
 def _tell(service: CoordinatorService, before: State, state: State) -> None:
@@ -51,7 +51,7 @@ def _signs(service: CoordinatorService, state: State) -> Sequence[Sign]:
 
 
 def _tell_of_signs(signs: Sequence[Sign], known: Set[str]) -> Set[str]:
-    """Each once, also one that comes and goes with the cohorts; the status repeats it as long as it lasts."""
+    """Log each warning only once, even if it recurs with changing cohorts. The status shows it while it lasts."""
     for sign in signs:
         if sign.about not in known:
             log.warning(sign.about, why=sign.sentence)
@@ -60,7 +60,7 @@ def _tell_of_signs(signs: Sequence[Sign], known: Set[str]) -> Set[str]:
 
 def _tell_of_clients(before: State, state: State) -> None:
     if state.clients is before.clients:
-        return  # most changes are of the round's
+        return  # most changes affect only the round
     for client_id, client in state.clients.items():
         known = before.clients.get(client_id)
         if known is None:
@@ -106,12 +106,12 @@ def _tell_of_rounds(service: CoordinatorService, before: State, state: State) ->
 
 def _tell_of_scores(evaluated: RoundRecord) -> None:
     scores = scores_of(evaluated)
-    told = {
+    fields = {
         "federated": _rounded(scores.federated.metrics),
         "by_rank": {rank: _rounded(score.metrics) for rank, score in scores.by_rank} if len(scores.by_rank) > 1 else {},
         "central": _rounded(scores.central.metrics),
     }
-    log.info("round evaluated", round=evaluated.number, **{name: what for name, what in told.items() if what})
+    log.info("round evaluated", round=evaluated.number, **{name: what for name, what in fields.items() if what})
 
 
 def _rounded(metrics: Mapping[str, float]) -> dict[str, float]:

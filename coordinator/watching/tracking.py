@@ -1,6 +1,6 @@
-"""The course of a federation for TensorBoard, MLflow and Weights & Biases: one step a round, for the operator's eyes.
+"""Experiment tracking for the operator in TensorBoard, MLflow and Weights & Biases, with one step per round.
 
-Sent are the numbers of `values_of_round` and `values_of_evaluation` and nothing of a single client.
+Only the metrics from `values_of_round` and `values_of_evaluation` are sent. Per-client metrics are not.
 """
 
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ _LOOK_SECONDS = 60.0
 
 
 def trackers_of(config: CoordinatorConfig) -> Trackers:
-    """What the settings name. Raises ConfigError if a library is missing."""
+    """Create the configured trackers. Raises ConfigError if a library is missing."""
     check_installed(config.tracking)
     settings = {
         "method": config.aggregation.method,
@@ -33,7 +33,7 @@ def trackers_of(config: CoordinatorConfig) -> Trackers:
 
 
 def values_of_round(record: RoundRecord) -> dict[str, float]:
-    """What a published round says of itself."""
+    """Return the training metrics of a published round."""
     report, aggregation_seconds = report_from_json(record.report_json)
     updates = [contribution.update for contribution in record.contributions]
     examples = sum(update.num_examples for update in updates)
@@ -47,8 +47,8 @@ def values_of_round(record: RoundRecord) -> dict[str, float]:
         "ranks/effective_rank": report.effective_rank,
         "ranks/energy_lost": report.energy_lost,
     }
-    told = sum("train_loss" in update.metrics for update in updates)
-    if told in (0, len(updates)) and (loss := train_loss_of(record)) is not None:
+    reporting = sum("train_loss" in update.metrics for update in updates)
+    if reporting in (0, len(updates)) and (loss := train_loss_of(record)) is not None:
         values["round/train_loss"] = loss
     for partition in report.partitions:
         values[f"energy/{partition.low + 1}-{partition.high}"] = partition.energy_share
@@ -56,30 +56,30 @@ def values_of_round(record: RoundRecord) -> dict[str, float]:
 
 
 def values_of_evaluation(record: RoundRecord) -> dict[str, float]:
-    """What its evaluations say: over the clients that train, of each rank, and over the evaluators."""
+    """Return a round's evaluation metrics: federated, per rank, and central."""
     scores = scores_of(record)
     values = {**_under("federated", scores.federated.metrics), **_under("central", scores.central.metrics)}
     for rank, score in scores.by_rank:
-        if score.clients > 1:  # one client's own number is nobody's business here
+        if score.clients > 1:  # do not expose the metrics of a single client
             values |= _under(f"federated_rank_{rank}", score.metrics)
     return values
 
 
 async def track(service: CoordinatorService, trackers: Trackers) -> None:
-    """Until the coordinator stops."""
+    """Send each round's metrics to the trackers until the coordinator stops."""
     engine = service.engine
-    told = engine.state.history  # of an earlier start, or of before this one
+    tracked = engine.state.history  # rounds from before this start are not sent
     version = -1
     while not engine.is_stopping:
         version = await engine.wait_for_change(version, _LOOK_SECONDS)
         state = engine.state
-        for record in state.history[max(0, len(told) - 1) :]:
-            before = told[record.number - 1] if record.number <= len(told) else None
+        for record in state.history[max(0, len(tracked) - 1) :]:
+            before = tracked[record.number - 1] if record.number <= len(tracked) else None
             if before is None:
                 trackers.note(record.number, values_of_round(record))
             if record.evaluations and record.evaluated_at != (before.evaluated_at if before else None):
                 trackers.note(record.number, values_of_evaluation(record))
-        told = state.history
+        tracked = state.history
 
 
 def _under(name: str, metrics: Mapping[str, float]) -> dict[str, float]:

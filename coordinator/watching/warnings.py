@@ -1,6 +1,6 @@
-"""What an operator should look at: sentences that follow from the state alone.
+"""Warnings for the operator, derived from the state by pure functions that neither log nor decide anything.
 
-Pure functions; nothing here logs, sends or decides anything. cli/watching/advice.py says more where a sentence cannot.
+cli/watching/advice.py adds advice to some warnings. It recognizes them by their wording, so check it before rewording.
 """
 
 import math
@@ -17,39 +17,39 @@ from raflora.coordinator.federation.scores import reason_not_counted
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
 from raflora.coordinator.merging import report_from_json, train_loss_of
 
-LONG = 3  # rounds in which a partition lacks clients before that is worth a warning
-SPAN = 10  # rounds over which a norm is compared, and that a federation is given to find its first directions
-_SHOWN = 3  # names in a sentence
-GROWTH = 2.0  # of the norm over SPAN rounds; healthy runs show 1.3 to 1.6, diverging ones 3 and more
-# Here the owners of a rank index decide it among themselves, however few they are.
+LONG = 3  # rounds for which a partition must lack clients to trigger a warning
+SPAN = 10  # rounds over which norms are compared; also the grace period at the start of a federation
+_SHOWN = 3  # client IDs listed in a message
+GROWTH = 2.0  # norm growth over SPAN rounds; healthy runs show 1.3 to 1.6, and diverging runs 3 or more
+# In these methods, the clients that train a rank index determine it fully, however few they are.
 _OWNERS_DECIDE = frozenset({"rb-lora", "replication"})
-_WEIGHT_FLOOR = "method raflora and an aggregation.weight_floor (0.3, say)"
-_HAS_DIVERGED = "the federation paused itself for good: found a new one with a lower training.learning_rate"
+_WEIGHT_FLOOR = "method raflora and an aggregation.weight_floor (such as 0.3)"
+_HAS_DIVERGED = "the federation paused itself for good: start a new one with a lower training.learning_rate"
 
 
 @dataclass(frozen=True)
 class Sign:
-    """Something in the finished rounds that will not mend itself."""
+    """A problem in the finished rounds that will not resolve on its own."""
 
-    about: str  # stays the same from round to round while it lasts
-    sentence: str  # what is seen, and what can be done
+    about: str  # a key that is stable across rounds, also used as the log event name
+    sentence: str  # the observation and the suggested action
 
 
 def warnings_of(state: State, options: MethodOptions) -> list[str]:
-    """All that is worth a look now, as sentences."""
+    """Return all current warnings."""
     warnings = []
     rules = state.rules
     if rules is not None and state.clients and state.phase is Phase.WAITING_FOR_CLIENTS and not state.is_paused:
-        gone = [c for c in state.clients.values() if not c.is_active and not c.profile.evaluates_only]
-        if gone and len(state.training_clients) < rules.min_clients:
-            names = [c.client_id for c in gone if not c.is_shut_out]
-            back = f" ({', '.join(names[:3])} gone): start their workers again," if names else ":"
+        inactive = [c for c in state.clients.values() if not c.is_active and not c.profile.evaluates_only]
+        if inactive and len(state.training_clients) < rules.min_clients:
+            names = [c.client_id for c in inactive if not c.is_shut_out]
+            back = f" ({', '.join(names[:3])} unavailable): start their workers again," if names else ":"
             warnings.append(
-                f"too few clients are left{back} let another one join, or start the coordinator again with a smaller "
+                f"too few clients are left{back} let another one join, or restart the coordinator with a smaller "
                 "rounds.min_clients"
             )
     if state.is_paused and state.pause_reason:
-        # Why stands in the explanation of the state.
+        # The status line already gives the reason.
         diverged = state.pause_reason.startswith(DIVERGED)
         warnings.append(_HAS_DIVERGED if diverged else "the federation paused itself")
     signs = (*signs_of(state.history, options), *coverage_signs(state), *evaluation_signs(state))
@@ -57,7 +57,7 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
 
 
 def _unmeasured(state: State) -> Iterator[str]:
-    """Who gets the smallest level only because nobody has measured what would fit."""
+    """Yield a warning about clients that get the lowest rank level only because their memory was not measured."""
     if state.rules is None or state.rules.rank_policy is not RankPolicy.HARDWARE:
         return
     names = [
@@ -68,31 +68,31 @@ def _unmeasured(state: State) -> Iterator[str]:
     if names:
         more = ", ..." if len(names) > _SHOWN else ""
         yield (
-            f"not measured: {', '.join(names[:_SHOWN])}{more}; ranks.policy hardware gives the smallest level until "
-            "`raflora probe` has run there and the worker has started again"
+            f"not measured: {', '.join(names[:_SHOWN])}{more}; ranks.policy hardware assigns the smallest level until "
+            "the site runs `raflora probe` and restarts its worker"
         )
 
 
 def founding_warnings(config: CoordinatorConfig, *, is_founded: bool) -> tuple[str, ...]:
-    """What a federation whose callers are known leaves to the worker that happens to join first."""
+    """Return a warning if an authenticated federation lets the first worker choose the base model and the layers."""
     is_open = config.adapter.spec is None and not config.model.base_model_digest
     if is_founded or not is_open or config.server.identity is None:
         return ()
     return (
         "the first worker to join decides which weights and layers all others must have: set adapter.spec or "
-        "model.base_model_digest, as `raflora spec` prints it",
+        "model.base_model_digest from the output of `raflora spec`",
     )
 
 
 def signs_of(history: Sequence[RoundRecord], options: MethodOptions) -> tuple[Sign, ...]:
-    """What the finished rounds, oldest first, say about the coming ones."""
+    """Return the problems that the finished rounds, given oldest first, indicate for the coming ones."""
     if not history:
         return ()
     return (*_divergence(history, options), *_lone_owner(history, options), *_clipped(history))
 
 
 def coverage_signs(state: State) -> tuple[Sign, ...]:
-    """Ranks that nobody trains any more, although there are sites that could."""
+    """Return the rank partitions that are no longer trained, although some sites could train them."""
     signs = []
     for (low, high), rounds in uncovered_rounds(state.history).items():
         if rounds >= LONG and (names := _missing_owners(state, high)):
@@ -102,7 +102,7 @@ def coverage_signs(state: State) -> tuple[Sign, ...]:
 
 
 def _missing_owners(state: State, rank: int) -> list[str]:
-    """Who has this rank and is not here, or fails. Who is here may just have come, or not have been invited."""
+    """Return the inactive or failing clients of at least this rank. Active ones may just be new or not sampled."""
     return [
         f"{client.client_id} ({f'failed: {_word_of(client)}' if client.is_active else client.standing})"
         for client in state.clients.values()
@@ -116,7 +116,7 @@ def _word_of(client: Client) -> str:
 
 
 def evaluation_signs(state: State) -> tuple[Sign, ...]:
-    """Evaluations that take place and count for nothing."""
+    """Return a warning if evaluations run but do not count for the best adapter."""
     rules = state.rules
     evaluated = state.newest_evaluated if rules is not None and rules.evaluate_every else None
     if rules is None or evaluated is None or not (why := reason_not_counted(evaluated, rules.stopping)):
@@ -124,24 +124,25 @@ def evaluation_signs(state: State) -> tuple[Sign, ...]:
     return (
         Sign(
             why,
-            f"{why}: round {evaluated.number} does not count for the best adapter, nor for evaluation.patience; "
-            "set evaluation.metric or evaluation.source to what is told, and start the coordinator again "
-            "(`raflora docs best-adapter`)",
+            f"{why}: round {evaluated.number} does not count for the best adapter or for evaluation.patience; "
+            "set evaluation.metric or evaluation.source to match what is reported, and restart the coordinator "
+            "(`raflora docs evaluation`)",
         ),
     )
 
 
 def uncovered_rounds(history: Sequence[RoundRecord]) -> Mapping[tuple[int, int], int]:
-    """Rounds since somebody last trained each of the newest round's partitions, by (low, high)."""
+    """Return the number of rounds since each of the latest round's partitions was trained, keyed by (low, high)."""
     if not history:
         return {}
     return {(p.low, p.high): _rounds_with_at_most(0, p, history) for p in _report(history[-1]).partitions}
 
 
 def runs_away(norms: Sequence[float], losses: Sequence[float]) -> bool:
-    """Whether the last of these rounds ends a run-away: a norm that explodes over ten rounds while the loss rises.
+    """Return whether training is diverging: the norm has exploded over the last SPAN rounds while the loss rose.
 
-    Either alone is normal life: early rounds, or a hard cohort. Both lists have a number a round, from the first on.
+    Either symptom alone is normal in early rounds or with a difficult cohort. Both sequences have one value per round,
+    oldest first.
     """
     if len(norms) < 2 * SPAN:
         return False
@@ -150,13 +151,13 @@ def runs_away(norms: Sequence[float], losses: Sequence[float]) -> bool:
 
 
 def _halves(losses: Sequence[float]) -> tuple[float, float]:
-    """The mean loss of the first and of the second half of the last ten rounds."""
+    """Return the mean loss of the first and of the second half of the last SPAN rounds."""
     last = losses[-SPAN:]
     return _mean(last[: SPAN // 2]), _mean(last[SPAN // 2 :])
 
 
 def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[Sign]:
-    # Counted from the end: of a long history only what the rule looks at is read.
+    # Parse only the rounds that the check needs, since the history can be long.
     seen = history[-2 * SPAN :]
     norms, losses = [_report(record).norm for record in seen], [_train_loss(record) for record in seen]
     if not runs_away(norms, losses):
@@ -168,13 +169,13 @@ def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     yield Sign(
         about,
         f"{about}: rounds {first.number} to {last.number} took its norm from {norms[-1 - SPAN]:.3g} to "
-        f"{norms[-1]:.3g}, the training loss from {earlier:.3g} to {later:.3g}; found a new federation with a lower "
+        f"{norms[-1]:.3g}, the training loss from {earlier:.3g} to {later:.3g}; start a new federation with a lower "
         f"training.learning_rate that decays{floor}",
     )
 
 
 def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[Sign]:
-    """The highest directions are one client's, and nothing bounds what it puts there."""
+    """Yield a warning if a single client trains the highest ranks and nothing bounds its influence on them."""
     if not _gives_a_lone_owner_all(options) or any(len(record.contributions) < 2 for record in history[-LONG:]):
         return
     lone = [
@@ -184,17 +185,17 @@ def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     ]
     if not lone:
         return
-    # Who owns an index owns all below it, so the partitions that lack clients follow each other.
+    # A client that trains an index also trains all lower ones, so these partitions are contiguous.
     low, high = lone[0].low, lone[-1].high
     yield Sign(
         f"one client alone trains {_ranks(low, high)}",
-        f"{_ranks(low, high)} had at most one client in each of the last {LONG} rounds, whose noise goes into the "
-        f"adapter whole: let more clients of rank {high} take part, or found the next federation with {_WEIGHT_FLOOR}",
+        f"{_ranks(low, high)} had at most one client in each of the last {LONG} rounds, so its noise is not averaged "
+        f"out: let more clients of rank {high} take part, or start the next federation with {_WEIGHT_FLOOR}",
     )
 
 
 def _clipped(history: Sequence[RoundRecord]) -> Iterator[Sign]:
-    """Sites whose updates go further than all others', each with the newest round in which that was so."""
+    """Yield a warning for each site whose update was recently clipped, naming the latest such round."""
     newest: dict[str, tuple[int, Clipped]] = {}
     for record in history[-SPAN:]:
         newest |= {client_id: (record.number, part) for client_id, part in _report(record).clipping.worst.items()}
@@ -203,7 +204,7 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[Sign]:
         yield Sign(
             about,
             f"{about} in round {number}: {told_change(part.words, part.times)}; look at that site's data, optimizer "
-            "and machine, or take it out",
+            "and machine, or remove the site",
         )
     if len(newest) > _SHOWN:
         about = "updates of many sites were clipped"
@@ -223,7 +224,7 @@ def _gives_a_lone_owner_all(options: MethodOptions) -> bool:
 
 
 def _rounds_with_at_most(owners: int, partition: RankPartition, history: Sequence[RoundRecord]) -> int:
-    """How many of the newest rounds, without a gap, had no more owners of the partition than this."""
+    """Return the number of consecutive latest rounds in which at most `owners` clients trained the partition."""
     rounds = 0
     for record in reversed(history):
         if sum(contribution.rank >= partition.high for contribution in record.contributions) > owners:
@@ -241,7 +242,7 @@ def _report(record: RoundRecord) -> RoundReport:
 
 
 def _train_loss(record: RoundRecord) -> float:
-    """NaN if nobody told: it compares as neither more nor less."""
+    """Return the round's training loss, or NaN if none was reported, so that comparisons are false."""
     loss = train_loss_of(record)
     return math.nan if loss is None else loss
 
