@@ -1,1 +1,1 @@
-"""What coordinator and worker share: adapters, their bytes, transfer, channel, settings, errors, logs."""
+"""Code shared by the coordinator and the worker: adapters, transport, settings, errors and telemetry."""

@@ -1,238 +1,267 @@
-"""Every error that crosses a boundary, as types with a stable reason.
+"""The exceptions that raFLoRA raises, available as `raflora.errors`.
+
+Every exception derives from `RafloraError` and has a stable `reason` that programs can rely on. Its message says
+what was found, what was expected and which client, file or setting is affected.
+
+Example:
+    >>> import raflora
+    >>> try:
+    ...     raflora.merge({"clinic-a/adapter": 1200}, method="average")
+    ... except raflora.errors.ConfigError as error:
+    ...     print(error.reason)
+    config_invalid
+
+The hierarchy, with the reason of each class:
 
     RafloraError
-      ConfigError                 config_invalid         a settings file, variable or --set is wrong
-      InvalidRequest              invalid_request        a field is missing, out of range or malformed
-        ProtocolTooOld            protocol_unsupported   no common protocol version
-        AdapterMismatch           adapter_mismatch       keys, shapes or dtype differ from the manifest
-          NotFinite               not_finite             a tensor holds NaN or infinity
-          OutOfBounds             out_of_bounds          a number that no trained factor holds
-          WrongSize               wrong_size             an upload is not as long as its rank demands
-          NormTooLarge            norm_too_large         a rank partition is larger than the operator allows
-          InspectionFailed        inspection_failed      the process that looked at these bytes did not survive it
-        TooManyExamples           too_many_examples      more num_examples than the operator allows this site
-        WrongRank                 wrong_rank             a rank that the client was not granted
-      BaseModelMismatch           base_model_mismatch    another base model than the federation's
-      SpecMismatch                spec_mismatch          other modules or shapes than the manifest's
-      UnknownClient               unknown_client         the client never joined, or has left
-      Evicted                     evicted                an operator shut the client out
-      NotAuthenticated            not_authenticated      the caller showed no certificate that says who it is
-      NotAllowed                  not_allowed            the caller's role may not do this, or not for this client
-      Revoked                     revoked                the operator took the caller's identity back
-      BadJoinToken                bad_join_token         a join token that is used up, too old or unknown
-      IdentityConflict            identity_conflict      another worker already goes by this name
-      UnknownTask                 unknown_task           no such task or lease in the open round
-        LeaseSuperseded           lease_superseded       the lease was followed by a newer one, or its round is over
-      StaleSlice                  stale_slice            trained from another slice than was handed out
-      StaleRound                  stale_round            names a round that is not the open one
-      UpdateConflict              update_conflict        a second, different update for the same task
-      UnknownBlob                 unknown_blob           these bytes were never uploaded or are gone
-      WrongOffset                 wrong_offset           an upload continues at the wrong byte
-      CorruptTransfer             corrupt_transfer       bytes arrived, but not those that were announced
-      UploadTakenOver             upload_taken_over      a newer stream of this client carries the upload on
-      TooBusy                     too_busy               a limit is reached; try again later
-        QuotaExceeded             quota_exceeded         an organisation has used up what it was given for now
-        StoreAway                 store_away             the federation's object store is gone, full or refuses
-      NothingPublished            nothing_published      there is no adapter yet
-        NoBestAdapter             no_best_adapter        no evaluation was counted yet, so no adapter is the best
-      Unavailable                 unavailable            the other side cannot be reached
-        OnStandby                 on_standby             another coordinator serves the federation now
-        DatabaseAway              database_away          the database under a coordinator's journal does not answer
-      CorruptStore                corrupt_store          a journal or blob is not what it was when written
-      StorageFailed               storage_failed         the disk did not keep what it was given
-      JournalConflict             journal_conflict       another coordinator wrote to the same journal
-        NotFirst                  not_first              another coordinator of this federation is the first one now
-      StateInUse                  state_in_use           another coordinator holds the same state folder
+      ConfigError             config_invalid         a settings file, environment variable or --set is invalid
+      InvalidRequest          invalid_request        a field is missing, out of range or malformed
+        ProtocolTooOld        protocol_unsupported   the two sides have no protocol version in common
+        AdapterMismatch       adapter_mismatch       tensor names, shapes or dtype differ from the manifest
+          NotFinite           not_finite             a tensor contains NaN or infinity
+          OutOfBounds         out_of_bounds          a value is too large to come from training
+          WrongSize           wrong_size             an upload does not have the size that its rank implies
+          NormTooLarge        norm_too_large         a rank partition's norm exceeds the operator's limit
+          InspectionFailed    inspection_failed      the process that inspected an upload died
+        TooManyExamples       too_many_examples      num_examples exceeds the operator's limit for this site
+        WrongRank             wrong_rank             the client was not granted this rank
+      BaseModelMismatch       base_model_mismatch    the base model differs from the federation's
+      SpecMismatch            spec_mismatch          the modules or shapes differ from the manifest's
+      UnknownClient           unknown_client         the client never joined or has left
+      Evicted                 evicted                an operator evicted the client
+      NotAuthenticated        not_authenticated      the caller presented no certificate that identifies it
+      NotAllowed              not_allowed            the caller may not make this call, or not for this client
+      Revoked                 revoked                the operator revoked the caller's identity
+      BadJoinToken            bad_join_token         the join token is used up, expired or unknown
+      IdentityConflict        identity_conflict      another worker already has this name
+      UnknownTask             unknown_task           the open round has no such task or lease
+        LeaseSuperseded       lease_superseded       a newer lease replaced this one, or its round is over
+      StaleSlice              stale_slice            the update was not trained from the assigned slice
+      StaleRound              stale_round            the request names a round other than the open one
+      UpdateConflict          update_conflict        the task already has a different update
+      UnknownBlob             unknown_blob           the blob was never uploaded or has been deleted
+      WrongOffset             wrong_offset           a transfer resumes at the wrong offset
+      CorruptTransfer         corrupt_transfer       the received bytes differ from the announced ones
+      UploadTakenOver         upload_taken_over      a newer stream of this client has resumed the upload
+      TooBusy                 too_busy               a limit was reached; try again later
+        QuotaExceeded         quota_exceeded         the organization has used up its quota for now
+        StoreAway             store_away             the object store is unreachable, full or refuses access
+      NothingPublished        nothing_published      no adapter has been published yet
+        NoBestAdapter         no_best_adapter        there is no best adapter because no evaluation counts yet
+      Unavailable             unavailable            the peer cannot be reached
+        OnStandby             on_standby             this coordinator is a standby
+        DatabaseAway          database_away          the journal's database does not respond
+        NotUnderstood         not_understood         the TLS or HTTP/2 handshake failed
+      CorruptStore            corrupt_store          a journal row or blob has changed since it was written
+      StorageFailed           storage_failed         the disk failed to persist a write
+      JournalConflict         journal_conflict       another coordinator wrote to the same journal
+        NotFirst              not_first              this coordinator is no longer the leader
+      StateInUse              state_in_use           another coordinator holds the same state folder
+      Refused                 refused                the peer rejected a call without a known reason
 
-`code` is the name of the gRPC status; one interceptor turns the pair into a status, the client turns it back.
-A message says what was found, what was expected and whose it is.
+Each class also has a `code`, the name of a gRPC status code. A server interceptor turns the code and the reason
+into a gRPC status, and the client turns the status back into the exception.
 """
 
 from typing import ClassVar
 
 
 class RafloraError(Exception):
-    """Something that has a name; catch the leaf, not this."""
+    """Base class of all raFLoRA errors. Catch the most specific subclass that you can handle.
+
+    Raised directly when a call fails for a reason that this version does not know.
+
+    Attributes:
+        code: The name of the gRPC status code that carries the error.
+        reason: A stable identifier of the kind of error.
+    """
 
     code: ClassVar[str] = "INTERNAL"
     reason: ClassVar[str] = "internal"
 
 
 class ConfigError(RafloraError):
-    """Settings are wrong; the process ends with exit status 2."""
+    """Raised when a setting is invalid. Commands then exit with status 2."""
 
     code = "FAILED_PRECONDITION"
     reason = "config_invalid"
 
 
 class InvalidRequest(RafloraError):
-    """A field is missing, out of range or malformed."""
+    """Raised when a field or argument is missing, out of range or malformed."""
 
     code = "INVALID_ARGUMENT"
     reason = "invalid_request"
 
 
 class ProtocolTooOld(InvalidRequest):
-    """The two sides speak no common protocol version."""
+    """Raised when the client and the coordinator have no protocol version in common."""
 
     code = "FAILED_PRECONDITION"
     reason = "protocol_unsupported"
 
 
 class AdapterMismatch(InvalidRequest):
-    """Tensor names, shapes or dtypes differ from the manifest."""
+    """Raised when tensor names, shapes or dtypes differ from the manifest or between adapters."""
 
     reason = "adapter_mismatch"
 
 
 class NotFinite(AdapterMismatch):
-    """A tensor holds NaN or infinity."""
+    """Raised when a tensor contains NaN or infinity."""
 
     reason = "not_finite"
 
 
 class OutOfBounds(AdapterMismatch):
-    """A number so large that it could only spoil the aggregation."""
+    """Raised when a tensor contains a value so large that it would corrupt the aggregation."""
 
     reason = "out_of_bounds"
 
 
 class WrongSize(AdapterMismatch):
-    """An upload is not exactly as long as its rank demands."""
+    """Raised when an upload or adapter file does not have exactly the size that its rank implies."""
 
     reason = "wrong_size"
 
 
 class NormTooLarge(AdapterMismatch):
-    """An update's norm in one rank partition is above the operator's bound."""
+    """Raised when an update's norm in one rank partition exceeds the operator's limit."""
 
     reason = "norm_too_large"
 
 
 class InspectionFailed(AdapterMismatch):
-    """The process that inspected the bytes died or ran out of its limits; the coordinator itself did not."""
+    """Raised when the process that inspects an upload dies or exceeds its limits. The coordinator keeps running."""
 
     reason = "inspection_failed"
 
 
 class TooManyExamples(InvalidRequest):
-    """More num_examples than the operator lets this site claim."""
+    """Raised when a site reports a larger `num_examples` than the operator allows it."""
 
     reason = "too_many_examples"
 
 
 class WrongRank(InvalidRequest):
-    """A rank that the client was not granted or cannot have."""
+    """Raised when a rank was not granted to the client or does not fit the adapter."""
 
     reason = "wrong_rank"
 
 
 class BaseModelMismatch(RafloraError):
-    """The worker holds another base model than the federation's."""
+    """Raised when a base model differs from the federation's, or between adapters that are being merged."""
 
     code = "FAILED_PRECONDITION"
     reason = "base_model_mismatch"
 
 
 class SpecMismatch(RafloraError):
-    """The worker would adapt other modules or shapes than the manifest's."""
+    """Raised when a worker would adapt modules or shapes that differ from the manifest's."""
 
     code = "FAILED_PRECONDITION"
     reason = "spec_mismatch"
 
 
 class UnknownClient(RafloraError):
-    """The client never joined or has left; join (again)."""
+    """Raised when the client has never joined or has left. The client must join before it tries again."""
 
     code = "NOT_FOUND"
     reason = "unknown_client"
 
 
 class Evicted(RafloraError):
-    """An operator shut the client out; joining again is refused too."""
+    """Raised when an operator has evicted the client. Attempts to join again are also rejected."""
 
     code = "PERMISSION_DENIED"
     reason = "evicted"
 
 
 class NotAuthenticated(RafloraError):
-    """The caller showed no certificate that says who it is."""
+    """Raised when the caller presents no certificate that identifies it, or a certificate or key is invalid."""
 
     code = "UNAUTHENTICATED"
     reason = "not_authenticated"
 
 
 class NotAllowed(RafloraError):
-    """The caller is known, but its role may not do this, or it speaks for another client."""
+    """Raised when an authenticated caller's role does not permit the call, or the call is for another client."""
 
     code = "PERMISSION_DENIED"
     reason = "not_allowed"
 
 
 class Revoked(RafloraError):
-    """The operator took this identity back; it needs a new join token."""
+    """Raised when the operator has revoked the caller's identity. The caller needs a new join token."""
 
     code = "PERMISSION_DENIED"
     reason = "revoked"
 
 
 class BadJoinToken(RafloraError):
-    """A join token that is used up, too old or not of this federation; the operator can make a new one."""
+    """Raised when a join token is malformed, used up, expired or from another federation.
+
+    The operator can issue a new token.
+    """
 
     code = "PERMISSION_DENIED"
     reason = "bad_join_token"
 
 
 class IdentityConflict(RafloraError):
-    """Another worker already goes by this name."""
+    """Raised when another worker already has this name."""
 
     code = "ALREADY_EXISTS"
     reason = "identity_conflict"
 
 
 class UnknownTask(RafloraError):
-    """There is no such task or lease in the open round."""
+    """Raised when a request names a task or lease that does not exist in the open round."""
 
     code = "FAILED_PRECONDITION"
     reason = "unknown_task"
 
 
 class LeaseSuperseded(UnknownTask):
-    """The lease was followed by a newer one, or its round is over; who holds it owes nothing any more."""
+    """Raised when a newer lease has replaced this one or its round is over. The holder can drop the task."""
 
     reason = "lease_superseded"
 
 
 class StaleSlice(RafloraError):
-    """The update was trained from another slice than the one handed out."""
+    """Raised when an update was trained from a different slice than the one assigned to the client."""
 
     code = "FAILED_PRECONDITION"
     reason = "stale_slice"
 
 
 class StaleRound(RafloraError):
-    """A request names a round that is not the open one."""
+    """Raised when a request names a round other than the open one."""
 
     code = "FAILED_PRECONDITION"
     reason = "stale_round"
 
 
 class UpdateConflict(RafloraError):
-    """A second, different update for a task that already has one; the first stays."""
+    """Raised when a client submits a second, different update for the same task. The first update is kept."""
 
     code = "ALREADY_EXISTS"
     reason = "update_conflict"
 
 
 class UnknownBlob(RafloraError):
-    """These bytes were never uploaded by this client, or are gone."""
+    """Raised when a blob was never uploaded by this client or has been deleted."""
 
     code = "NOT_FOUND"
     reason = "unknown_blob"
 
 
 class WrongOffset(RafloraError):
-    """A transfer continues at the wrong byte; `committed_bytes` is the right one."""
+    """Raised when a transfer resumes at the wrong offset.
+
+    Attributes:
+        committed_bytes: The offset at which to resume.
+    """
 
     code = "OUT_OF_RANGE"
     reason = "wrong_offset"
@@ -243,119 +272,125 @@ class WrongOffset(RafloraError):
 
 
 class CorruptTransfer(RafloraError):
-    """Bytes arrived, but not those that were announced; start the transfer again."""
+    """Raised when the received bytes differ from the announced ones. Restart the transfer."""
 
     code = "DATA_LOSS"
     reason = "corrupt_transfer"
 
 
 class UploadTakenOver(RafloraError):
-    """A newer stream of the same client carries this upload on; this one must stop."""
+    """Raised when a newer stream of the same client has resumed the upload. The older stream must stop."""
 
     code = "ABORTED"
     reason = "upload_taken_over"
 
 
 class TooBusy(RafloraError):
-    """A limit is reached; try again later."""
+    """Raised when a limit has been reached. Try again later."""
 
     code = "RESOURCE_EXHAUSTED"
     reason = "too_busy"
 
 
 class StoreAway(TooBusy):
-    """The federation's object store is gone, full or refuses; it is waited out like a full disk."""
+    """Raised when the federation's object store is unreachable, full or refuses access.
+
+    Callers wait and retry, as they do for a full disk.
+    """
 
     reason = "store_away"
 
 
 class QuotaExceeded(TooBusy):
-    """An organisation has used up its share of uploads, bytes or disk for now."""
+    """Raised when an organization has used up its quota of uploads, bytes or disk space for now."""
 
     reason = "quota_exceeded"
 
 
 class NothingPublished(RafloraError):
-    """There is no adapter yet."""
+    """Raised when an adapter is requested before any has been published."""
 
     code = "FAILED_PRECONDITION"
     reason = "nothing_published"
 
 
 class NoBestAdapter(NothingPublished):
-    """Adapters are published, but no evaluation was counted yet, so none is the best; the newest can be had."""
+    """Raised when the best adapter is requested before any evaluation counts. The newest adapter is available."""
 
     code = "NOT_FOUND"
     reason = "no_best_adapter"
 
 
 class Unavailable(RafloraError):
-    """The other side cannot be reached; a retry may help."""
+    """Raised when the peer cannot be reached. A retry may succeed."""
 
     code = "UNAVAILABLE"
     reason = "unavailable"
 
 
 class OnStandby(Unavailable):
-    """This coordinator waits to take over from the one that serves; ask that one."""
+    """Raised when a standby coordinator receives a request. Send the request to the leader."""
 
     reason = "on_standby"
 
 
 class DatabaseAway(Unavailable):
-    """The database that holds a coordinator's journal does not answer; without it nobody can begin to serve."""
+    """Raised when the database that holds the journal does not respond. No coordinator can start serving."""
 
     reason = "database_away"
 
 
 class CorruptStore(RafloraError):
-    """A journal row or a blob is not what it was when it was written; an operator must look."""
+    """Raised when a journal row or a blob has changed since it was written. An operator must investigate."""
 
     code = "DATA_LOSS"
     reason = "corrupt_store"
 
 
 class StorageFailed(RafloraError):
-    """The disk failed to keep bytes, so what it holds is unknown: the process must end, and nothing be tried again."""
+    """Raised when the disk fails to persist a write.
+
+    The content of the disk is then unknown, so the process must exit without retrying.
+    """
 
     reason = "storage_failed"
 
 
 class JournalConflict(RafloraError):
-    """The journal does not continue where this coordinator left it: another one writes to it; this one must end."""
+    """Raised when another coordinator has written to this coordinator's journal. This coordinator must exit."""
 
     code = "ABORTED"
     reason = "journal_conflict"
 
 
 class NotFirst(JournalConflict):
-    """This coordinator is not the first one of its federation any more, or cannot know; it may begin anew and wait."""
+    """Raised when a coordinator is no longer the leader or cannot confirm that it is. It may restart as a standby."""
 
     reason = "not_first"
 
 
 class StateInUse(RafloraError):
-    """Another coordinator holds the same state folder."""
+    """Raised when another coordinator holds the same state folder."""
 
     code = "FAILED_PRECONDITION"
     reason = "state_in_use"
 
 
 class Refused(RafloraError):
-    """The other side said no without a reason that this version knows."""
+    """Raised when the peer rejects a call without giving a reason that this version knows."""
 
     code = "FAILED_PRECONDITION"
     reason = "refused"
 
 
 class NotUnderstood(Unavailable):
-    """Something listens at the address, but the two sides do not get to talk."""
+    """Raised when a server listens at the address but the TLS or HTTP/2 handshake with it fails."""
 
-    reason = "not_understood"  # of its own, or it would be found by Unavailable's
+    reason = "not_understood"  # must differ from Unavailable's, or by_reason would return this class for both
 
 
 def by_reason(reason: str) -> type[RafloraError]:
-    """The class for a reason from the wire; RafloraError for a word this version does not know."""
+    """Return the exception class for a `reason`, or `RafloraError` if this version does not know the reason."""
     found: dict[str, type[RafloraError]] = {}
     pending: list[type[RafloraError]] = [RafloraError]
     while pending:

@@ -1,6 +1,7 @@
-"""Settings: one TOML file; the environment (RAFLORA__ROUNDS__QUORUM=3) overrides it, --set rounds.quorum=3 both.
+"""Loading of settings from a TOML file, environment variables and the command line.
 
-Read once at start into frozen pydantic models. The only place that looks at environment variables.
+An environment variable (RAFLORA__ROUNDS__QUORUM=3) overrides the file, and `--set rounds.quorum=3` overrides both.
+Settings are read once at startup into frozen pydantic models. No other module reads environment variables.
 """
 
 import os
@@ -28,7 +29,7 @@ SITE_VARIABLE = "RAFLORA_SITE"
 ANEW_VARIABLE = "RAFLORA_ANEW"
 DEFAULT_ADDRESS = "127.0.0.1:7070"
 _SEPARATOR = "__"
-# What launchers call a process's number, the number of processes, and both again on its own machine.
+# The variables in which launchers pass a process's rank, the world size and the local rank.
 _RANK = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 _SIZE = ("WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
 _LOCAL_RANK = ("LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
@@ -36,7 +37,7 @@ _LAUNCHED = re.compile(
     r"(RANK|WORLD_SIZE|LOCAL_RANK|LOCAL_WORLD_SIZE|GROUP_RANK|GROUP_WORLD_SIZE|ROLE_\w+|MASTER_ADDR|MASTER_PORT"
     r"|TORCHELASTIC_\w+|ACCELERATE_\w+|FSDP_\w+|MV2_COMM_WORLD_\w+|PMI_\w+|OMPI_COMM_WORLD_\w+)"
 )
-# Without two that scikit-learn sets when it is imported, for a runtime that torch does not have here.
+# Excludes two variables that scikit-learn sets on import, for a runtime that torch does not use here.
 _READ_AT_IMPORT = re.compile(
     r"(?!KMP_DUPLICATE_LIB_OK|KMP_INIT_AT_FORK)"
     r"(HOME|TMPDIR|(HF|HUGGINGFACE|TRANSFORMERS|TOKENIZERS|ACCELERATE|BNB|PYTHON\w*|PYTORCH|TORCH\w*|CUDA|OMP|GOMP|KMP"
@@ -45,14 +46,14 @@ _READ_AT_IMPORT = re.compile(
 _TYPESET = {
     **dict.fromkeys("\u201c\u201d\u201e", 'a plain "'),
     **dict.fromkeys("\u2018\u2019", "a plain '"),
-    "\xa0": "a blank",
+    "\xa0": "a regular space",
 }
 _SHARDED = "ACCELERATE_USE_FSDP"
 _FOREIGN = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_MEGATRON_LM")
 
 
 class Section(BaseModel):
-    """A part of a settings file: frozen, and an unknown key is an error."""
+    """A section of a settings file. Sections are frozen and reject unknown keys."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, use_attribute_docstrings=True)
 
@@ -67,7 +68,7 @@ def load_settings(
     overrides: Iterable[str] = (),
     environ: Mapping[str, str] | None = None,
 ) -> Settings:
-    """The settings of one role. Raises ConfigError that names the source, the key and what was expected."""
+    """Load the settings of one role. Raises ConfigError naming the source, the key and what was expected."""
     content = read_toml(path) if path else {}
     sources: dict[str, str] = {}
     environment = os.environ if environ is None else environ
@@ -84,96 +85,99 @@ def load_settings(
         return validate(model, content, str(path) if path else "settings", sources)
     except ConfigError:
         if path is None and not sources:
-            raise ConfigError("no settings: give --config FILE; `raflora config` lists the keys") from None
+            raise ConfigError("no settings: pass --config FILE; `raflora config` lists the keys") from None
         raise
 
 
 def environment_keys(environ: Mapping[str, str] | None = None) -> tuple[str, ...]:
-    """The keys that the environment overrides, as --set names them: "rounds.quorum"."""
+    """Return the keys that the environment overrides, in the form that --set uses, such as "rounds.quorum"."""
     environment = os.environ if environ is None else environ
     names = sorted(name for name in environment if name.startswith(ENVIRONMENT_PREFIX))
     return tuple(name.removeprefix(ENVIRONMENT_PREFIX).lower().replace(_SEPARATOR, ".") for name in names)
 
 
 def environment_with(**changes: str) -> dict[str, str]:
-    """The environment of a process that we start, with these variables changed.
+    """Return the environment for a child process, with `changes` applied.
 
-    Our settings stay here: one may be a join token or a database's password, and no process of ours reads them anew.
+    raFLoRA's settings are removed: they may include a join token or a database password, and no child reads them.
     """
     return {**{name: text for name, text in os.environ.items() if not _is_ours_alone(name)}, **changes}
 
 
 def environment_alone(**changes: str) -> dict[str, str]:
-    """The same without what a launcher around us has set: the process must not take itself for one of a group."""
+    """Return `environment_with` minus launcher variables, so that the child does not join a process group."""
     return {name: text for name, text in environment_with(**changes).items() if not _LAUNCHED.fullmatch(name)}
 
 
 def environment_for_sites(trainers: Path | None) -> dict[str, str]:
-    """Our environment for a worker on this machine, whose trainers come from the nursery at that socket, if any."""
+    """Return the environment for a local worker whose trainers come from the fork server at `trainers`, if given."""
     return {**os.environ, TRAINERS_VARIABLE: str(trainers or "")}
 
 
 def trainers_nursery(environ: Mapping[str, str] | None = None) -> Path | None:
-    """Where such a worker finds it; None at a real site, whose trainer starts by itself."""
+    """Return the socket of the trainers' fork server, or None at a real site, where trainers start normally."""
     environment = os.environ if environ is None else environ
     socket = environment.get(TRAINERS_VARIABLE)
     return Path(socket) if socket else None
 
 
 def environment_anew() -> dict[str, str]:
-    """Our environment for the same command in the same process, which then knows that it is no first start."""
+    """Return the environment for re-executing the command in this process, with a marker for the restart."""
     return {**os.environ, ANEW_VARIABLE: "1"}
 
 
 def take_anew(environ: MutableMapping[str, str] | None = None) -> bool:
-    """Whether this process begins anew. Its children do not."""
+    """Return whether this process was restarted, and remove the marker so that children do not inherit it."""
     environment = os.environ if environ is None else environ
     return bool(environment.pop(ANEW_VARIABLE, ""))
 
 
 def take_site(environ: MutableMapping[str, str] | None = None) -> str:
-    """Where a script finds the worker that started it; empty if somebody else did. Its own children do not."""
+    """Return the address of the worker that started this script, or an empty string if no worker did.
+
+    The variable is removed so that children do not inherit it.
+    """
     environment = os.environ if environ is None else environ
     return environment.pop(SITE_VARIABLE, "")
 
 
 def number_of_processes(environ: Mapping[str, str] | None = None) -> int:
-    """That a launcher (torchrun, accelerate) started together with this one; 1 if there was none."""
+    """Return the world size set by a launcher (torchrun, accelerate), or 1 without a launcher."""
     environment = os.environ if environ is None else environ
-    told = environment.get("WORLD_SIZE", "")
-    return int(told) if told.isdigit() else 1
+    world_size = environment.get("WORLD_SIZE", "")
+    return int(world_size) if world_size.isdigit() else 1
 
 
 def read_at_import(environ: Mapping[str, str] | None = None) -> dict[str, str]:
-    """What the interpreter and libraries look at while they are loaded: a process that is forked later keeps it."""
+    """Return the variables that the interpreter and libraries read at import. A forked process keeps their effect."""
     environment = os.environ if environ is None else environ
     return {name: text for name, text in environment.items() if _READ_AT_IMPORT.fullmatch(name)}
 
 
 def replace_environment(environment: Mapping[str, str]) -> None:
-    """Makes this process's environment the given one, which was another process's."""
+    """Replace this process's environment with that of another process."""
     os.environ.clear()
     os.environ.update(environment)
 
 
 @dataclass(frozen=True)
 class Launched:
-    """Which process of a group this is, as its launcher told it."""
+    """This process's position in a process group, as set by its launcher."""
 
     rank: int
     size: int
-    local_rank: int  # among those of its machine
-    host: str  # where the group meets
+    local_rank: int  # the rank among the processes on this machine
+    host: str  # the rendezvous address
     port: int
-    has_store: bool  # the launcher itself serves the meeting place (torchrun); else the process of rank 0 does
-    is_sharded: bool  # accelerate was told to shard the model (FSDP)
-    is_foreign: bool  # or to leave it to DeepSpeed or Megatron
+    has_store: bool  # whether the launcher hosts the rendezvous store (torchrun); otherwise rank 0 does
+    is_sharded: bool  # whether accelerate is configured to shard the model (FSDP)
+    is_foreign: bool  # whether accelerate is configured for DeepSpeed or Megatron
 
 
 def take_launch(environ: MutableMapping[str, str] | None = None) -> Launched:
-    """What the launcher said, taken out of the environment, so that no library acts on it behind our back.
+    """Read the launcher's variables and remove them from the environment, so that no library acts on them.
 
-    Raises ConfigError that names what is missing.
+    Raises ConfigError naming the variable that is missing.
     """
     environment = os.environ if environ is None else environ
     try:
@@ -188,7 +192,7 @@ def take_launch(environ: MutableMapping[str, str] | None = None) -> Launched:
             is_foreign=any(_is_on(environment, name) for name in _FOREIGN),
         )
     except ValueError as error:
-        raise ConfigError(f"launch: the launcher set a variable of a group that is no number: {error}") from None
+        raise ConfigError(f"launch: the launcher set a process group variable that is not a number: {error}") from None
     for name in [name for name in environment if _LAUNCHED.fullmatch(name)]:
         del environment[name]
     return launched
@@ -196,13 +200,13 @@ def take_launch(environ: MutableMapping[str, str] | None = None) -> Launched:
 
 @contextmanager
 def telling_deepspeed(accelerator: str, number: int) -> Iterator[None]:
-    """While it lasts DeepSpeed finds in the environment which kind of device to take, and which one is this process's.
+    """Temporarily set the variables that give DeepSpeed the accelerator type and this process's device index.
 
-    Not longer: accelerate would take this process for one of a group.
+    They are restored on exit, because accelerate would otherwise treat this process as part of a process group.
     """
-    said = {"DS_ACCELERATOR": accelerator, "LOCAL_RANK": str(number)}
-    before = {name: os.environ.get(name) for name in said}
-    os.environ.update(said)
+    variables = {"DS_ACCELERATOR": accelerator, "LOCAL_RANK": str(number)}
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
     try:
         yield
     finally:
@@ -222,8 +226,8 @@ def _first(environment: Mapping[str, str], names: tuple[str, ...]) -> str:
         if environment.get(name):
             return environment[name]
     raise ConfigError(
-        f"launch: none of the variables {', '.join(names)} is set, which a process of a group needs; "
-        "start it through torchrun, accelerate, srun or mpirun, and export MASTER_ADDR and MASTER_PORT for the last two"
+        f"launch: none of the variables {', '.join(names)} is set, but a process group needs one; "
+        "start with torchrun, accelerate, srun or mpirun, and export MASTER_ADDR and MASTER_PORT for the last two"
     )
 
 
@@ -232,27 +236,27 @@ def _is_ours_alone(name: str) -> bool:
 
 
 def coordinator_address(environ: Mapping[str, str] | None = None, otherwise: str = "") -> str:
-    """Where an observer looks for the coordinator when the command line does not say."""
+    """Return the coordinator address to use when the command line gives none."""
     environment = os.environ if environ is None else environ
     return environment.get(ADDRESS_VARIABLE) or otherwise or DEFAULT_ADDRESS
 
 
 def identity_folder(environ: Mapping[str, str] | None = None) -> Path | None:
-    """As whom an observer or operator comes when the command line does not say, if the environment does."""
+    """Return the identity folder from the environment, if set. It applies when the command line gives none."""
     environment = os.environ if environ is None else environ
     folder = environment.get(IDENTITY_VARIABLE)
     return Path(folder).expanduser() if folder else None
 
 
 def data_folder(environ: Mapping[str, str] | None = None) -> Path | None:
-    """Where experiments look for their data when they do not say, if the environment does."""
+    """Return the data folder from the environment, if set. It applies when an experiment names none."""
     environment = os.environ if environ is None else environ
     folder = environment.get(DATA_VARIABLE)
     return Path(folder).expanduser() if folder else None
 
 
 def hub_address(environ: Mapping[str, str] | None = None) -> str:
-    """The hub of models as Hugging Face's own libraries find it; empty if they may not ask it."""
+    """Return the Hub URL that the Hugging Face libraries use, or an empty string in offline mode."""
     environment = os.environ if environ is None else environ
     if environment.get("HF_HUB_OFFLINE", "").upper() in {"1", "ON", "YES", "TRUE"}:
         return ""
@@ -261,73 +265,71 @@ def hub_address(environ: Mapping[str, str] | None = None) -> str:
 
 
 def failpoints_plan(environ: Mapping[str, str] | None = None) -> str:
-    """Where a test wants this process to die or fail (see raflora.common.system.failpoints); empty: nowhere."""
+    """Return the failpoint plan set by a test (see raflora.common.system.failpoints), or an empty string."""
     environment = os.environ if environ is None else environ
     return environment.get(FAILPOINTS_VARIABLE, "")
 
 
 def grpc_proxy(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
-    """The variable that names gRPC's proxy, if one does, and the list of hosts that go without it.
+    """Return the name of the variable that sets gRPC's proxy, if any, and the list of hosts that bypass the proxy.
 
-    As gRPC reads them: in small letters, the first that is set, even if it is empty.
+    As in gRPC, only lowercase variables count, and the first one that is set wins even if it is empty.
     """
     environment = os.environ if environ is None else environ
     found = next((name for name in ("grpc_proxy", "https_proxy", "http_proxy") if name in environment), "")
-    is_used = environment.get(found, "").startswith("http://")  # gRPC speaks to no other kind
+    is_used = environment.get(found, "").startswith("http://")  # gRPC supports only HTTP proxies
     return found if is_used else "", environment.get("no_grpc_proxy", environment.get("no_proxy", ""))
 
 
 def quiet_grpc_core() -> None:
-    """Keeps gRPC's C core from writing its notices ("Got goaway") over a screen; call it before gRPC is imported."""
+    """Stop gRPC's C core from printing notices such as "Got goaway". Call this before importing gRPC."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
 def arrow_without_threads() -> None:
-    """Keeps pyarrow's allocator from starting a thread when it is imported: whoever has one cannot be forked safely."""
+    """Stop pyarrow's allocator from starting a thread on import, which would make forking unsafe."""
     os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
 
 
 def share_cores() -> None:
-    """Makes torch's CPU threads sleep while they wait, instead of spinning; call it before torch is imported.
+    """Make torch's idle CPU threads sleep instead of spinning. Call this before importing torch.
 
-    Two trainers on two cores, each with two threads that spin, took 19 s for a round that takes 2 s so. A trainer that
-    is alone loses up to a fifth with a small model. What the environment says already, stays.
+    With spinning, two trainers with two threads each on two CPU cores took 19 s for a round that otherwise takes 2 s.
+    A single trainer with a small model is up to a fifth slower. An existing value in the environment is kept.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 
 def chooses_hub_kernels() -> bool:
-    """Whether somebody has said that transformers may fetch compiled code from the hub; unset, it does."""
+    """Return whether the user explicitly allowed transformers to fetch kernels from the Hub (it does so if unset)."""
     return os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "YES", "TRUE")
 
 
 def no_hub_kernels() -> None:
-    """Says that it may not. It is read when transformers is imported, by newer versions at each model."""
+    """Disable Hub kernels. transformers reads the variable on import, and newer versions also for each model."""
     os.environ["USE_HUB_KERNELS"] = "NO"
 
 
 def unsay_hub_kernels() -> None:
-    """For as long as a model forgets those that it would use, which it does only where they are allowed."""
+    """Unset USE_HUB_KERNELS while a model drops its Hub kernels, which it does only if they are allowed."""
     os.environ.pop("USE_HUB_KERNELS", None)
 
 
 def quiet_trackers() -> None:
-    """Keeps MLflow and Weights & Biases from telling their makers how they are used, and from trying for minutes.
+    """Disable telemetry in MLflow and Weights & Biases, and stop them from retrying for minutes.
 
-    Call it before their import. What the environment says already, stays.
+    Call this before importing them. Existing values in the environment are kept.
     """
     os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
-    os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")  # of a run; it may hold a password
-    os.environ.setdefault(
-        "MLFLOW_HTTP_REQUEST_MAX_RETRIES", "3"
-    )  # within a quarter of a minute; its own: 7, in minutes
+    os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")  # a run's URL may contain a password
+    os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "3")  # about 15 s; the default of 7 takes minutes
     os.environ.setdefault("MLFLOW_HTTP_REQUEST_TIMEOUT", "20")
     os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
-    os.environ.setdefault("WANDB_SILENT", "true")  # or who has no key is asked for one, at a terminal that nobody reads
+    os.environ.setdefault("WANDB_SILENT", "true")  # otherwise it prompts for a missing key on an unattended terminal
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """What a settings file says. Raises ConfigError."""
+    """Parse a TOML settings file. Raises ConfigError if it is missing, unreadable or invalid."""
     text = ""
     try:
         text = read_text(path)
@@ -340,16 +342,17 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path.absolute()}: cannot be read: {error.strerror}") from None
 
 
-def _typeset(text: str, complaint: str) -> str:
-    """What to do about a quote or a blank that a word processor wrote, if the complaint's line has one."""
-    place = re.search(r"line (\d+), column (\d+)", complaint)
+def _typeset(text: str, message: str) -> str:
+    """Return a hint if the parse error points at a typographic quote or a non-breaking space."""
+    place = re.search(r"line (\d+), column (\d+)", message)
     if not (text and place):
         return ""
     line, column = text.split("\n")[int(place[1]) - 1], int(place[2]) - 1
-    found = line[column] if column < len(line) else line.rstrip()[-1:]  # a text that nothing ends goes on past the line
+    # For an unterminated string, the error points past the end of the line.
+    found = line[column] if column < len(line) else line.rstrip()[-1:]
     if found not in _TYPESET:
         return ""
-    return f"; the line has {found!r}; type {_TYPESET[found]} in its place"
+    return f"; the line has {found!r}; replace it with {_TYPESET[found]}"
 
 
 def _put(content: dict[str, Any], keys: list[str], text: str, source: str, sources: dict[str, str]) -> None:
@@ -363,7 +366,7 @@ def _put(content: dict[str, Any], keys: list[str], text: str, source: str, sourc
 
 
 def _value_of(text: str) -> Any:
-    """The TOML value that the text spells (3, true, [2, 4], "x"); the text itself if it spells none."""
+    """Parse `text` as a TOML value (3, true, [2, 4], "x"), or return it unchanged if that fails."""
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:

@@ -1,4 +1,4 @@
-"""What somebody wrote, held against a pydantic model; what is wrong with it in sentences that name the key."""
+"""Validation of user input against a pydantic model, with error messages that name the offending key."""
 
 import difflib
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ Content = TypeVar("Content", bound=BaseModel)
 
 
 def validate(model: type[Content], content: object, where: str, sources: Mapping[str, str] | None = None) -> Content:
-    """What was read, as its model. Raises ConfigError that names `where`, each wrong key and what was expected."""
+    """Parse `content` into `model`. Raises ConfigError naming `where`, each invalid key and what was expected."""
     try:
         return model.model_validate(content)
     except ValidationError as error:
@@ -22,30 +22,31 @@ def validate(model: type[Content], content: object, where: str, sources: Mapping
 def explained(
     error: ValidationError, where: str, model: type[BaseModel], sources: Mapping[str, str] | None = None
 ) -> str:
-    """A line for each problem: who set the key (`where` if none of the sources), the key, what was expected."""
+    """Format one line per problem: the key's source (`where` unless it is in `sources`), the key and the error."""
     lines = []
     for problem in error.errors(include_url=False):
         keys = [str(part) for part in problem["loc"]]
-        said = problem["msg"].removeprefix("Value error, ").partition(" or instance of ")[0]  # a class of ours
+        # Drop " or instance of ...", which names an internal class.
+        message = problem["msg"].removeprefix("Value error, ").partition(" or instance of ")[0]
         if problem["type"] == "extra_forbidden":
-            said = f"there is no such key; {_known_keys(model, keys)}"
+            message = f"there is no such key; {_known_keys(model, keys)}"
         elif problem["type"] == "missing":
-            said = "is required and not given"
-        # What concerns several keys names them itself; the section that holds them would say no more.
+            message = "is required and not given"
+        # An error about several keys names them itself, so printing their entire section would add nothing.
         is_plain = isinstance(problem["input"], str | int | float | bool | list | tuple)
-        shows = is_plain and problem["type"] not in {"missing", "extra_forbidden"}
-        found = f", found {problem['input']!r:.80}" if shows else ""
+        shows_input = is_plain and problem["type"] not in {"missing", "extra_forbidden"}
+        found = f", found {problem['input']!r:.80}" if shows_input else ""
         source, key = _source_of(keys, sources or {}) or where, ".".join(keys)
-        parts = source, "" if source.endswith(f" {key}") else key, said + found  # --set names the key itself
+        parts = source, "" if source.endswith(f" {key}") else key, message + found  # --set names the key itself
         lines.append(": ".join(part for part in parts if part))
     return "\n".join(lines)
 
 
 def _known_keys(model: type[BaseModel], keys: list[str]) -> str:
-    """What stands in the section of an unknown key, the likeliest first."""
+    """Suggest the closest match for an unknown key, or list the keys of its section."""
     section: Any = model
     for key in keys[:-1]:
-        if key.isdigit():  # a place in a list of sections, which is the section by now
+        if key.isdigit():  # an index into a list of sections; `section` is already the item type
             continue
         field = getattr(section, "model_fields", {}).get(key)
         options = [field.annotation, *get_args(field.annotation)] if field is not None else []
@@ -56,6 +57,6 @@ def _known_keys(model: type[BaseModel], keys: list[str]) -> str:
 
 
 def _source_of(keys: list[str], sources: Mapping[str, str]) -> str:
-    """Who set this key or, by setting a whole list or section, one around it; empty: the file."""
-    around = (".".join(keys[:length]) for length in range(len(keys), 0, -1))
-    return next((sources[key] for key in around if key in sources), "")
+    """Return the source that set this key or an enclosing list or section. An empty string means the file."""
+    prefixes = (".".join(keys[:length]) for length in range(len(keys), 0, -1))
+    return next((sources[key] for key in prefixes if key in sources), "")

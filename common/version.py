@@ -1,4 +1,4 @@
-"""Which version this is, and which protocols it speaks."""
+"""The software version and the range of supported protocol versions."""
 
 import re
 from functools import cache
@@ -9,9 +9,9 @@ PROTOCOL_OLDEST = 1
 _RELEASE = re.compile(r"\d{1,9}(\.\d{1,9})+")
 
 
-@cache  # it is read from a file, and asked for by every status
+@cache  # the version is read from a file, and every status request needs it
 def software_version() -> str:
-    """The installed version; "0+source" where the package is not installed."""
+    """Return the installed version, or "0+source" if the package is not installed."""
     try:
         return version("raflora")
     except PackageNotFoundError:
@@ -19,7 +19,7 @@ def software_version() -> str:
 
 
 def is_older(version: str, than: str) -> bool:
-    """Whether a release came before another one. What names no release ("0+source", "") is older than nothing."""
+    """Return whether one release precedes another. Returns False if either is not a release ("0+source", "")."""
     releases = [_RELEASE.match(text) for text in (version, than)]
     if not all(releases):
         return False

@@ -1,6 +1,7 @@
-"""Keys, signing requests and what stands in a certificate. The only algorithm that we make is ECDSA on P-256.
+"""Private keys, certificate signing requests and certificate parsing. New keys are always ECDSA P-256.
 
-Both sides use it; nothing here issues a certificate, opens a file or decides what somebody may do.
+The coordinator and the worker both use this module. It does not issue certificates, open files or make
+authorization decisions.
 """
 
 import hashlib
@@ -20,35 +21,38 @@ from raflora.common.text.formatting import plain
 from raflora.common.text.timestamps import moment
 
 MAX_REQUEST_BYTES = 8_192
-_MAX_COMMON_NAME = 64  # X.520's limit; the URI has the whole name
-# What the library raises for bytes that are not what they claim to be; ValueError covers most of it.
+_MAX_COMMON_NAME = 64  # the X.520 limit; the URI carries the full name
+# The exceptions that `cryptography` raises for malformed input. Most cases are a ValueError.
 MALFORMED = (ValueError, TypeError, UnsupportedAlgorithm, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 
 
 @dataclass(frozen=True)
 class Certificate:
-    """What a certificate says; whether its authority is ours, TLS has checked."""
+    """The parsed fields of a certificate. TLS, not this class, verifies that a trusted CA issued it."""
 
     subject: Subject
-    key_digest: str  # SHA-256 of SubjectPublicKeyInfo, hex: the same for every certificate of one key
+    key_digest: str  # hex SHA-256 of SubjectPublicKeyInfo; identical for all certificates of one key
     not_before: float  # unix seconds
     not_after: float
     serial: int
 
     def is_due(self, now: float) -> bool:
-        """Whether only a third of its life is left: time to renew it."""
+        """Return whether the certificate is due for renewal: at most a third of its lifetime remains."""
         return now >= self.not_after - (self.not_after - self.not_before) / 3
 
 
 def new_key() -> bytes:
-    """A private key, PEM (PKCS8, not encrypted: the folder it goes to is the protection)."""
+    """Generate a private key as unencrypted PKCS8 PEM. The permissions of its folder protect it."""
     return ec.generate_private_key(ec.SECP256R1()).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
 def signing_request(key_pem: bytes, subject: Subject) -> bytes:
-    """Asks for a certificate of this key, PEM; the subject is only a wish. Raises NotAuthenticated for a bad key."""
+    """Create a PEM certificate signing request for this key. The issuer may ignore the requested subject.
+
+    Raises NotAuthenticated if the key is invalid.
+    """
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject.name[:_MAX_COMMON_NAME])])
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(subject.uri)])
     builder = x509.CertificateSigningRequestBuilder().subject_name(name).add_extension(names, critical=False)
@@ -56,7 +60,7 @@ def signing_request(key_pem: bytes, subject: Subject) -> bytes:
 
 
 def read_certificate(pem: bytes) -> Certificate:
-    """The first certificate in these bytes. Raises NotAuthenticated unless it names exactly one subject."""
+    """Parse the first certificate in `pem`. Raises NotAuthenticated unless it names exactly one subject."""
     try:
         certificate = x509.load_pem_x509_certificate(pem)
         key_digest = digest_of_key(certificate.public_key())
@@ -76,35 +80,35 @@ def read_certificate(pem: bytes) -> Certificate:
 
 
 def key_of_request(pem: bytes) -> ec.EllipticCurvePublicKey:
-    """The P-256 public key that a signing request proves to hold. Raises InvalidRequest."""
+    """Verify a signing request and return its P-256 public key. Raises InvalidRequest if it is invalid."""
     if len(pem) > MAX_REQUEST_BYTES:
         raise InvalidRequest(f"signing_request: {len(pem)} bytes, at most {MAX_REQUEST_BYTES}")
     try:
         request = x509.load_pem_x509_csr(pem)
         key = request.public_key()
-        # The curve first: other keys cost more to check, and nothing is issued for them.
+        # Check the curve first: other keys are more expensive to verify and never get a certificate.
         if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
             raise InvalidRequest("signing_request: its key is not ECDSA on the curve P-256")
         if not request.is_signature_valid:
-            raise InvalidRequest("signing_request: its signature does not belong to its key")
+            raise InvalidRequest("signing_request: its signature does not match its key")
     except (*MALFORMED, InvalidSignature):
         raise InvalidRequest("signing_request: not a PEM certificate signing request") from None
     return key
 
 
 def private_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """Raises NotAuthenticated, without repeating a byte of it, unless it is a P-256 key."""
+    """Load a P-256 private key. Raises NotAuthenticated for anything else, without quoting the input."""
     try:
         key = serialization.load_pem_private_key(pem, password=None)
     except MALFORMED:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise NotAuthenticated("the private key is not an unencrypted PEM key of ECDSA on the curve P-256")
+        raise NotAuthenticated("the private key is not an unencrypted ECDSA P-256 key in PEM format")
     return key
 
 
 def check_pair(certificate_pem: bytes, key_pem: bytes) -> None:
-    """Raises NotAuthenticated unless both can be read and belong together; any algorithm, of any authority."""
+    """Raise NotAuthenticated unless the certificate and the key parse and match. Accepts any algorithm and CA."""
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
         key = serialization.load_pem_private_key(key_pem, password=None)
@@ -112,22 +116,25 @@ def check_pair(certificate_pem: bytes, key_pem: bytes) -> None:
     except MALFORMED:
         raise NotAuthenticated("the certificate or its key cannot be read") from None
     if not fits:
-        raise NotAuthenticated("the certificate is not of this key")
+        raise NotAuthenticated("the certificate does not match this key")
 
 
 def digest_of_key(key: CertificatePublicKeyTypes) -> str:
-    """SHA-256 of SubjectPublicKeyInfo, hex."""
+    """Return the hex SHA-256 of the key's SubjectPublicKeyInfo."""
     encoded = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(encoded).hexdigest()
 
 
 def signed(key_pem: bytes, content: bytes) -> bytes:
-    """A signature of these bytes by a P-256 key."""
+    """Sign `content` with a P-256 key and return the signature."""
     return private_key(key_pem).sign(content, ec.ECDSA(hashes.SHA256()))
 
 
 def check_signed(certificate_pem: bytes, signature: bytes, content: bytes) -> Certificate:
-    """Who signed these bytes. Raises NotAuthenticated unless the certificate's P-256 key did."""
+    """Verify a signature and return the signer's certificate.
+
+    Raises NotAuthenticated unless the certificate's P-256 key signed `content`.
+    """
     signer = read_certificate(certificate_pem)
     key = x509.load_pem_x509_certificate(certificate_pem).public_key()
     try:
@@ -135,12 +142,12 @@ def check_signed(certificate_pem: bytes, signature: bytes, content: bytes) -> Ce
             raise InvalidSignature
         key.verify(signature, content, ec.ECDSA(hashes.SHA256()))
     except InvalidSignature:
-        raise NotAuthenticated(f"a signature that is not of {signer.subject}") from None
+        raise NotAuthenticated(f"the signature was not made by {signer.subject}") from None
     return signer
 
 
 def check_issued(certificate_pem: bytes, authority_pem: bytes) -> None:
-    """Raises NotAuthenticated unless one of these authorities signed the certificate itself."""
+    """Raise NotAuthenticated unless one of the CAs in `authority_pem` signed the certificate directly."""
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
         authorities = x509.load_pem_x509_certificates(authority_pem)
@@ -150,28 +157,28 @@ def check_issued(certificate_pem: bytes, authority_pem: bytes) -> None:
         with suppress(*MALFORMED, InvalidSignature):
             certificate.verify_directly_issued_by(authority)
             return
-    raise NotAuthenticated("a certificate of another authority than this federation's")
+    raise NotAuthenticated("the certificate was not issued by this federation's CA")
 
 
-_LONGEST_NAME = 100  # of a stranger's certificate, in a sentence
+_LONGEST_NAME = 100  # characters of a name from an untrusted certificate that a message may quote
 
 
 @dataclass(frozen=True)
 class Description:
-    """Any certificate, also one that is not of ours."""
+    """The names, issuer and validity period of any certificate, including one that raFLoRA did not issue."""
 
-    names: tuple[str, ...]  # DNS names and addresses that it is for
+    names: tuple[str, ...]  # the DNS names and IP addresses that it is valid for
     issuer: str
     not_before: float  # unix seconds
     not_after: float
 
     def validity(self, now: float) -> str:
-        """When it is good, beside the clock of this machine."""
-        return f"good from {moment(self.not_before)} to {moment(self.not_after)}; this machine's clock: {moment(now)}"
+        """Format the validity period together with this machine's current time."""
+        return f"valid from {moment(self.not_before)} to {moment(self.not_after)}; this machine's clock: {moment(now)}"
 
 
 def describe(der: bytes) -> Description:
-    """What stands in a certificate, DER or PEM. Raises ConfigError if it is none."""
+    """Describe a DER or PEM certificate. Raises ConfigError if the bytes are not a certificate."""
     try:
         load = x509.load_pem_x509_certificate if der.startswith(b"-----") else x509.load_der_x509_certificate
         certificate = load(der)
@@ -183,7 +190,7 @@ def describe(der: bytes) -> Description:
     except x509.ExtensionNotFound:
         names = ()
     except ValueError:
-        raise ConfigError("this is no certificate") from None
+        raise ConfigError("this is not a certificate") from None
     issuer = certificate.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
     return Description(
         names=tuple(plain(name, _LONGEST_NAME) for name in names),

@@ -1,11 +1,11 @@
-"""An identity as a folder: what a person or a worker shows to a coordinator, in four small files.
+"""An identity folder: the four files that a person or a worker needs to authenticate to a coordinator.
 
-ca.pem            the authority that the coordinator's certificate must be of
-certificate.pem   who this is
-key.pem           its key; nobody else may read it
-address           HOST:PORT of the coordinator, one line
+ca.pem            the certificate authority (CA) that must have issued the coordinator's certificate
+certificate.pem   the client certificate
+key.pem           its private key, readable by the owner only
+address           the coordinator's HOST:PORT, on one line
 
-Nothing here does cryptography or opens a connection.
+This module does no cryptography and opens no connections.
 """
 
 from dataclasses import dataclass
@@ -23,23 +23,23 @@ ADDRESS_FILE = "address"
 
 @dataclass(frozen=True)
 class IdentityFolder:
-    """Where an identity lies, or will."""
+    """The location of an identity. The folder may not exist yet."""
 
     path: Path
 
     @property
     def tls(self) -> Tls:
-        """Its files."""
+        """The paths of the CA, certificate and key files."""
         return Tls(self.path / AUTHORITY_FILE, self.path / CERTIFICATE_FILE, self.path / KEY_FILE)
 
     @property
     def is_complete(self) -> bool:
-        """Whether somebody can be told by it; the certificate is written last."""
+        """Whether the identity is ready to use. The certificate is the last file to be written."""
         return (self.path / CERTIFICATE_FILE).exists()
 
     @property
     def address(self) -> str:
-        """The coordinator's; empty if the folder does not say."""
+        """The coordinator's address, or an empty string if the folder has no address file."""
         try:
             return (self.path / ADDRESS_FILE).read_text(encoding="utf-8").strip()
         except FileNotFoundError:
@@ -48,21 +48,21 @@ class IdentityFolder:
             raise ConfigError(f"{self.path / ADDRESS_FILE}: cannot be read: {error}") from None
 
     def check(self) -> None:
-        """Raises ConfigError unless all of it is there."""
+        """Raise ConfigError if the CA, certificate or key file is missing."""
         missing = [name for name in (AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE) if not (self.path / name).is_file()]
         if missing:
             raise ConfigError(
-                f"{self.path} is no identity folder: it lacks {', '.join(missing)} "
-                "(`raflora init` and `raflora access add` make such folders)"
+                f"{self.path} is not an identity folder: it lacks {', '.join(missing)} "
+                "(`raflora init` and `raflora access add` create such folders)"
             )
 
     def write(self, name: str, content: bytes) -> None:
-        """Puts one of the files there, durably and for its owner's eyes only."""
+        """Write one of the files durably, readable by its owner only."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        sweep_parts(self.path, of=name)  # of a process that died here; it may be a key
+        sweep_parts(self.path, of=name)  # a crashed process may have left a partial file, possibly with a key
         write_durably(self.path / name, content, mode=0o600)
 
     def sweep(self) -> None:
-        """Removes what a process that died while it wrote has left. Only while nobody writes there."""
+        """Remove partial files left by a crashed writer. Call this only while no process writes to the folder."""
         for name in (AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, ADDRESS_FILE):
             sweep_parts(self.path, of=name)

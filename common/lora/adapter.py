@@ -1,6 +1,6 @@
-"""LoRA adapters as values: what they look like (AdapterSpec) and what they hold (Adapter).
+"""LoRA adapters as immutable values: their structure (AdapterSpec) and their weights (Adapter).
 
-Nothing here knows files, PEFT's key names or an aggregation method. Arrays are float32 and read-only.
+This module knows nothing about files, PEFT's key names or aggregation methods. Arrays are float32 and read-only.
 """
 
 import hashlib
@@ -18,12 +18,12 @@ from raflora.common.errors import AdapterMismatch, InvalidRequest, WrongRank
 Array = NDArray[np.float32]
 
 MAX_TENSORS = 16_384  # more than any transformer has
-MAX_NUMBERS = 1 << 30  # of one adapter; bounds what a peer's spec can make us allocate
+MAX_NUMBERS = 1 << 30  # parameters per adapter; limits the memory that a peer's spec can make us allocate
 MAX_DIMENSION = 1 << 24
 MAX_AXES = 8
 MAX_NAME_CHARS = 512
-CORE = ".core"  # how the name of a tensor ends that stands for a module's factors (raflora.common.lora.core_matrix)
-_SEEDED_TENSOR_STD = 0.02  # transformers' initializer_range of every classification head
+CORE = ".core"  # name suffix of a core matrix tensor (see raflora.common.lora.core_matrix)
+_SEEDED_TENSOR_STD = 0.02  # the initializer_range that transformers uses for classification heads
 
 
 @dataclass(frozen=True, order=True)
@@ -37,7 +37,7 @@ class ModuleShape:
 
 @dataclass(frozen=True, order=True)
 class TensorShape:
-    """One tensor that is trained whole (a classification head's weight, say)."""
+    """A fully trained tensor, such as the weight of a classification head."""
 
     name: str
     shape: tuple[int, ...]
@@ -45,7 +45,7 @@ class TensorShape:
 
 @dataclass(frozen=True)
 class AdapterSpec:
-    """The names and shapes of everything that is trained, whatever the rank; sorted by name."""
+    """The names and shapes of all trained modules and tensors, independent of rank and sorted by name."""
 
     modules: tuple[ModuleShape, ...]
     tensors: tuple[TensorShape, ...] = ()
@@ -59,21 +59,21 @@ class AdapterSpec:
         if len(names) > MAX_TENSORS:
             raise InvalidRequest(f"adapter spec: {len(names)} entries; at most {MAX_TENSORS} are allowed")
         if len(set(names)) != len(names):
-            raise InvalidRequest("adapter spec: a name stands twice")
-        # A tensor of such a name could not be told from a module's factor, or from a file's metadata.
+            raise InvalidRequest("adapter spec: a name appears twice")
+        # A tensor with one of these names would collide with a module's factor or with the file's metadata.
         reserved = {"__metadata__"} | {f"{m.name}.lora_{factor}" for m in self.modules for factor in "AB"}
         for name, shape in self._shapes():
             if name in reserved or not name.isprintable() or not 0 < len(name) <= MAX_NAME_CHARS:
-                raise InvalidRequest(f"adapter spec: {name[:MAX_NAME_CHARS]!r} cannot be a name")
+                raise InvalidRequest(f"adapter spec: {name[:MAX_NAME_CHARS]!r} is not a valid name")
             if len(shape) > MAX_AXES or any(not 0 < size <= MAX_DIMENSION for size in shape):
-                raise InvalidRequest(f"adapter spec: {name} has the impossible shape {shape[:MAX_AXES]}")
+                raise InvalidRequest(f"adapter spec: {name} has the invalid shape {shape[:MAX_AXES]}")
         self.check_size(1)
 
     def check_size(self, rank: int) -> None:
-        """Raises InvalidRequest if an adapter of this rank would hold more than MAX_NUMBERS numbers."""
-        numbers = numbers_of(self, rank)
-        if numbers > MAX_NUMBERS:
-            raise InvalidRequest(f"adapter spec: {numbers} numbers at rank {rank}; at most {MAX_NUMBERS} are allowed")
+        """Raise InvalidRequest if an adapter of this rank would have more than MAX_NUMBERS parameters."""
+        count = numbers_of(self, rank)
+        if count > MAX_NUMBERS:
+            raise InvalidRequest(f"adapter spec: {count} parameters at rank {rank}; at most {MAX_NUMBERS} are allowed")
 
     def _shapes(self) -> Iterable[tuple[str, tuple[int, ...]]]:
         yield from ((m.name, (m.out_features, m.in_features)) for m in self.modules)
@@ -81,12 +81,12 @@ class AdapterSpec:
 
     @cached_property
     def largest_rank(self) -> int:
-        """The largest rank that every module can hold: the smallest of all sides."""
+        """The largest rank that fits every module, which is the smallest dimension of any module."""
         return min(min(m.out_features, m.in_features) for m in self.modules)
 
 
 def numbers_of(spec: AdapterSpec, rank: int) -> int:
-    """How many numbers an adapter of this rank holds."""
+    """Return the number of parameters in an adapter of this rank."""
     factors = sum(module.out_features + module.in_features for module in spec.modules)
     return rank * factors + sum(prod(tensor.shape) for tensor in spec.tensors)
 
@@ -108,13 +108,13 @@ class Factors:
 
     @property
     def rank(self) -> int:
-        """The number of directions."""
+        """The LoRA rank."""
         return int(self.lora_A.shape[0])
 
 
 @dataclass(frozen=True)
 class Adapter:
-    """All factors of one rank, and the tensors that are trained beside them, or cores in the place of the factors."""
+    """LoRA factors of a single rank plus fully trained tensors. Core matrices may take the place of the factors."""
 
     modules: Mapping[str, Factors]
     tensors: Mapping[str, Array]
@@ -136,7 +136,7 @@ class Adapter:
 
     @property
     def spec(self) -> AdapterSpec:
-        """Its names and shapes."""
+        """The adapter's names and shapes."""
         return AdapterSpec(
             tuple(ModuleShape(n, f.lora_B.shape[0], f.lora_A.shape[1]) for n, f in self.modules.items()),
             tuple(TensorShape(n, t.shape) for n, t in self.tensors.items()),
@@ -145,23 +145,22 @@ class Adapter:
 
 @dataclass(frozen=True)
 class UnevenAdapter:
-    """Factors of which each module has a rank of its own, as PEFT's rank_pattern makes them."""
+    """An adapter whose modules have different ranks, as produced by PEFT's `rank_pattern`."""
 
     modules: Mapping[str, Factors]
     tensors: Mapping[str, Array]
 
     @property
     def rank(self) -> int:
-        """The largest of them."""
+        """The largest rank of any module."""
         return max(factors.rank for factors in self.modules.values())
 
 
 def slice_adapter(adapter: Adapter, rank: int, *, scaling: float) -> Adapter:
-    """The first `rank` directions, for a client that multiplies lora_B lora_A by `scaling`.
+    """Return the first `rank` directions for a client that multiplies lora_B @ lora_A by `scaling`.
 
-    The adapter holds effective updates (scaling 1), so lora_B is divided by the receiver's scaling:
-    what the client computes is then the first `rank` directions exactly.
-    Raises WrongRank if the adapter has fewer directions.
+    The adapter holds effective updates (scaling 1), so lora_B is divided by the client's scaling. The client then
+    computes exactly the first `rank` directions. Raises WrongRank if the adapter has fewer directions.
     """
     if not 0 < rank <= adapter.rank:
         raise WrongRank(f"rank slice {rank}: the global adapter has the ranks 1 to {adapter.rank}")
@@ -171,20 +170,20 @@ def slice_adapter(adapter: Adapter, rank: int, *, scaling: float) -> Adapter:
 
 
 def shrunk_rank(rank: int, share: float) -> int:
-    """The largest rank that is no more than this share of `rank`; may be 0."""
-    # 0.7 * 90 is 62.99999999999999 in binary, and means 63.
+    """Return floor(share * rank), which may be 0."""
+    # Round first: 0.7 * 90 is 62.99999999999999 in floating point, but the result must be 63.
     return floor(round(share * rank, 9))
 
 
 def effective(adapter: Adapter, *, scaling: float) -> Adapter:
-    """The inverse of the scaling in slice_adapter: factors whose product is the update itself."""
+    """Fold `scaling` into lora_B so that the product of the factors is the update. Inverts slice_adapter's scaling."""
     factor = np.float32(scaling)
     modules = {n: Factors(f.lora_A, f.lora_B * factor) for n, f in adapter.modules.items()}
     return Adapter(modules, adapter.tensors)
 
 
 def check_rank(spec: AdapterSpec, rank: int) -> None:
-    """Raises WrongRank if a module is too narrow for this global rank, InvalidRequest if the whole is too large."""
+    """Raise WrongRank if a module is too narrow for this global rank, or InvalidRequest if the adapter is too large."""
     if not spec.modules:
         raise InvalidRequest("adapter spec: no adapted module; at least one is needed")
     if not 0 < rank <= spec.largest_rank:
@@ -197,15 +196,16 @@ def check_rank(spec: AdapterSpec, rank: int) -> None:
 
 
 def initial_adapter(spec: AdapterSpec, rank: int, seed: int) -> Adapter:
-    """Round 0: lora_B = 0 and one seeded lora_A of orthonormal rows: slices are nested, no direction is dead.
+    """Create the adapter of round 0: lora_B is zero and lora_A has seeded orthonormal rows.
 
-    Tensors outside LoRA of two or more dimensions are drawn from N(0, 0.02^2), vectors are zero: the usual
-    initial values of a classification head, made here once so that all clients start alike.
+    All slices are prefixes of the same lora_A, and every direction is trainable. Non-LoRA tensors with two or more
+    dimensions are drawn from N(0, 0.02^2) and vectors are zero. This is the usual initialization of a classification
+    head, done once here so that all clients start from the same values.
 
-    Raises WrongRank if a module is too narrow, InvalidRequest if the whole is too large.
+    Raises WrongRank if a module is too narrow, or InvalidRequest if the adapter is too large.
     """
     check_rank(spec, rank)
-    # Bits can depend on the number of BLAS threads; and for panels as narrow as these, more of them only wait.
+    # The result can depend on the number of BLAS threads, and extra threads do not speed up such narrow matrices.
     with threadpool_limits(limits=1):
         return Adapter(_initial_factors(spec, rank, seed), initial_tensors(spec, seed))
 
@@ -221,7 +221,7 @@ def _initial_factors(spec: AdapterSpec, rank: int, seed: int) -> dict[str, Facto
 
 
 def initial_tensors(spec: AdapterSpec, seed: int) -> dict[str, Array]:
-    """What is trained beside LoRA, in round 0."""
+    """Return the round-0 values of the non-LoRA tensors."""
     tensors = {}
     for tensor in spec.tensors:
         scale = _SEEDED_TENSOR_STD if len(tensor.shape) > 1 else 0.0
@@ -231,7 +231,7 @@ def initial_tensors(spec: AdapterSpec, seed: int) -> dict[str, Array]:
 
 
 def _generator(seed: int, name: str) -> np.random.Generator:
-    # Named streams: adding a module does not change the values of the others.
+    # Each name has its own random stream, so adding a module does not change the values of the others.
     stream = hashlib.sha256(f"{seed}/{name}".encode()).digest()
     return np.random.Generator(np.random.PCG64(int.from_bytes(stream[:16], "big")))
 

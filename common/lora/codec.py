@@ -1,8 +1,8 @@
-"""Adapters as safetensors bytes: strict, canonical, bounded.
+"""Strict, canonical encoding of adapters as safetensors bytes.
 
-Names, shapes and dtype of an adapter follow from the spec, the rank and the wire dtype. So its header, and
-with it its exact length, is known before the first byte arrives, and a file is accepted only if its header is
-that very header: no other names, no duplicates, no padding, no second way to write the same adapter.
+The spec, the rank and the wire dtype determine an adapter's names, shapes and dtype. Its header and exact size are
+therefore known before the first byte arrives. A file is accepted only if its header matches byte for byte, which
+rules out extra names, duplicates, padding and alternative encodings of the same adapter.
 """
 
 import hashlib
@@ -25,11 +25,11 @@ from raflora.common.lora.tensor_file import TensorFile, check_header, start_byte
 
 MAX_MAGNITUDE = 1e4  # far above any trained factor; products of such factors stay finite in float32
 _LARGEST = float(np.finfo(np.float32).max)
-_CHECKED_BLOCK = 1 << 20  # numbers looked at in one go: bounds the memory of a check
+_CHECKED_BLOCK = 1 << 20  # values checked at a time; limits the memory that a check needs
 
 
 class WireDtype(StrEnum):
-    """How numbers travel. bf16 halves the bytes and costs about 1e-3 in the product."""
+    """The dtype of tensors in transit. bfloat16 halves the size and adds an error of about 1e-3 to the product."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
@@ -37,7 +37,7 @@ class WireDtype(StrEnum):
 
     @property
     def number_bytes(self) -> int:
-        """Of one number."""
+        """The size of one value in bytes."""
         return _NUMPY[self].itemsize
 
 
@@ -51,7 +51,7 @@ _SAFETENSORS = {WireDtype.FLOAT32: "F32", WireDtype.BFLOAT16: "BF16", WireDtype.
 
 @dataclass(frozen=True)
 class Layout(TensorFile):
-    """Where every number of an adapter of this spec, rank and dtype stands in its file."""
+    """The file layout of an adapter with a given spec, rank and dtype."""
 
     spec: AdapterSpec
     rank: int
@@ -68,32 +68,32 @@ class Layout(TensorFile):
 
     @property
     def dtype_code(self) -> str:
-        """As safetensors calls it."""
+        """The safetensors name of the dtype."""
         return _SAFETENSORS[self.dtype]
 
     @property
     def number_bytes(self) -> int:
-        """Of one number."""
+        """The size of one value in bytes."""
         return self.dtype.number_bytes
 
     @property
     def whats(self) -> str:
-        """For messages."""
+        """A description of the file's content for error messages."""
         return f"rank {self.rank} in {self.dtype}"
 
 
 def name_of_lora_A(module: str) -> str:
-    """The wire name of a module's lora_A."""
+    """Return the wire name of a module's lora_A."""
     return f"{module}.lora_A"
 
 
 def name_of_lora_B(module: str) -> str:
-    """The wire name of a module's lora_B."""
+    """Return the wire name of a module's lora_B."""
     return f"{module}.lora_B"
 
 
 def encode(adapter: Adapter, dtype: WireDtype = WireDtype.FLOAT32) -> bytes:
-    """The canonical bytes of an adapter. Raises NotFinite, also for a number that the dtype cannot hold."""
+    """Encode an adapter in canonical form. Raises NotFinite if a value is not finite or overflows the dtype."""
     layout = Layout(adapter.spec, adapter.rank, dtype)
     arrays = _by_wire_name(adapter)
     content = b"".join([layout.header, *(_bytes_of(_in_dtype(arrays[name], dtype)) for name in layout.shapes)])
@@ -102,16 +102,16 @@ def encode(adapter: Adapter, dtype: WireDtype = WireDtype.FLOAT32) -> bytes:
 
 
 def encoded_pieces(adapter: Adapter, dtype: WireDtype = WireDtype.FLOAT32) -> list[bytes | memoryview]:
-    """The same in pieces: the header and each tensor, which is not copied if it is held in this dtype."""
+    """Encode an adapter as a list of its header and tensors. Tensors that already have this dtype are not copied."""
     layout = Layout(adapter.spec, adapter.rank, dtype)
     arrays = _by_wire_name(adapter)
     return [layout.header, *(_to_wire(arrays[name], dtype, name) for name in layout.shapes)]
 
 
 def decode(content: bytes | memoryview, layout: Layout, whose: str) -> Adapter:
-    """The adapter in these bytes.
+    """Decode an adapter.
 
-    Raises WrongSize, AdapterMismatch or NotFinite; `whose` names the bytes' owner in the message.
+    Raises WrongSize, AdapterMismatch or NotFinite. `whose` names the source of the bytes in the error message.
     """
     view = memoryview(content)
     check_header(bytes(view[: start_bytes(layout)]), view.nbytes, layout, whose)
@@ -122,9 +122,9 @@ def decode(content: bytes | memoryview, layout: Layout, whose: str) -> Adapter:
 
 
 def check_file(path: Path, layout: Layout, whose: str) -> None:
-    """What the coordinator demands of an update: all that decode checks, and no absurd number; in bounded memory.
+    """Validate an update file in bounded memory, with all checks of `decode` plus a limit on magnitudes.
 
-    Raises the same errors as decode, and OutOfBounds for a number beyond MAX_MAGNITUDE.
+    Raises the same errors as `decode`, and OutOfBounds if a value exceeds MAX_MAGNITUDE.
     """
     with path.open("rb") as file:
         check_header(file.read(start_bytes(layout)), os.fstat(file.fileno()).st_size, layout, whose)
@@ -134,29 +134,29 @@ def check_file(path: Path, layout: Layout, whose: str) -> None:
 
 
 def blocks_of(file: BinaryIO, layout: Layout, name: str) -> Iterator[tuple[int, np.ndarray[Any, np.dtype[Any]]]]:
-    """One tensor's numbers in their wire dtype, some at a time, each time with the index of the first.
+    """Yield one tensor's values in blocks of the wire dtype, each with the index of its first value.
 
-    Read and not mapped: a file may be larger than the memory that its reader is allowed.
-    Raises WrongSize if the file ends too soon.
+    The file is read rather than memory-mapped because it may be larger than the reader's memory limit.
+    Raises WrongSize if the file is truncated.
     """
     count, dtype = math.prod(layout.shapes[name]), _NUMPY[layout.dtype]
     for start in range(0, count, _CHECKED_BLOCK):
         length = min(_CHECKED_BLOCK, count - start) * dtype.itemsize
         raw = os.pread(file.fileno(), length, layout.offsets[name] + start * dtype.itemsize)
         if len(raw) != length:
-            raise WrongSize(f"{name}: the file ends within it")
+            raise WrongSize(f"{name}: the file ends inside this tensor")
         yield start, np.frombuffer(raw, dtype=dtype)
 
 
 def read_part(
     file: BinaryIO, layout: Layout, name: str, *, rows: tuple[int, int], columns: tuple[int, int]
 ) -> NDArray[np.float64]:
-    """A part of a matrix of a checked file, from row and column (inclusive) to row and column (exclusive).
+    """Read a submatrix from a validated file. `rows` and `columns` are half-open ranges.
 
-    Raises WrongSize if the file ends too soon.
+    Raises WrongSize if the file is truncated.
     """
     dtype, width = _NUMPY[layout.dtype], layout.shapes[name][1]
-    if columns == (0, width):  # then the rows lie side by side
+    if columns == (0, width):  # full rows are contiguous, so one read is enough
         rows, columns, width, shape = (0, 1), (rows[0] * width, rows[1] * width), 0, (rows[1] - rows[0], width)
     else:
         shape = (rows[1] - rows[0], columns[1] - columns[0])
@@ -164,14 +164,14 @@ def read_part(
     starts = (layout.offsets[name] + (row * width + columns[0]) * dtype.itemsize for row in range(*rows))
     raw = b"".join(os.pread(file.fileno(), length, start) for start in starts)
     if len(raw) != math.prod(shape) * dtype.itemsize:
-        raise WrongSize(f"{name}: the file ends within it")
+        raise WrongSize(f"{name}: the file ends inside this tensor")
     return np.frombuffer(raw, dtype=dtype).astype(np.float64).reshape(shape)
 
 
 def check_numbers(content: bytes | memoryview, layout: Layout, whose: str) -> None:
-    """The second half of check_file, for bytes whose header is known to be this layout's.
+    """Run the value checks of `check_file` on bytes whose header is known to match the layout.
 
-    Raises NotFinite, and OutOfBounds for a number beyond MAX_MAGNITUDE.
+    Raises NotFinite, or OutOfBounds if a value exceeds MAX_MAGNITUDE.
     """
     if _are_within(content, layout, MAX_MAGNITUDE):
         return
@@ -182,15 +182,16 @@ def check_numbers(content: bytes | memoryview, layout: Layout, whose: str) -> No
 
 
 def read_module(path: Path, layout: Layout, module: str, whose: str = "") -> Factors:
-    """One module of a file that was checked when it was stored; the rest of the file is not read."""
+    """Read one module from a file that was validated when it was stored, without reading the rest."""
     names = name_of_lora_A(module), name_of_lora_B(module)
     return Factors(*(_read(path, layout, name, whose or path.name) for name in names))
 
 
 def read_into(path: Path, layout: Layout, name: str, target: Array) -> None:
-    """Fill a contiguous float32 array with one tensor of a checked file; its numbers are not looked at.
+    """Fill a contiguous float32 array with one tensor of a validated file, without checking the values.
 
-    Read and not mapped, so that the memory is the target's alone. Raises WrongSize if the file ends within the tensor.
+    The file is read rather than memory-mapped, so only `target` takes up memory. Raises WrongSize if the file ends
+    inside the tensor.
     """
     with path.open("rb", buffering=0) as file:
         if layout.dtype is WireDtype.FLOAT32:
@@ -202,12 +203,12 @@ def read_into(path: Path, layout: Layout, name: str, target: Array) -> None:
 
 
 def read_tensor(path: Path, layout: Layout, name: str) -> Array:
-    """One tensor outside LoRA of a checked file."""
+    """Read one non-LoRA tensor from a validated file."""
     return _read(path, layout, name, whose=path.name)
 
 
 def digest_of(content: bytes | memoryview) -> str:
-    """The name of these bytes: SHA-256 in hexadecimal."""
+    """Return the hex SHA-256 that identifies these bytes."""
     return hashlib.sha256(content).hexdigest()
 
 
@@ -216,7 +217,7 @@ def _fill(file: BinaryIO, target: Array, offset: int, name: str) -> None:
     while view:
         length = os.preadv(file.fileno(), [view], offset)
         if length == 0:
-            raise WrongSize(f"{name}: the file ends within it")
+            raise WrongSize(f"{name}: the file ends inside this tensor")
         view, offset = view[length:], offset + length
 
 
@@ -270,15 +271,15 @@ def _raw(content: bytes | memoryview, layout: Layout, name: str) -> np.ndarray[A
 
 
 def extreme_of(block: np.ndarray[Any, np.dtype[Any]]) -> float:
-    """The largest magnitude; NaN if one of the numbers is. Two passes without a copy, where abs would make one."""
+    """Return the largest magnitude, or NaN if any value is NaN. Two passes avoid the copy that `abs` would make."""
     numbers = block.astype(np.float32, copy=False)
-    with np.errstate(invalid="ignore"):  # a signalling NaN is one more NaN, and no warning
-        # Either is NaN if one number is.
+    with np.errstate(invalid="ignore"):  # treat a signaling NaN like any other NaN, without a warning
+        # Both max and min are NaN if any value is.
         return float(np.maximum(numbers.max(initial=0.0), -numbers.min(initial=0.0)))
 
 
 def _are_within(content: bytes | memoryview, layout: Layout, most: float) -> bool:
-    """Whether no number of a whole file is beyond this: tensor by tensor, small ones would take many times as long."""
+    """Return whether no magnitude in the file exceeds `most`. One scan is much faster than one per small tensor."""
     numbers = np.frombuffer(content, dtype=_NUMPY[layout.dtype], offset=len(layout.header))
     starts = range(0, numbers.size, _CHECKED_BLOCK)
     return all(extreme_of(numbers[start : start + _CHECKED_BLOCK]) <= most for start in starts)
@@ -291,7 +292,7 @@ def _check_finite(content: bytes | memoryview, layout: Layout, whose: str) -> No
 
 
 def _check_accepted(block: np.ndarray[Any, np.dtype[Any]], name: str, whose: str, first: int) -> None:
-    if not extreme_of(block) <= MAX_MAGNITUDE:  # and not for NaN either
+    if not extreme_of(block) <= MAX_MAGNITUDE:  # negated so that NaN also fails
         _check_values(block, name, whose, first)
         _check_magnitude(block, name, whose, first)
 

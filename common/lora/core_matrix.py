@@ -1,9 +1,14 @@
-"""The core: one small matrix a layer, the same for every site, in the place of LoRA factors of its own rank.
+"""Core matrices: one small square matrix per layer, trained by every site in place of LoRA factors of its own rank.
 
-A layer computes W x + U K V x. U and V are orthonormal directions that everybody can work out from the layer's name
-and shape; K [rank, rank] alone is trained, sent and averaged. What a layer computes is linear in K: the mean of all K
-does what the mean of all updates does, and no rank has owners. An adapter with cores has tensors, and no LoRA factors;
-whoever takes it away gets it as LoRA.
+A layer computes W x + U K V x. U and V are frozen orthonormal bases that every site derives from the layer's name and
+shape. Only the core matrix K [rank, rank] is trained, sent and averaged. The layer is linear in K, so averaging the
+core matrices equals averaging the updates, and every site trains every rank index. Such an adapter holds tensors but
+no LoRA factors, and is converted to LoRA for export.
+
+A site can also train a core matrix alongside its rank slice. U and V are then the normalized directions of the global
+adapter (see `directions_of`).
+
+Prior work: in Fed-SB (arXiv 2502.15436), clients train an r x r matrix between frozen factors, which averages exactly.
 """
 
 import hashlib
@@ -25,50 +30,50 @@ from raflora.common.lora.adapter import (
     initial_tensors,
 )
 
-_TRACE = 1e-4  # of strength, that a direction has at least
-_NOTHING = np.float32(1e-6)  # a column of lora_B as short as this has no direction that two sides could agree on
-CORE_STEP = 5.0  # how much farther a step moves a core beside a slice than a factor: one learning rate serves both
+_TRACE = 1e-4  # the minimum strength of a direction
+_NOTHING = np.float32(1e-6)  # below this norm, client and server could disagree on the direction of a lora_B column
+CORE_STEP = 5.0  # step size of a core matrix trained with a slice, relative to the factors; both use one learning rate
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
-    """What is trained of these layers: a core each, and all that is trained beside LoRA."""
+    """Return the spec of a core-only adapter: one core matrix per module, plus the non-LoRA tensors."""
     cores = tuple(TensorShape(name_of_core(module.name), (rank, rank)) for module in spec.modules)
     return AdapterSpec((), (*cores, *spec.tensors))
 
 
 def taught_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
-    """What a site sends that has trained a core beside its slice of an adapter of this rank."""
+    """Return the spec of an update that holds a rank slice and core matrices of the global rank `rank`."""
     return AdapterSpec(spec.modules, core_spec(spec, rank).tensors)
 
 
 def name_of_core(module: str) -> str:
-    """The wire name of a module's core."""
+    """Return the wire name of a module's core matrix."""
     return f"{module}{CORE}"
 
 
 def initial_cores(spec: AdapterSpec, rank: int, seed: int) -> Adapter:
-    """Round 0: every core is zero; what is trained beside them begins as beside LoRA factors.
+    """Create the core-only adapter of round 0: zero core matrices, and non-LoRA tensors initialized as for LoRA.
 
-    Raises WrongRank if a module is too narrow, InvalidRequest if the whole is too large.
+    Raises WrongRank if a module is too narrow, or InvalidRequest if the adapter is too large.
     """
     check_rank(spec, rank)
     return Adapter({}, {**_zeros(rank, [module.name for module in spec.modules]), **initial_tensors(spec, seed)})
 
 
 def core_spectra(tensors: Mapping[str, Array]) -> list[np.ndarray[tuple[int], np.dtype[np.float64]]]:
-    """The singular values of every core, which are those of its layer's update."""
+    """Return the singular values of each core matrix, which equal those of its layer's update."""
     cores = [tensor.astype(np.float64) for name, tensor in tensors.items() if name.endswith(CORE)]
-    # A quarter of the time of an SVD, and as exact as a report needs.
+    # This takes a quarter of the time of an SVD and is accurate enough for a report.
     return [np.sqrt(np.maximum(np.linalg.eigvalsh(core.T @ core)[::-1], 0.0)) for core in cores]
 
 
 def as_lora(adapter: Adapter, spec: AdapterSpec, *, scaling: float) -> Adapter:
-    """The same as LoRA factors of these layers: effective (scaling 1), the strongest directions first.
+    """Convert a core-only adapter to effective LoRA factors (scaling 1), with the strongest directions first.
 
-    `scaling` is what the clients multiply U K V by.
+    `scaling` is the factor by which clients multiply U K V.
     """
     modules, tensors = {}, dict(adapter.tensors)
-    with threadpool_limits(limits=1):  # bits can depend on the number of BLAS threads
+    with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
         for module in spec.modules:
             core = tensors.pop(name_of_core(module.name)).astype(np.float64)
             left, strengths, right = np.linalg.svd(core)
@@ -79,7 +84,7 @@ def as_lora(adapter: Adapter, spec: AdapterSpec, *, scaling: float) -> Adapter:
 
 
 def from_lora(adapter: Adapter, spec: AdapterSpec) -> Adapter:
-    """The inverse, of factors that as_lora made: cores of their rank, which clients multiply by the same scaling."""
+    """Convert factors made by `as_lora` back to core matrices of the same rank, for use with the same scaling."""
     cores = {}
     for module in spec.modules:
         fixed, factors = directions(module, adapter.rank), adapter.modules[module.name]
@@ -89,25 +94,25 @@ def from_lora(adapter: Adapter, spec: AdapterSpec) -> Adapter:
 
 
 def lora_rank_like(spec: AdapterSpec, rank: int) -> int:
-    """The least LoRA rank whose factors hold as many numbers as the cores of this rank."""
+    """Return the smallest LoRA rank with at least as many parameters as core matrices of this rank."""
     return ceil(len(spec.modules) * rank**2 / sum(m.out_features + m.in_features for m in spec.modules))
 
 
 def directions(module: ModuleShape, rank: int) -> Factors:
-    """V as lora_A and U as lora_B."""
+    """Return a module's fixed bases, with V as lora_A and U as lora_B."""
     into, out = (f"{module.name}/{side}" for side in ("in", "out"))
     return Factors(_orthonormal(into, rank, module.in_features), _orthonormal(out, rank, module.out_features).T)
 
 
 def with_idle_cores(update: Adapter, rank: int) -> Adapter:
-    """What a site sends that has trained its slice alone: cores that change nothing."""
+    """Add zero core matrices to the update of a site that trained only its slice."""
     return Adapter(update.modules, {**update.tensors, **_zeros(rank, update.modules)})
 
 
 def directions_of(module: str, factors: Factors) -> Factors:
-    """The adapter's own directions in unit length, between which a core beside slices lies.
+    """Return the adapter's directions normalized to unit length: the bases of a core matrix trained with a slice.
 
-    Where lora_B has nothing yet, there is the fixed direction of this index.
+    A column of lora_B that is still zero is replaced by the fixed direction with the same index.
     """
     lengths: Array = np.linalg.norm(factors.lora_B, axis=0).astype(np.float32)
     is_there = lengths > _NOTHING
@@ -120,15 +125,15 @@ def directions_of(module: str, factors: Factors) -> Factors:
 
 
 def strengths_of(factors: Factors) -> Array:
-    """How much each direction changes: the length of its row of lora_A times that of its column of lora_B."""
+    """Return the strength of each direction: the norm of its lora_A row times the norm of its lora_B column."""
     lengths = np.linalg.norm(factors.lora_A, axis=1) * np.linalg.norm(factors.lora_B, axis=0)
     return np.asarray(lengths, np.float32)
 
 
 def balanced(module: str, factors: Factors) -> Factors:
-    """The same with the strength of each direction shared by its two factors, which serves training beside a core.
+    """Split each direction's strength evenly between its two factors, which helps training with a core matrix.
 
-    A direction without strength gets a trace of it: with two factors of zero it could never learn.
+    A direction of zero strength gets a small positive one, because two zero factors could never learn.
     """
     units = directions_of(module, factors)
     roots = np.sqrt(np.maximum(strengths_of(factors), _TRACE)).astype(np.float32)
@@ -136,23 +141,23 @@ def balanced(module: str, factors: Factors) -> Factors:
 
 
 def started_from(adapter: Adapter) -> Adapter:
-    """An effective global adapter as clients begin with it that train a core beside their slices."""
+    """Convert an effective global adapter to the starting point of clients that train a slice and a core matrix."""
     modules = {name: balanced(name, factors) for name, factors in adapter.modules.items()}
     return with_idle_cores(Adapter(modules, adapter.tensors), adapter.rank)
 
 
 def cores_beside(modules: Iterable[str], tensors: Iterable[str]) -> frozenset[str]:
-    """The tensors that are cores beside slices of these modules."""
+    """Return the names in `tensors` that are core matrices of these LoRA modules."""
     return frozenset(tensors) & {name_of_core(module) for module in modules}
 
 
 def step_of(tensor: str, cores: Set[str]) -> float:
-    """How much farther than a factor a step moves this tensor, given which ones are cores beside slices."""
+    """Return a tensor's step size relative to a LoRA factor. `cores` names the core matrices trained with slices."""
     return CORE_STEP if tensor in cores else 1.0
 
 
 def taught_to(module: str, previous: Factors, core: Array) -> Array:
-    """What a core between the directions of the global factors adds to their lora_B, [out_features, rank]."""
+    """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
     return directions_of(module, previous).lora_B @ core
 
 
@@ -161,9 +166,10 @@ def _zeros(rank: int, modules: Iterable[str]) -> dict[str, Array]:
 
 
 def _orthonormal(name: str, rank: int, width: int) -> Array:
-    """Rows of a cosine transform whose columns have signs of their own: no library's random numbers, no decomposition.
+    """Return orthonormal rows of a cosine transform, with a pseudorandom sign for each column.
 
-    So every site, whatever its libraries, has the same rows but for the last bit.
+    No library's random number generator or decomposition is involved, so all sites compute the same rows up to the
+    last bit, whichever libraries they have.
     """
     drawn = np.frombuffer(hashlib.shake_256(name.encode()).digest(9 * width), np.uint8)
     signs = np.where(drawn[:width] & 1, 1.0, -1.0)

@@ -1,7 +1,8 @@
-"""The remainder: what the global adapter holds above a client's rank, frozen and coarse.
+"""The remainder: the directions of the global adapter above a client's rank, frozen and coarsely quantized.
 
-A client that computes with its slice and the remainder computes with the whole adapter; it trains the slice alone.
-Numbers take 8/3 bits and a scale for every few hundred: `(code - 2) * scale` with codes from 0 to 5, three a byte.
+With its slice and the remainder, a client runs the full adapter but trains only the slice. A value takes 8/3 bits,
+plus one scale per block of a few hundred values. It decodes as `(code - 2) * scale`, with codes from 0 to 5 packed
+three to a byte.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,28 +22,29 @@ from raflora.common.lora.codec import MAX_MAGNITUDE, name_of_lora_A, name_of_lor
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 
 Codes: TypeAlias = NDArray[np.uint8]
-Remainder: TypeAlias = Mapping[str, Factors]  # by module: effective, of the directions above a rank
+Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
 NO_REMAINDER: Remainder = MappingProxyType({})
 
 _LEVELS = 6
-_ZERO = 2  # the code of nothing: three steps lead to one side, two to the other
+_ZERO = 2  # the code for 0; there are three levels on one side of it and two on the other
 _PER_BYTE = 3
-_BYTES = _LEVELS**_PER_BYTE  # that three codes can make
-_LONGEST_BLOCK = 384  # numbers that share a scale: one outlier coarsens no more than these
+_BYTES = _LEVELS**_PER_BYTE  # the number of byte values that three codes can produce
+_LONGEST_BLOCK = 384  # values that share a scale; an outlier reduces the precision of its own block only
 _SCALE, _SCALE_BYTES = np.dtype(ml_dtypes.bfloat16), 2
-# The farthest number of a block lies so many steps from zero. Beyond the last code, and so cut to it: the others are
-# then less coarse, and of normally distributed numbers a quarter less is lost (7 to 9 % of the energy).
+# The distance of a block's largest magnitude from zero, in steps. It lies beyond the last code and is clipped, which
+# gives the other values finer steps. For normally distributed values this reduces the error by a quarter (7 to 9 % of
+# the energy is lost).
 _STEPS_TO_FARTHEST = 3.75
-_NUMBERS_AT_ONCE = 1 << 15  # roughly, so that they stay in the processor's cache
-# The three codes of every byte, as steps from zero: of a number in the block's first third, its second and its last.
+_NUMBERS_AT_ONCE = 1 << 15  # approximate number of values quantized at a time, so that they stay in the CPU cache
+# Lookup tables from a byte to its three codes, as steps from zero: one table for each third of a block.
 _STEPS = [(np.arange(_BYTES) // _LEVELS**place % _LEVELS - _ZERO).astype(np.float32) for place in range(_PER_BYTE)]
 
 
 @dataclass(frozen=True)
 class _Blocks:
-    """How the numbers of one direction are divided, so that none of the parts is much shorter."""
+    """The division of one direction's values into blocks of nearly equal length."""
 
-    width: int  # numbers
+    width: int  # the number of values in the direction
 
     @property
     def count(self) -> int:
@@ -54,62 +56,62 @@ class _Blocks:
 
     @property
     def numbers(self) -> int:
-        """Of a block; the last one may hold some that are not the direction's."""
+        """The number of values per block. The last block may include padding."""
         return self.codes_bytes * _PER_BYTE
 
     @property
     def size_bytes(self) -> int:
-        """Of a direction."""
+        """The encoded size of one direction."""
         return self.count * (_SCALE_BYTES + self.codes_bytes)
 
 
 @dataclass(frozen=True)
 class RemainderLayout(TensorFile):
-    """Where the directions from `rank` on stand in their file; lora_B by direction, as lora_A."""
+    """The file layout of the directions from `rank` up. lora_B is stored with one row per direction, like lora_A."""
 
     spec: AdapterSpec
-    rank: int  # of the slice that goes with it
+    rank: int  # the rank of the matching slice
     global_rank: int
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
-        """Of the codes and scales, by wire name, in file order."""
+        """The shapes of the packed codes and scales by wire name, in file order."""
         above = self.global_rank - self.rank
         shapes = {name: (above, _Blocks(width).size_bytes) for name, width in _widths(self.spec)}
         return dict(sorted(shapes.items()))
 
     @property
     def dtype_code(self) -> str:
-        """Codes and scales are bytes."""
+        """The safetensors name of the dtype. Codes and scales are stored as bytes."""
         return "U8"
 
     @property
     def number_bytes(self) -> int:
-        """One."""
+        """The size of one stored element in bytes."""
         return 1
 
     @property
     def whats(self) -> str:
-        """For messages."""
-        return f"the remainder of the ranks {self.rank + 1} to {self.global_rank}"
+        """A description of the file's content for error messages."""
+        return f"the remainder of ranks {self.rank + 1} to {self.global_rank}"
 
 
 @dataclass(frozen=True)
 class CoarseAdapter:
-    """A whole effective adapter in coarse numbers, of which any client's remainder is a part."""
+    """A full effective adapter in quantized form. Every client's remainder is a part of it."""
 
     spec: AdapterSpec
-    codes: Mapping[str, Codes]  # by wire name, a row a direction
+    codes: Mapping[str, Codes]  # by wire name, one row per direction
 
     def remainder(self, rank: int) -> list[bytes | memoryview]:
-        """The file that goes with a slice of this rank, in pieces."""
+        """Return the remainder file for a slice of this rank, as a list of its header and tensors."""
         global_rank = len(next(iter(self.codes.values())))
         layout = RemainderLayout(self.spec, rank, global_rank)
         return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in layout.shapes)]
 
 
 def coarsened(adapter: Adapter) -> CoarseAdapter:
-    """The adapter's factors in coarse numbers. What is trained beside them travels whole with every slice."""
+    """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
     codes = {}
     for name, factors in adapter.modules.items():
         codes[name_of_lora_A(name)] = _coarse(factors.lora_A)
@@ -118,9 +120,10 @@ def coarsened(adapter: Adapter) -> CoarseAdapter:
 
 
 def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose: str) -> Remainder:
-    """The effective factors of every module above the client's rank.
+    """Decode a remainder into each module's effective factors above the client's rank.
 
-    Raises AdapterMismatch or WrongSize for another file, NotFinite or OutOfBounds for impossible numbers in it.
+    Raises AdapterMismatch or WrongSize if the file does not match the layout, and NotFinite or OutOfBounds if it
+    contains invalid values.
     """
     view = memoryview(content)
     check_header(bytes(view[: start_bytes(layout)]), view.nbytes, layout, whose)
@@ -146,29 +149,29 @@ def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
 
 
 def _coarse(matrix: Array) -> Codes:
-    """A row of codes and scales for every row of numbers."""
+    """Quantize each row of the matrix to a row of scales and codes."""
     rows, width = matrix.shape
     blocks = _Blocks(width)
-    coarse = np.empty((rows, blocks.count, blocks.size_bytes // blocks.count), np.uint8)
+    quantized = np.empty((rows, blocks.count, blocks.size_bytes // blocks.count), np.uint8)
     step = max(1, _NUMBERS_AT_ONCE // width)
     numbers = np.zeros((min(step, rows), blocks.count * blocks.numbers), np.float32)
     for start in range(0, rows, step):
         part = matrix[start : start + step]
         numbers[: len(part), :width] = part
         numbers[:, width:] = 0.0
-        _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), coarse[start : start + step])
-    return coarse.reshape(rows, -1)
+        _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), quantized[start : start + step])
+    return quantized.reshape(rows, -1)
 
 
-def _pack(blocks: Array, coarse: Codes) -> None:
-    """Writes the scale and the codes of every block; its numbers are used up."""
+def _pack(blocks: Array, quantized: Codes) -> None:
+    """Write the scale and the codes of every block to the output array. Overwrites `blocks`."""
     high, low = blocks.max(axis=2, keepdims=True), blocks.min(axis=2, keepdims=True)
-    # With the sign of the farthest number, which then lies on the side that has the more codes.
+    # The scale takes the sign of the largest magnitude, so that this value falls on the side with more codes.
     scales = (np.where(high >= -low, high, low) / np.float32(_STEPS_TO_FARTHEST)).astype(_SCALE)
-    coarse[:, :, :_SCALE_BYTES] = scales.view(np.uint8)
+    quantized[:, :, :_SCALE_BYTES] = scales.view(np.uint8)
     rounded = scales.astype(np.float32)
     blocks *= np.divide(1, rounded, out=np.zeros_like(rounded), where=np.abs(rounded) > np.finfo(np.float32).tiny)
-    blocks += _ZERO + 0.5  # so that cutting off the fraction rounds
+    blocks += _ZERO + 0.5  # adding 0.5 makes the truncation below round to the nearest code
     np.clip(blocks, 0, _LEVELS - 0.5, out=blocks)
     codes = blocks.astype(np.uint8)
     third = codes.shape[2] // _PER_BYTE
@@ -176,21 +179,21 @@ def _pack(blocks: Array, coarse: Codes) -> None:
     for place in (1, 0):
         packed *= _LEVELS
         packed += codes[:, :, place * third : (place + 1) * third]
-    coarse[:, :, _SCALE_BYTES:] = packed
+    quantized[:, :, _SCALE_BYTES:] = packed
 
 
 def _fine(codes: Codes, width: int, whose: str) -> Array:
-    """The inverse, as near as it gets."""
+    """Dequantize rows of scales and codes."""
     blocks = _Blocks(width)
     parts = codes.reshape(len(codes), blocks.count, -1)
     scales = np.ascontiguousarray(parts[:, :, :_SCALE_BYTES]).view(_SCALE).astype(np.float32)
     if not np.isfinite(scales).all():
-        raise NotFinite(f"{whose} holds a scale that is no finite number")
+        raise NotFinite(f"{whose} holds a scale that is not finite")
     if np.abs(scales).max(initial=0.0) > MAX_MAGNITUDE:
         raise OutOfBounds(f"{whose} holds a scale of {np.abs(scales).max():g}; at most {MAX_MAGNITUDE:g} is accepted")
     packed = parts[:, :, _SCALE_BYTES:]
     if packed.max(initial=0) >= _BYTES:
-        raise AdapterMismatch(f"{whose} holds a byte that stands for no numbers; the file is damaged")
+        raise AdapterMismatch(f"{whose} holds a byte that is not a valid code; the file is damaged")
     numbers = np.concatenate([steps[packed] for steps in _STEPS], axis=2)
     numbers *= scales
     return numbers.reshape(len(codes), -1)[:, :width]

@@ -1,7 +1,7 @@
-"""Safetensors files in canonical form: names, shapes and dtype are known beforehand, and so is the whole header.
+"""Safetensors files in canonical form, whose header is known in advance from the names, shapes and dtype.
 
-A file is accepted only if its header is that very header: no other names, no duplicates, no padding, no second way
-to write the same tensors.
+A file is accepted only if its header matches byte for byte, which rules out extra names, duplicates, padding and
+alternative encodings of the same tensors.
 """
 
 import json
@@ -20,7 +20,7 @@ _QUOTE_CHARS = 200
 
 
 class TensorFile(ABC):
-    """Where every number stands in a file of tensors of one dtype."""
+    """The layout of a safetensors file whose tensors all have the same dtype."""
 
     @cached_property
     @abstractmethod
@@ -30,21 +30,21 @@ class TensorFile(ABC):
     @property
     @abstractmethod
     def dtype_code(self) -> str:
-        """As safetensors calls it."""
+        """The safetensors name of the dtype."""
 
     @property
     @abstractmethod
     def number_bytes(self) -> int:
-        """Of one number."""
+        """The size of one value in bytes."""
 
     @property
     @abstractmethod
     def whats(self) -> str:
-        """What the file holds, for messages."""
+        """A description of the file's content for error messages."""
 
     @cached_property
     def offsets(self) -> Mapping[str, int]:
-        """First byte of every tensor, from the start of the file."""
+        """The offset of each tensor from the start of the file."""
         offset, offsets = len(self.header), {}
         for name, shape in self.shapes.items():
             offsets[name] = offset
@@ -53,7 +53,7 @@ class TensorFile(ABC):
 
     @cached_property
     def header(self) -> bytes:
-        """The first bytes: length, JSON, spaces up to a multiple of eight; as the safetensors library writes them."""
+        """The header as safetensors writes it: a length, then JSON padded with spaces to a multiple of eight bytes."""
         entries, offset = {}, 0
         for name, shape in self.shapes.items():
             end = offset + self._size_of(shape)
@@ -77,12 +77,12 @@ class TensorFile(ABC):
 
 
 def start_bytes(expected: TensorFile) -> int:
-    """How much of a file is read for its header: room for one that differs, to say how; still bounded."""
+    """Return how many bytes to read for a header check. A bounded margin lets a wrong header be diagnosed."""
     return 2 * len(expected.header) + 4096
 
 
 def check_header(start: bytes, size_bytes: int, expected: TensorFile, whose: str) -> None:
-    """Raises AdapterMismatch or WrongSize unless a file that starts so and is so long is the expected one."""
+    """Raise AdapterMismatch or WrongSize unless a file's first bytes and its size match the expected layout."""
     if start[: len(expected.header)] != expected.header:
         raise AdapterMismatch(f"{whose}: {_difference(start, expected)}")
     if size_bytes != expected.size_bytes:
@@ -90,7 +90,7 @@ def check_header(start: bytes, size_bytes: int, expected: TensorFile, whose: str
 
 
 def _difference(start: bytes, expected: TensorFile) -> str:
-    """A sentence on how a header that is not the expected one differs from it."""
+    """Describe how a header differs from the expected one."""
     try:
         return _compared(_parse_header(start), expected)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError, struct.error):
@@ -109,7 +109,7 @@ def _compared(found: Mapping[str, tuple[str, list[int]]], expected: TensorFile) 
 
 
 def _brief(found: object) -> str:
-    # What a peer wrote is quoted, and cut: it may be megabytes, or no text at all.
+    # Quote and truncate the peer's input, which may be megabytes long or not text at all.
     text = repr(found[:3]) if isinstance(found, list) else repr(found)
     return text if len(text) <= _QUOTE_CHARS else f"{text[:_QUOTE_CHARS]}..."
 

@@ -1,11 +1,11 @@
-"""How a client trains in one round: what the coordinator decides, the wire carries and the trainer obeys."""
+"""The hyperparameters of one round of local training, set by the coordinator and applied by the trainer."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
 class TrainingPlan:
-    """Its fields are those of raflora.v1.TrainingPlan."""
+    """The hyperparameters of a round. The fields mirror raflora.v1.TrainingPlan."""
 
     learning_rate: float
     local_steps: int  # 0: use local_epochs
@@ -15,5 +15,5 @@ class TrainingPlan:
     max_grad_norm: float
     warmup_steps: int
     seed: int
-    freezes_lora_A: bool = False  # lora_B alone is trained; lora_A goes back bit for bit
+    freezes_lora_A: bool = False  # only lora_B is trained; lora_A is returned unchanged, bit for bit
     lora_dropout: float = 0.0

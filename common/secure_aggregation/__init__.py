@@ -1,11 +1,13 @@
-"""Masked sums: what lets a coordinator learn the sum of its clients' changes, and of no client its own.
+"""Secure aggregation: the coordinator learns the sum of the clients' changes, but no individual change.
 
-After Bonawitz et al. (CCS 2017): every two clients agree on a pad that one adds and the other subtracts, so that all
-pads cancel in the sum; each client adds a pad of its own besides, whose seeds it divides among all. Of who has arrived
-the members give the coordinator the own pad, of who was lost those of the pairs, and of nobody ever both.
+The protocol follows Bonawitz et al. (CCS 2017). Each pair of clients agrees on a mask that one adds and the other
+subtracts, so that the pairwise masks cancel in the sum. Each client also adds a self mask and secret-shares its seeds
+among all members. The members then let the coordinator remove the self mask of each client whose vector arrived and
+the pairwise masks of each client that dropped out, but never both for the same client.
 
-What is ours: a vector has one segment for each rank partition. Only the clients that own a partition mask and sum its
-segment, and it is opened only if enough organisations have sent it. docs/protocol.md has the whole exchange.
+raFLoRA extends the protocol by giving a vector one segment per rank partition. Only the clients that own a partition
+mask and sum its segment, and a segment is unmasked only if enough organizations have sent it. See
+docs/reference/protocol.md for the full exchange.
 
-All of it is pure functions and values; whoever uses them makes durable what must not be used twice.
+This package contains only pure functions and values. Callers must durably record anything that must not be reused.
 """

@@ -1,7 +1,7 @@
-"""The cryptography of masked sums: keys, what two members agree on, pads, and messages that one member can read.
+"""Cryptographic primitives for secure aggregation: key agreement, mask generation and encrypted messages.
 
-X25519, HKDF-SHA-256, AES-256 in counter mode and ChaCha20-Poly1305, all of the package cryptography. A key serves one
-roster: its digest is in everything that is derived.
+X25519, HKDF-SHA-256, AES-256 in counter mode and ChaCha20-Poly1305 all come from the `cryptography` package. Every
+derivation includes the roster's digest, which binds the derived key to one roster.
 """
 
 import numpy as np
@@ -16,50 +16,50 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Words
 
 KEY_BYTES = 32
-SEAL_BYTES = 16  # that a sealed message is longer
-_NONCE = bytes(12)  # a key seals one message only
-_COUNTER = bytes(16)  # where every stream begins; its key is for nothing else
-_PIECE_WORDS = 1 << 18  # of a pad at one time: stays in the processor's cache
+SEAL_BYTES = 16  # the size of the authentication tag that encryption adds
+_NONCE = bytes(12)  # a fixed nonce is safe because each key encrypts only one message
+_COUNTER = bytes(16)  # the initial counter of every stream; each stream has its own key
+_PIECE_WORDS = 1 << 18  # mask words generated at a time, so that they stay in the CPU cache
 _ZEROS = memoryview(bytes(_PIECE_WORDS * WORD_BYTES))
 
 
 def new_key() -> bytes:
-    """A private key."""
+    """Generate an X25519 private key."""
     return X25519PrivateKey.generate().private_bytes_raw()
 
 
 def public_of(key: bytes) -> bytes:
-    """Its public half."""
+    """Return the public key of a private key."""
     return X25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw()
 
 
 def agreed(key: bytes, other: bytes, purpose: bytes) -> bytes:
-    """What the owner of this key and the owner of that public key both know, and nobody else.
+    """Derive the secret shared by the owners of the private key `key` and the public key `other`.
 
-    Raises InvalidRequest for a public key with which nothing would be secret.
+    Raises InvalidRequest if the public key cannot produce a secure shared secret.
     """
     try:
         shared = X25519PrivateKey.from_private_bytes(key).exchange(X25519PublicKey.from_public_bytes(other))
     except ValueError:
-        raise InvalidRequest("masked sum: a member's key is none that a secret can be agreed on with") from None
+        raise InvalidRequest("secure aggregation: a member's public key is not valid for key agreement") from None
     return HKDF(SHA256(), KEY_BYTES, None, purpose).derive(shared)
 
 
 class Pad:
-    """Uniform words from a seed, another stream for each segment; taken in order."""
+    """A sequential stream of uniform mask words, derived from a seed and a segment index."""
 
     def __init__(self, seed: bytes, segment: int) -> None:
         key = HKDF(SHA256(), KEY_BYTES, None, b"segment %d" % segment).derive(seed)
         self._cipher = Cipher(algorithms.AES256(key), modes.CTR(_COUNTER)).encryptor()
 
     def add_to(self, words: Words) -> None:
-        """Adds the next words of the stream to a contiguous array."""
+        """Add the next words of the stream to a contiguous array, in place."""
         for start in range(0, len(words), _PIECE_WORDS):
             piece = words[start : start + _PIECE_WORDS]
             piece += self._next(len(piece))
 
     def subtract_from(self, words: Words) -> None:
-        """Likewise."""
+        """Subtract the next words of the stream from a contiguous array, in place."""
         for start in range(0, len(words), _PIECE_WORDS):
             piece = words[start : start + _PIECE_WORDS]
             piece -= self._next(len(piece))
@@ -69,13 +69,15 @@ class Pad:
 
 
 def seal(key: bytes, content: bytes, receiver: str) -> bytes:
-    """For one reader; `key` is for this one message."""
+    """Encrypt a message for one receiver. `key` must not be used for any other message."""
     return ChaCha20Poly1305(key).encrypt(_NONCE, content, receiver.encode())
 
 
 def unseal(key: bytes, sealed: bytes, receiver: str, sender: str) -> bytes:
-    """The inverse. Raises InvalidRequest, which names the sender, if it was sealed otherwise."""
+    """Decrypt a message made by `seal`. Raises InvalidRequest, naming the sender, if authentication fails."""
     try:
         return ChaCha20Poly1305(key).decrypt(_NONCE, sealed, receiver.encode())
     except InvalidTag:
-        raise InvalidRequest(f"masked sum: what {sender!r} has sealed for {receiver!r} cannot be opened") from None
+        raise InvalidRequest(
+            f"secure aggregation: cannot decrypt the message from {sender!r} to {receiver!r}"
+        ) from None

@@ -1,6 +1,6 @@
-"""What the members of a masked sum send, as JSON: the coordinator keeps it, and hands each what is for it.
+"""The JSON messages of secure aggregation. The coordinator stores them and relays each part to its recipient.
 
-Every message is checked against the roster by whoever reads it; what does not fit raises InvalidRequest.
+Every reader validates a message against the roster and raises InvalidRequest if it does not match.
 """
 
 import binascii
@@ -31,18 +31,18 @@ _OFFERED = {
 
 @dataclass(frozen=True)
 class Offer:
-    """A member's keys for one attempt; signed where members have certificates."""
+    """A member's public keys for one attempt, signed if members have certificates."""
 
     channel_key: bytes
     mask_key: bytes
     num_examples: int
     scaling: float
-    plan: str  # digest of how it was told to train: all members must have been told the same
+    plan: str  # digest of the member's training plan, which must be the same for all members
     certificate: str = ""  # PEM
     signature: bytes = b""
 
     def to_bytes(self) -> bytes:
-        """As it is sent."""
+        """Serialize the message."""
         return _written(
             {
                 "channel_key": _text(self.channel_key),
@@ -58,54 +58,54 @@ class Offer:
 
 @dataclass(frozen=True)
 class Shares:
-    """A member's secrets, divided: sealed for each member, and by what they will be known again."""
+    """The shares of a member's secrets, encrypted for each member, with digests to verify the recovered seeds."""
 
     sealed: Mapping[str, bytes]  # by receiver
     seed_digests: tuple[bytes, ...]  # SHA-256 of the seed of each of its segments
 
     def to_bytes(self) -> bytes:
-        """As it is sent."""
+        """Serialize the message."""
         sealed = {client_id: _text(content) for client_id, content in sorted(self.sealed.items())}
         return _written({"sealed": sealed, "seed_digests": [_text(digest) for digest in self.seed_digests]})
 
 
 @dataclass(frozen=True)
 class Opening:
-    """What a member hands out of others' secrets: of each either the seeds of its open segments, or its mask key."""
+    """The shares that a member reveals: for each member, either of its unmasked segments' seeds or of its mask key."""
 
     shares: Mapping[str, tuple[bytes, ...]]
 
     def to_bytes(self) -> bytes:
-        """As it is sent."""
+        """Serialize the message."""
         return _written({client_id: [_text(s) for s in shares] for client_id, shares in sorted(self.shares.items())})
 
 
 def read_offer(content: bytes, whose: str) -> Offer:
-    """The keys in these bytes."""
+    """Parse and validate a member's key offer."""
     if len(content) > _MAX_OFFER_BYTES:
         raise InvalidRequest(f"{whose}: keys of {len(content)} bytes; at most {_MAX_OFFER_BYTES} are accepted")
-    told = _read(content, whose, set(_OFFERED))
-    wrong = next((name for name, kind in _OFFERED.items() if type(told[name]) is not kind), None)
-    if wrong or told["num_examples"] < 1 or not 0 < told["scaling"] < inf:
-        raise InvalidRequest(f"{whose}: keys whose {wrong or 'num_examples or scaling'} cannot be meant")
+    payload = _read(content, whose, set(_OFFERED))
+    wrong = next((name for name, kind in _OFFERED.items() if type(payload[name]) is not kind), None)
+    if wrong or payload["num_examples"] < 1 or not 0 < payload["scaling"] < inf:
+        raise InvalidRequest(f"{whose}: the key offer has an invalid {wrong or 'num_examples or scaling'}")
     return Offer(
-        _bytes(told["channel_key"], KEY_BYTES, whose),
-        _bytes(told["mask_key"], KEY_BYTES, whose),
-        told["num_examples"],
-        told["scaling"],
-        told["plan"],
-        told["certificate"],
-        _bytes(told["signature"], None, whose),
+        _bytes(payload["channel_key"], KEY_BYTES, whose),
+        _bytes(payload["mask_key"], KEY_BYTES, whose),
+        payload["num_examples"],
+        payload["scaling"],
+        payload["plan"],
+        payload["certificate"],
+        _bytes(payload["signature"], None, whose),
     )
 
 
 def read_shares(content: bytes, roster: Roster, member: Member) -> Shares:
-    """The shares of one member, for everybody in the roster."""
+    """Parse and validate one member's shares, which must cover every member of the roster."""
     whose, segments = f"client {member.client_id!r}", roster.segments_of(member)
-    told = _read(content, whose, {"sealed", "seed_digests"})
+    payload = _read(content, whose, {"sealed", "seed_digests"})
     length = (1 + segments) * SHARE_BYTES + SEAL_BYTES
-    sealed = _by_member(told["sealed"], set(roster.places), whose)
-    digests = _list(told["seed_digests"], segments, whose)
+    sealed = _by_member(payload["sealed"], set(roster.places), whose)
+    digests = _list(payload["seed_digests"], segments, whose)
     return Shares(
         {client_id: _bytes(text, length, whose) for client_id, text in sealed.items()},
         tuple(_bytes(text, _DIGEST_BYTES, whose) for text in digests),
@@ -115,23 +115,23 @@ def read_shares(content: bytes, roster: Roster, member: Member) -> Shares:
 def read_opening(
     content: bytes, roster: Roster, sharers: Collection[str], arrived: Collection[str], whose: str
 ) -> Opening:
-    """What one member hands out, once it was told who has arrived."""
-    told = _by_member(_read(content, whose, None), set(sharers), whose)
+    """Parse and validate the shares that one member reveals after it learns whose vectors arrived."""
+    payload = _by_member(_read(content, whose, None), set(sharers), whose)
     shares = {}
-    for client_id, texts in told.items():
+    for client_id, texts in payload.items():
         count = len(open_segments(roster, client_id, arrived)) if client_id in arrived else 1
         shares[client_id] = tuple(_bytes(text, SHARE_BYTES, whose) for text in _list(texts, count, whose))
     return Opening(shares)
 
 
 def open_segments(roster: Roster, client_id: str, arrived: Collection[str]) -> tuple[int, ...]:
-    """Which segments of a member whose vector has arrived are opened."""
+    """Return the segments to unmask for a member whose vector has arrived."""
     owned = range(roster.segments_of(roster.member(client_id)))
     return tuple(segment for segment in owned if roster.opens(segment, arrived))
 
 
-def _written(told: Mapping[str, Any]) -> bytes:
-    return json.dumps(told, separators=(",", ":")).encode()
+def _written(payload: Mapping[str, Any]) -> bytes:
+    return json.dumps(payload, separators=(",", ":")).encode()
 
 
 def _text(content: bytes) -> str:
@@ -139,33 +139,33 @@ def _text(content: bytes) -> str:
 
 
 def _read(content: bytes, whose: str, fields: set[str] | None) -> dict[str, Any]:
-    """A JSON object with exactly these fields; None: with any."""
+    """Parse a JSON object that has exactly these fields, or any fields if `fields` is None."""
     try:
-        told = json.loads(content)
+        payload = json.loads(content)
     except (ValueError, RecursionError):
-        told = None
-    if not isinstance(told, dict) or (fields is not None and set(told) != fields):
-        raise InvalidRequest(f"{whose}: no message of a masked sum")
-    return told
+        payload = None
+    if not isinstance(payload, dict) or (fields is not None and set(payload) != fields):
+        raise InvalidRequest(f"{whose}: not a secure aggregation message")
+    return payload
 
 
-def _by_member(told: Any, expected: set[str], whose: str) -> Mapping[str, Any]:
-    if not isinstance(told, dict) or set(told) != expected:
-        raise InvalidRequest(f"{whose}: a message for others than the {len(expected)} members whom it is for")
-    return told
+def _by_member(payload: Any, expected: set[str], whose: str) -> Mapping[str, Any]:
+    if not isinstance(payload, dict) or set(payload) != expected:
+        raise InvalidRequest(f"{whose}: the message does not list exactly the {len(expected)} expected members")
+    return payload
 
 
-def _list(told: Any, length: int, whose: str) -> Sequence[Any]:
-    if not isinstance(told, list) or len(told) != length:
+def _list(payload: Any, length: int, whose: str) -> Sequence[Any]:
+    if not isinstance(payload, list) or len(payload) != length:
         raise InvalidRequest(f"{whose}: {length} entries are expected")
-    return told
+    return payload
 
 
 def _bytes(text: Any, length: int | None, whose: str) -> bytes:
     try:
         content = b64decode(text, validate=True)
     except (binascii.Error, TypeError, ValueError):
-        raise InvalidRequest(f"{whose}: a field that is no base64") from None
+        raise InvalidRequest(f"{whose}: a field is not valid base64") from None
     if length is not None and len(content) != length:
         raise InvalidRequest(f"{whose}: a field of {len(content)} bytes; {length} are expected")
     return content

@@ -1,7 +1,7 @@
-"""Who takes part in one masked sum, and the rules that follow from it: everybody computes them alike.
+"""The participants of one secure aggregation and the rules derived from them, which all parties compute identically.
 
-A **segment** is the part of a vector that belongs to one rank partition, the indices between two neighbouring ranks of
-the members. Its owners are those who train it.
+A segment is the part of a vector that belongs to one rank partition, that is, the indices between two adjacent ranks
+of the members. Its owners are the members that train it.
 """
 
 import json
@@ -11,30 +11,31 @@ from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
 
-MIN_ORGANISATIONS = 3  # in a sum: of two, each would know the other's part
-# That a site trains on in a round, each of other records. An optimizer's first step moves every number by the learning
-# rate, up or down, and a few such steps on the same records hardly less: out of such a sum each site's can be read.
+MIN_ORGANISATIONS = 3  # per sum; with only two, each could derive the other's update
+# The minimum number of distinct batches that a site trains on per round. An optimizer's first step moves every
+# parameter up or down by the learning rate, and a few steps on the same records do almost the same. Each site's update
+# could be recovered from a sum of such updates.
 MIN_BATCHES = 4
-# All members are told of all in one message, which gRPC takes up to 4 MiB, and each answers all in one.
+# The roster reaches each member in one gRPC message of at most 4 MiB, and each member's reply is one message too.
 _ROSTER_BYTES = 4_000_000
-_MEMBER_BYTES = 1500  # name, keys, signature and a certificate of ours
-_SEGMENT_BYTES = 45  # of each segment's secret, once it is divided
-_NAME_BYTES = 200  # and numbers, beside the keys
-_MOST = 2 / 3  # of a sum that one organisation may weigh once others were lost: the rest is all that hides it
+_MEMBER_BYTES = 1500  # name, keys, signature and a certificate issued by raFLoRA
+_SEGMENT_BYTES = 45  # one share of a segment's secret
+_NAME_BYTES = 200  # a member's name and numeric fields, excluding its keys
+_MOST = 2 / 3  # the largest weight of one organization in a sum after dropouts; only the rest hides its update
 
 
 class MaskedStep(StrEnum):
-    """What an open round asks now. Where updates are masked it takes all steps, else it has the first one alone."""
+    """The current step of an open round. Without secure aggregation, a round has only the first step."""
 
-    WORK = "work"  # train, or evaluate; who masks its update answers with keys
-    SHARE = "share"  # divide secrets among those who have trained
+    WORK = "work"  # train or evaluate; with secure aggregation, a client replies with its keys
+    SHARE = "share"  # secret-share among the clients that have trained
     MASK = "mask"  # send the masked changes
-    OPEN = "open"  # hand out what opens their sum
+    OPEN = "open"  # reveal the shares that unmask the sum
 
 
 @dataclass(frozen=True)
 class Attempt:
-    """Which sum; nothing that was made for one is of any use in another."""
+    """The identifier of one aggregation attempt. Keys, shares and masks are valid for a single attempt only."""
 
     manifest_digest: str
     round: int
@@ -43,49 +44,50 @@ class Attempt:
 
 @dataclass(frozen=True)
 class Member:
-    """One client, as everybody is told of it."""
+    """A client's entry in the roster, which all members see."""
 
     client_id: str
     organisation: str
     rank: int
     num_examples: int
-    scaling: float  # before its lora_B lora_A
-    channel_key: bytes  # X25519, public: for what only one other member may read
-    mask_key: bytes  # X25519, public: for the pads that two members share
+    scaling: float  # the factor by which the client multiplies lora_B @ lora_A
+    channel_key: bytes  # public X25519 key for encrypted messages between two members
+    mask_key: bytes  # public X25519 key for pairwise masks
 
 
 def threshold_of(members: int) -> int:
-    """How many of a roster's members must answer to open its sum: more than two thirds.
+    """Return the number of members that must reveal shares to unmask a sum: more than two thirds.
 
-    Each of them answers one list only, so that two lists could be opened only if a third of them break that rule.
+    Each member answers only one list of arrivals. Two different lists can therefore be unmasked only if a third of the
+    members break this rule.
     """
     return 2 * members // 3 + 1
 
 
 def largest_roster(num_ranks: int) -> int:
-    """How many members a sum can have that train at so many different ranks."""
+    """Return the maximum number of members in a sum with `num_ranks` distinct ranks."""
     return _ROSTER_BYTES // (_MEMBER_BYTES + _SEGMENT_BYTES * num_ranks)
 
 
 def room_for_keys(members: int, num_ranks: int) -> int:
-    """The bytes that one member's keys may have, so that all can be told of them."""
+    """Return the maximum size in bytes of one member's keys for which the roster still fits in one message."""
     return _ROSTER_BYTES // members - _SEGMENT_BYTES * num_ranks - _NAME_BYTES
 
 
 @dataclass(frozen=True)
 class Roster:
-    """Who sums what with whom."""
+    """The members and parameters of one aggregation attempt."""
 
     attempt: Attempt
-    members: tuple[Member, ...]  # by client id
-    limit: float  # see words.py
+    members: tuple[Member, ...]  # sorted by client id
+    limit: float  # the clipping limit; see quantization.py
     min_organisations: int = MIN_ORGANISATIONS
 
     @cached_property
     def digest(self) -> bytes:
-        """Of all that is in it."""
-        told = [self.attempt.manifest_digest, self.attempt.round, self.attempt.attempt]
-        told += [self.limit.hex(), self.min_organisations]
+        """The SHA-256 of all fields."""
+        header = [self.attempt.manifest_digest, self.attempt.round, self.attempt.attempt]
+        header += [self.limit.hex(), self.min_organisations]
         members = [
             [
                 m.client_id,
@@ -98,45 +100,46 @@ class Roster:
             ]
             for m in self.members
         ]
-        return sha256(json.dumps([told, members], separators=(",", ":")).encode()).digest()
+        return sha256(json.dumps([header, members], separators=(",", ":")).encode()).digest()
 
     @property
     def scaled_limit(self) -> float:
-        """The largest change of a number of lora_B, which is summed with the clients' scaling."""
+        """The clipping limit for lora_B, which is summed with the clients' scaling folded in."""
         return self.limit * max(member.scaling for member in self.members)
 
     @property
     def threshold(self) -> int:
-        """How many must answer."""
+        """The number of members that must reveal shares to unmask the sum."""
         return threshold_of(len(self.members))
 
     @cached_property
     def places(self) -> Mapping[str, int]:
-        """Every member's number, from 1."""
+        """The 1-based position of each member, by client id."""
         return {member.client_id: place for place, member in enumerate(self.members, 1)}
 
     @cached_property
     def segments(self) -> tuple[tuple[int, int], ...]:
-        """The rank indices of each, from (inclusive) and to (exclusive)."""
+        """The half-open range of rank indices of each segment."""
         bounds = sorted({member.rank for member in self.members})
         return tuple(zip((0, *bounds), bounds, strict=False))
 
     def segments_of(self, member: Member) -> int:
-        """How many segments a member has: the first ones."""
+        """Return the number of segments that a member owns. A member always owns the first ones."""
         return sum(high <= member.rank for _, high in self.segments)
 
     def member(self, client_id: str) -> Member:
-        """One of them. Raises KeyError."""
+        """Return the member with this client id. Raises KeyError if there is none."""
         return self.members[self.places[client_id] - 1]
 
     def owners(self, segment: int) -> tuple[Member, ...]:
-        """Who trains these rank indices."""
+        """Return the members that train this segment's rank indices."""
         return tuple(member for member in self.members if member.rank >= self.segments[segment][1])
 
     def weights(self, segment: int) -> Mapping[str, float]:
-        """Every owner's share of a segment's sum, by examples; together 1.
+        """Return each owner's weight in a segment's sum. Weights are proportional to num_examples and sum to 1.
 
-        An organisation counts for no more than all others together, or the sum would be nearly its own update.
+        An organization's weight is capped at that of all others combined. Otherwise the sum would be close to its
+        own update.
         """
         owners = self.owners(segment)
         totals = _by_organisation({m.client_id: float(m.num_examples) for m in owners}, owners)
@@ -148,7 +151,7 @@ class Roster:
         return {client_id: examples / whole for client_id, examples in capped.items()}
 
     def opens(self, segment: int, arrived: Collection[str]) -> bool:
-        """Whether a segment may be opened that these clients have sent."""
+        """Return whether a segment may be unmasked, given the clients whose vectors arrived."""
         owners = [member for member in self.owners(segment) if member.client_id in arrived]
         weights = self.weights(segment)
         sent = _by_organisation({m.client_id: weights[m.client_id] for m in owners}, owners)

@@ -1,21 +1,21 @@
-"""Shamir's secret sharing of 32-byte secrets: so many shares give the secret, fewer say nothing of it."""
+"""Shamir's secret sharing for 32-byte secrets. A threshold of shares recovers a secret, and fewer reveal nothing."""
 
 import secrets
 from collections.abc import Mapping
 
-PRIME = 2**256 + 297  # the smallest one above every 32-byte secret
+PRIME = 2**256 + 297  # the smallest prime above every 32-byte secret
 SECRET_BYTES = 32
-SHARE_BYTES = 33  # of a number below the prime
+SHARE_BYTES = 33  # enough for any number below the prime
 
 
 def divide(secret: bytes, threshold: int, holders: int) -> list[bytes]:
-    """A share for each of the holders 1, 2, ...; any `threshold` of them give the secret."""
+    """Split a secret into one share for each of the holders 1, 2, ... Any `threshold` shares recover it."""
     coefficients = [int.from_bytes(secret), *(secrets.randbelow(PRIME) for _ in range(threshold - 1))]
     return [_value(coefficients, holder).to_bytes(SHARE_BYTES) for holder in range(1, holders + 1)]
 
 
 def recover(shares: Mapping[int, bytes]) -> bytes:
-    """The secret of these shares, by holder; something else if they are too few or not of one secret."""
+    """Recover a secret from shares keyed by holder. Too few or inconsistent shares yield a wrong value."""
     secret = 0
     for holder, share in shares.items():
         numerator = denominator = 1
@@ -24,7 +24,7 @@ def recover(shares: Mapping[int, bytes]) -> bytes:
                 numerator = numerator * other % PRIME
                 denominator = denominator * (other - holder) % PRIME
         secret += int.from_bytes(share) * numerator * pow(denominator, -1, PRIME)
-    # The prime is above 32 bytes: what does not fit is of no secret, and must not be an error of another kind.
+    # Invalid shares can yield a value above 32 bytes. Reduce it so that it is a wrong secret, not an OverflowError.
     return (secret % PRIME % (1 << 8 * SECRET_BYTES)).to_bytes(SECRET_BYTES)
 
 

@@ -1,6 +1,6 @@
-"""Who stands behind the keys of a masked sum: each member signs its own, with the key of its certificate.
+"""Authentication of secure aggregation keys: each member signs its key offer with its certificate's private key.
 
-Without certificates there is nothing to sign with, and a client is its own organisation.
+Without certificates, offers are unsigned and each client counts as its own organization.
 """
 
 from dataclasses import replace
@@ -12,15 +12,15 @@ from raflora.common.secure_aggregation.roster import Attempt, Member
 
 
 def vouched(offer: Offer, attempt: Attempt, client_id: str, certificate: bytes, key: bytes) -> Offer:
-    """The same keys, signed."""
+    """Return the offer with the member's certificate and signature attached."""
     signature = signed(key, _content(offer, attempt, client_id))
     return replace(offer, certificate=certificate.decode(), signature=signature)
 
 
 def signer_of(offer: Offer, attempt: Attempt, client_id: str, authority: bytes | None = None) -> Certificate | None:
-    """Whose keys these are; None if nobody has signed them.
+    """Verify an offer and return its signer's certificate, or None if the offer is unsigned.
 
-    Raises InvalidRequest for a signature, name or authority that is not right; without one any authority will do.
+    Raises InvalidRequest if the signature, the name or the CA is wrong. If `authority` is None, any CA is accepted.
     """
     if not offer.certificate:
         return None
@@ -30,14 +30,14 @@ def signer_of(offer: Offer, attempt: Attempt, client_id: str, authority: bytes |
             check_issued(certificate, authority)
         signer = check_signed(certificate, offer.signature, _content(offer, attempt, client_id))
     except NotAuthenticated as error:
-        raise InvalidRequest(f"masked sum: the keys of {client_id!r}: {error}") from None
+        raise InvalidRequest(f"secure aggregation: the keys of {client_id!r}: {error}") from None
     if signer.subject.name != client_id:
-        raise InvalidRequest(f"masked sum: the keys of {client_id!r} are signed by {signer.subject}")
+        raise InvalidRequest(f"secure aggregation: the keys of {client_id!r} are signed by {signer.subject}")
     return signer
 
 
 def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | None) -> Member:
-    """The client behind an offer."""
+    """Build a client's roster entry from its offer."""
     organisation = client_id if signer is None else signer.subject.organisation
     return Member(client_id, organisation, rank, offer.num_examples, offer.scaling, offer.channel_key, offer.mask_key)
 

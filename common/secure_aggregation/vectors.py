@@ -1,8 +1,8 @@
-"""How a client's changes lie in its vector: segment after segment, and within one the adapter's tensors in their order.
+"""The layout of a client's vector: consecutive segments, each with the adapter's tensors in order.
 
-A segment holds the rows of lora_A and the columns of lora_B of its rank indices. The first one has the tensors that are
-trained whole too, and ends with the meters. So the length follows from layers and rank alone, and a segment lies at the
-same place in every vector.
+A segment holds the rows of lora_A and the columns of lora_B for its rank indices. The first segment also holds the
+fully trained tensors and ends with the metrics. A vector's length thus depends only on the layers and the rank, and a
+segment has the same offset in every vector.
 """
 
 from collections.abc import Iterator
@@ -13,43 +13,43 @@ from raflora.common.lora.adapter import AdapterSpec, numbers_of
 from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
 from raflora.common.secure_aggregation.quantization import WORD_BYTES
 
-# Numbers that everybody sends besides, with the largest that each can be: the share of changes that were cut to the
-# limit (1 from who clipped its update), the training loss, and 1 from who tells it.
+# The upper bounds of the metrics that every client appends: the fraction of changes clipped to the limit (1 if the
+# client clipped its update), the training loss, and a flag that is 1 if the client reports its loss.
 METERS = (1.0, 16.0, 1.0)
 
 
 @dataclass(frozen=True)
 class Piece:
-    """A part of a tensor of the adapter, row by row."""
+    """A submatrix of an adapter tensor, stored in row-major order."""
 
-    name: str  # as codec.py calls it
+    name: str  # the wire name, as in common/lora/codec.py
     rows: tuple[int, int]
     columns: tuple[int, int]
-    is_scaled: bool = False  # a client's scaling stands before it
+    is_scaled: bool = False  # whether the client's scaling is folded in
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Rows and columns."""
+        """The numbers of rows and columns."""
         return self.rows[1] - self.rows[0], self.columns[1] - self.columns[0]
 
     @property
     def count(self) -> int:
-        """Its numbers."""
+        """The number of values."""
         return self.shape[0] * self.shape[1]
 
 
 def vector_bytes(spec: AdapterSpec, rank: int) -> int:
-    """The length of a vector of this rank."""
+    """Return the size in bytes of a vector of this rank."""
     return WORD_BYTES * (len(METERS) + numbers_of(spec, rank))
 
 
 def segment_words(spec: AdapterSpec, segment: tuple[int, int]) -> int:
-    """How many words a segment has."""
+    """Return the number of words in a segment."""
     return (len(METERS) if segment[0] == 0 else 0) + sum(piece.count for piece in pieces_of(spec, segment))
 
 
 def pieces_of(spec: AdapterSpec, segment: tuple[int, int]) -> Iterator[Piece]:
-    """What a segment consists of, but for the meters."""
+    """Yield the pieces of a segment, excluding the metrics."""
     low, high = segment
     for tensor in spec.tensors if low == 0 else ():
         yield Piece(tensor.name, (0, 1), (0, prod(tensor.shape)))

@@ -1,7 +1,10 @@
-"""What survives a crash: files and names that are durable, and disks that fail by name.
+"""Crash-safe file writes and renames, early write-back, and typed errors for disk failures.
 
-A full disk or too many open files is TooBusy, and what was asked for may be tried again; any other failure of the disk
-is StorageFailed, and the end.
+A full disk or too many open files raises TooBusy, and the operation may be retried. Any other disk failure raises
+StorageFailed, which is fatal.
+
+Early write-back (`begin_sync`) lets the kernel start writing, so that the later fsync has little left to do. It
+guarantees nothing: data is durable only after an fsync. On platforms without `sync_file_range` it has no effect.
 """
 
 import ctypes
@@ -19,13 +22,14 @@ from pathlib import Path
 from raflora.common.errors import StorageFailed, TooBusy
 from raflora.common.system.failpoints import reach
 
-DIGEST = re.compile(r"[0-9a-f]{64}")  # SHA-256; what is stored by content has it for a name
+DIGEST = re.compile(r"[0-9a-f]{64}")  # hex SHA-256, the name of a content-addressed file
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _CROWDED = frozenset({errno.EMFILE, errno.ENFILE})
 _BROKEN = frozenset({errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE})
-_lost: set[Path] = set()  # what an fsync of this process failed for
-_WRITE = 2  # SYNC_FILE_RANGE_WRITE of Linux's <fcntl.h>: begins with the pages that wait, and waits for none of them
-# What a kernel, a sandbox or a file system says that does not have it.
+_lost: set[Path] = set()  # paths for which an fsync has failed in this process
+
+_WRITE = 2  # SYNC_FILE_RANGE_WRITE in Linux's <fcntl.h>: start writing dirty pages without waiting for them
+# The errors of a kernel, sandbox or file system that does not support sync_file_range.
 _UNKNOWN = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.ESPIPE, errno.EPERM})
 _library = ctypes.CDLL(None, use_errno=True) if sys.platform.startswith("linux") else None
 _sync_file_range = getattr(_library, "sync_file_range", None)
@@ -34,7 +38,7 @@ if _sync_file_range is not None:
 
 
 def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
-    """Writes a whole file so that after a crash it is there whole or not at all; the umask takes from `mode`."""
+    """Write a file atomically: after a crash it is either complete or absent. The umask applies to `mode`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     # Two threads or processes may write the same content-addressed file at once.
     part = path.with_name(f"{path.name}.{os.getpid()}-{threading.get_ident()}.part")
@@ -53,9 +57,9 @@ def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
 
 
 def sweep_parts(folder: Path, of: str = "*") -> None:
-    """Removes what writers that died in `write_durably` left in this folder, of all files or of this one.
+    """Remove the partial files that crashed `write_durably` calls left in a folder, for all files or just `of`.
 
-    Only while nobody writes there.
+    Call this only while no process writes to the folder.
     """
     for part in folder.glob("*.part" if of == "*" else f"{escape(of)}.*-*.part"):
         part.unlink(missing_ok=True)
@@ -63,7 +67,7 @@ def sweep_parts(folder: Path, of: str = "*") -> None:
 
 
 def rename_durably(source: Path, target: Path) -> None:
-    """Gives a durable file its name. Raises StorageFailed, TooBusy."""
+    """Rename an already synced file and make the rename durable. Raises StorageFailed or TooBusy."""
     with named_failures(target):
         reach("file.renaming")
         os.replace(source, target)
@@ -72,32 +76,33 @@ def rename_durably(source: Path, target: Path) -> None:
 
 
 class _FolderSyncs:
-    """Syncs of folders that share a lock: one at a time, and one for all who have asked before it began.
+    """Serializes and batches the fsyncs of the folders that share one lock.
 
-    One at a time, because the kernel tells of a failure once, and whoever is second would be told that all is well.
+    One fsync serves all callers that asked before it started. Fsyncs run one at a time because the kernel reports a
+    failure only once, so a concurrent second fsync would appear to succeed.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._begun = 0
-        self._done: dict[Path, int] = {}  # by folder, the last one that began and succeeded
+        self._done: dict[Path, int] = {}  # by folder, the sequence number of the last successful fsync
 
     def sync(self, descriptor: int, folder: Path) -> None:
-        """As sync_folder."""
-        asked_after = self._begun  # that one may have begun before the caller's change
+        """Sync an open folder, unless an fsync that started after this call has already succeeded."""
+        asked_after = self._begun  # this fsync may have started before the caller's change
         with self._lock:
             if self._done.get(folder, 0) > asked_after:
                 return
             self._begun += 1
             sync(descriptor, folder)
-            self._done = {folder: self._begun}  # whoever waits for another folder syncs it
+            self._done = {folder: self._begun}  # callers waiting for another folder sync it themselves
 
 
 _FOLDERS = tuple(_FolderSyncs() for _ in range(64))
 
 
 def sync_folder(folder: Path) -> None:
-    """Makes renames and deletions inside a folder durable. Raises StorageFailed, TooBusy."""
+    """Make renames and deletions inside a folder durable. Raises StorageFailed or TooBusy."""
     with named_failures(folder):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -110,9 +115,9 @@ def sync_folder(folder: Path) -> None:
 
 
 def sync(descriptor: int, path: Path) -> None:
-    """Makes the bytes of an open file, or the names in an open folder, durable. Raises StorageFailed, TooBusy.
+    """Make an open file's content or an open folder's entries durable. Raises StorageFailed or TooBusy.
 
-    What failed once is not asked again, by no thread of this process: the answer would mean nothing.
+    After a StorageFailed, no thread of this process syncs the path again, because a success would be meaningless.
     """
     with _kept(path):
         reach("bytes.syncing")
@@ -121,16 +126,26 @@ def sync(descriptor: int, path: Path) -> None:
 
 
 def begin_sync(descriptor: int, path: Path, offset: int, size_bytes: int) -> None:
-    """Lets the disk begin with these bytes, so that the `sync` after it waits for less; fails as that does."""
+    """Start write-back of a byte range so that the following `sync` waits less. Raises the same errors as `sync`."""
     with _kept(path):
         reach("bytes.leaving")
         begin_writing(descriptor, offset, size_bytes)
 
 
+def begin_writing(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Start writing a byte range of an open file to disk. Raises OSError if the disk rejects the write."""
+    if _sync_file_range is None or not size_bytes:  # a length of 0 would mean "to the end of the file"
+        return
+    if _sync_file_range(descriptor, offset, size_bytes, _WRITE) != 0:
+        number = ctypes.get_errno()
+        if number not in _UNKNOWN:
+            raise OSError(number, os.strerror(number))
+
+
 @contextmanager
 def _kept(path: Path) -> Iterator[None]:
     if path in _lost:
-        raise StorageFailed(f"{path}: the disk did not keep what it was given before")
+        raise StorageFailed(f"{path}: the disk failed to persist an earlier write")
     try:
         yield
     except OSError as error:
@@ -142,9 +157,9 @@ def _kept(path: Path) -> Iterator[None]:
 
 @contextmanager
 def named_failures(path: Path) -> Iterator[None]:
-    """Gives a disk that is full, broken or gone, or too many open files, a name: TooBusy or StorageFailed.
+    """Translate a full, broken or missing disk, or too many open files, into TooBusy or StorageFailed.
 
-    Other errors stay what they are.
+    Other errors propagate unchanged.
     """
     try:
         yield
@@ -155,12 +170,12 @@ def named_failures(path: Path) -> Iterator[None]:
 
 
 def is_disk_full(error: BaseException) -> bool:
-    """Whether the error says that there is no room left on the disk, or none for this user."""
+    """Return whether the error means that the disk is full or the user's disk quota is exceeded."""
     return isinstance(error, OSError) and error.errno in _FULL
 
 
 def shortage_of(error: BaseException) -> str:
-    """What there is too little of, if that is all that is wrong and it may pass; else empty."""
+    """Describe the temporary resource shortage behind an error, or return "" if it has another cause."""
     if is_disk_full(error):
         return "the disk is full"
     return "too many files are open" if isinstance(error, OSError) and error.errno in _CROWDED else ""
@@ -170,14 +185,4 @@ def _named(error: OSError, path: Path) -> TooBusy | StorageFailed:
     if shortage := shortage_of(error):
         name = path.name[:12] if DIGEST.match(path.name) else path.name
         return TooBusy(f"{name}: {shortage}; try again later")
-    return StorageFailed(f"{path}: the disk did not keep what it was given: {error.strerror or error}")
-
-
-def begin_writing(descriptor: int, offset: int, size_bytes: int) -> None:
-    """Begins to write these bytes of an open file to its disk. Raises OSError if the disk does not take them."""
-    if _sync_file_range is None or not size_bytes:  # a length of nothing would mean all that follows
-        return
-    if _sync_file_range(descriptor, offset, size_bytes, _WRITE) != 0:
-        number = ctypes.get_errno()
-        if number not in _UNKNOWN:
-            raise OSError(number, os.strerror(number))
+    return StorageFailed(f"{path}: the disk failed to persist a write: {error.strerror or error}")

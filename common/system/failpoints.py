@@ -1,14 +1,14 @@
-"""Named steps at which a test may make this process die or fail: every write, fsync, rename and commit, every answer.
+"""Failpoints: named steps at which a test can kill this process or inject an error.
 
-In a process that nobody armed a step costs one comparison. Nothing here knows what the steps mean;
-tests/faults/steps.py lists them. A plan says what happens where, several things with commas between them:
+Every write, fsync, rename, commit and response is a step; tests/faults/steps.py lists them. This module does not know
+what the steps mean. When no plan is armed, a step costs one comparison. A plan is a comma-separated list of actions:
 
-    kill@137                            kill -9 at the 137th step of this process, whichever it is
-    kill@file.renamed:2                 at the second time that it comes to this step
-    stop@journal.committing:9           sleeps at the ninth, until a SIGCONT
-    fail@bytes.syncing=EIO              this step raises OSError(EIO), once
-    fail@file.writing:3+=ENOSPC         from the third time on, always
-    trace=FILE                          appends a line for each step: its number, its name
+    kill@137                            kill -9 at the 137th step of this process, whichever step that is
+    kill@file.renamed:2                 kill -9 the second time that this step is reached
+    stop@journal.committing:9           suspend the ninth time, until a SIGCONT
+    fail@bytes.syncing=EIO              raise OSError(EIO) at this step, once
+    fail@file.writing:3+=ENOSPC         raise OSError(ENOSPC) the third time and every time after that
+    trace=FILE                          append each step's number and name to FILE
 """
 
 import atexit
@@ -34,29 +34,29 @@ _POINT = re.compile(
 
 
 def reach(step: str) -> None:
-    """Says that the process has come to this step ("file.renamed"). Raises whatever the watch raises."""
+    """Report that the process has reached a step, such as "file.renamed". Exceptions from the hook propagate."""
     if _watch is not None:
         _watch(step)
 
 
 def arm(watch: Watch | None) -> None:
-    """From now on `watch` is told every step of this process; None: nobody is."""
-    global _watch  # noqa: PLW0603 - one process, one watch, set before it works
+    """Install a hook that is called at every step of this process, or remove the hook with None."""
+    global _watch  # noqa: PLW0603 - one hook per process, set before any work starts
     _watch = watch
 
 
 @dataclass(frozen=True)
 class Point:
-    """Where something happens, and what."""
+    """A single failpoint: when it triggers and what it does."""
 
-    hit: int  # the how-manieth time that the step is reached, from 1
+    hit: int  # the occurrence of the step that triggers it, counted from 1
     step: str = ""  # empty: all steps are counted together
-    onwards: bool = False  # not once but from then on
-    error: int = 0  # an errno; 0: a signal
+    onwards: bool = False  # whether it also triggers at every later occurrence
+    error: int = 0  # the errno to raise; 0: send the signal instead
     signal: int = signal.SIGKILL
 
     def is_met(self, step: str, number: int, hit: int) -> bool:
-        """Whether it happens now: at this step, the process's `number`th, this one for the `hit`th time."""
+        """Return whether it triggers at the `hit`th occurrence of `step`, which is the process's `number`th step."""
         if self.step and step != self.step:
             return False
         count = hit if self.step else number
@@ -65,14 +65,14 @@ class Point:
 
 @dataclass(frozen=True)
 class Plan:
-    """What happens to a process, and where it writes its steps down."""
+    """The failpoints of a process and its trace file."""
 
     points: tuple[Point, ...] = ()
-    trace: str = ""  # a file; empty: nowhere
+    trace: str = ""  # a file path; empty: no trace
 
 
 def parse_plan(text: str) -> Plan:
-    """The plan that a text spells. Raises ConfigError."""
+    """Parse a plan. Raises ConfigError if it is malformed."""
     points: list[Point] = []
     trace = ""
     for part in text.split(","):
@@ -84,13 +84,13 @@ def parse_plan(text: str) -> Plan:
 
 
 def arm_as_planned(text: str) -> None:
-    """Carries a plan out in this process from now on; an empty one arms nothing. Raises ConfigError.
+    """Arm a plan in this process, or do nothing if `text` is empty. Raises ConfigError if the plan is malformed.
 
-    At its end the process names the steps of the plan that it never came to: a mistyped one looks like a passed test.
+    On exit, the process lists the planned steps that it never reached. A typo would otherwise look like a passed test.
     """
     if text:
         executor = _Executor(parse_plan(text))
-        atexit.register(executor.tell_what_was_not_met)
+        atexit.register(executor.report_unreached)
         arm(executor)
 
 
@@ -113,7 +113,7 @@ _ERRORS = {name: number for number, name in errno.errorcode.items()}
 
 
 class _Executor:
-    """Counts the steps of all threads and does what the plan says."""
+    """Counts the steps of all threads and triggers the plan's failpoints."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
@@ -137,7 +137,7 @@ class _Executor:
         if error := next((point.error for point in met if point.error), 0):
             raise OSError(error, f"{os.strerror(error)} (as planned, at {step})")
 
-    def tell_what_was_not_met(self) -> None:
+    def report_unreached(self) -> None:
         never = sorted({point.step for point in self._plan.points if point.step and not self._hits[point.step]})
         if never:
-            sys.stderr.write(f"failpoints: this process never came to {', '.join(never)}\n")
+            sys.stderr.write(f"failpoints: this process never reached {', '.join(never)}\n")

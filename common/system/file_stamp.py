@@ -1,4 +1,4 @@
-"""Whether a file is another one than before: what a look at it says, without reading it."""
+"""Detection of file changes from metadata, without reading the file."""
 
 from pathlib import Path
 
@@ -7,10 +7,10 @@ NO_FILE: Mark = (0, 0, 0)
 
 
 def mark_of(path: Path | None) -> Mark:
-    """Of a file that was written anew, another; of one that cannot be looked at, NO_FILE."""
+    """Return a stamp that changes when the file is rewritten, or NO_FILE if `stat` fails."""
     try:
         found = path.stat() if path else None
     except OSError:
         return NO_FILE
-    # A file that took another's place has another inode at least.
+    # A file that replaces another one differs at least in its inode.
     return (found.st_mtime_ns, found.st_size, found.st_ino) if found else NO_FILE

@@ -1,10 +1,10 @@
-"""Stands for a process that a nursery forks: has its parent, number and pipes, and lives exactly as long.
+"""The fork server's client: a proxy process that stands in for a forked child and lives exactly as long.
 
     python -I -S common/system/fork_client.py SOCKET COMMAND...
 
-Signals go on to the child, its exit status comes back, and the death of either is the death of the other. Where no
-nursery at SOCKET takes the order, this process becomes COMMAND. It is here in a few hundredths of a second, for it
-imports only the standard library, and little of that.
+The caller sees the proxy's process id and pipes. The proxy forwards signals to the child and exits with the child's
+status. If either process dies, so does the other. If no fork server at SOCKET accepts the request, the proxy execs
+COMMAND. It imports only a few standard library modules, so it starts in a few hundredths of a second.
 """
 
 import json
@@ -15,63 +15,66 @@ import socket
 import sys
 from contextlib import suppress
 
-READY = b"!"  # said by the nursery, when all is imported: the order may come
-BORN = b"+"  # and then: the child is there
-LENGTH_BYTES = 4  # of the order's length, with which the three pipes travel
-STATUS_BYTES = 2  # of the exit status, which is negative for a signal
+READY = b"!"  # sent by the fork server when its imports are done and it accepts the request
+BORN = b"+"  # sent by the fork server once the child exists
+LENGTH_BYTES = 4  # size of the request's length prefix, which is sent together with the three pipes
+STATUS_BYTES = 2  # size of the exit status, which is negative for a signal
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def main() -> None:
-    """Becomes the command, in one way or the other."""
-    nursery, *command = sys.argv[1:]
-    line = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    if not _is_born(line, nursery, command):
+    """Run the command through the fork server, or exec it if that fails."""
+    socket_path, *command = sys.argv[1:]
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    if not _is_born(connection, socket_path, command):
         os.execv(command[0], command)  # noqa: S606 # our own command line
     for kind in _PASSED_ON:
-        signal.signal(kind, lambda number, _: _tell(line, number))
+        signal.signal(kind, lambda number, _: _tell(connection, number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
     for pipe in (0, 1, 2):
-        os.close(pipe)  # they are the child's; whoever reads them shall notice its end
-    _end_as(_status_from(line))
+        os.close(pipe)  # the pipes now belong to the child, and their readers must see EOF when it exits
+    _end_as(_status_from(connection))
 
 
-def _is_born(line: socket.socket, nursery: str, command: list[str]) -> bool:
-    """Whether a nursery forked the child. Waits for its imports; a signal that comes after them is the child's."""
+def _is_born(connection: socket.socket, socket_path: str, command: list[str]) -> bool:
+    """Request a child and return whether it was forked.
+
+    Waits for the fork server to finish its imports. Signals that arrive after that are meant for the child.
+    """
     try:
-        order = {"command": command, "directory": os.getcwd(), "environment": dict(os.environ)}
-        content = json.dumps(order).encode()
-        line.connect(nursery)
-        if line.recv(1) != READY:
+        request = {"command": command, "directory": os.getcwd(), "environment": dict(os.environ)}
+        content = json.dumps(request).encode()
+        connection.connect(socket_path)
+        if connection.recv(1) != READY:
             return False
         signal.pthread_sigmask(signal.SIG_BLOCK, _PASSED_ON)
-        socket.send_fds(line, [len(content).to_bytes(LENGTH_BYTES, "big")], (0, 1, 2))
-        line.sendall(content)
-        if line.recv(1) == BORN:
+        socket.send_fds(connection, [len(content).to_bytes(LENGTH_BYTES, "big")], (0, 1, 2))
+        connection.sendall(content)
+        if connection.recv(1) == BORN:
             return True
-    except OSError:  # it has ended, or never was, or this folder is gone
+    except OSError:  # the fork server has exited or never existed, or the working directory was deleted
         pass
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
     return False
 
 
-def _tell(line: socket.socket, number: int) -> None:
-    with suppress(OSError):  # the child has just ended
-        line.send(bytes([number]))
+def _tell(connection: socket.socket, number: int) -> None:
+    with suppress(OSError):  # the child has just exited
+        connection.send(bytes([number]))
 
 
-def _status_from(line: socket.socket) -> int:
-    """How the child ended. A nursery that ends kills its children."""
+def _status_from(connection: socket.socket) -> int:
+    """Wait for the child's exit status. A lost connection means SIGKILL: an exiting server kills its children."""
     try:
-        said = line.recv(STATUS_BYTES)
+        reply = connection.recv(STATUS_BYTES)
     except OSError:
-        said = b""
-    return int.from_bytes(said, "big", signed=True) if said else -signal.SIGKILL
+        reply = b""
+    return int.from_bytes(reply, "big", signed=True) if reply else -signal.SIGKILL
 
 
 def _end_as(status: int) -> None:
     if status < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the child has left its own
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the child has already written any core dump
         if -status != signal.SIGKILL:
             signal.signal(-status, signal.SIG_DFL)
         os.kill(os.getpid(), -status)

@@ -1,8 +1,9 @@
-"""A nursery: a loaded process that forks others, so that what takes seconds to import is imported once for all of them.
+"""A fork server: a process that performs slow imports once and then forks children on request.
 
-`serve` is called when everything is imported. It serves for ever, and returns in every child. Whoever wants a child runs
-common/system/fork_client.py, whose arguments, pipes, folder and environment the child has; where no nursery answers, that
-starts the process as usual. For one user on one machine: the socket lies in a folder that nobody else can enter.
+Call `serve` after all imports. It runs forever in the server and returns in each child. To get a child, run
+common/system/fork_client.py. The child inherits that client's arguments, pipes, working directory and environment. If
+no fork server responds, the client starts the process normally. The server is meant for one user on one machine: its
+socket is in a folder that no other user can access.
 """
 
 import ctypes
@@ -25,30 +26,30 @@ from raflora.common.system.fork_client import BORN, LENGTH_BYTES, READY, STATUS_
 from raflora.common.system.memory import leave_imports_alone
 from raflora.common.system.processes import signal_all
 
-ORDER_SECONDS = 60.0  # for somebody who was told to speak; only a stopped process needs long
+ORDER_SECONDS = 60.0  # timeout for a client to send its request after READY; only a suspended process takes long
 _PR_SET_PDEATHSIG = 1
 _TO_END = (signal.SIGTERM,)
-_LIFELINE = 0  # standard input ends with whoever started the nursery
+_LIFELINE = 0  # standard input reaches EOF when the process that started the fork server exits
 
 
 def through(nursery: Path | None, command: Sequence[str]) -> tuple[str, ...]:
-    """The command that does the same in a child of the nursery; the same command if there is none."""
+    """Wrap a command so that it runs in a child of the fork server, or return it unchanged if there is no server."""
     if nursery is None:
         return tuple(command)
-    # Without site-packages the interpreter is there in a hundredth of a second.
+    # Without site-packages, the interpreter starts in a hundredth of a second.
     return (sys.executable, "-I", "-S", fork_client.__file__, str(nursery), *command)
 
 
 def serve(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
-    """Forks a child for everybody who asks; returns in each of them, with `sys.argv` as `python -m` would have it.
+    """Fork a child for each request, and return in each child with `sys.argv` set as `python -m` would set it.
 
-    `imported_with` is what `read_at_import` gave before the imports; whose environment differs in it gets no child. The
-    nursery itself never comes back: it ends, and all its children with it, when its standard input does.
+    `imported_with` is the result of `read_at_import` before the imports. A client whose environment differs in these
+    variables gets no child. The server itself never returns: it exits with all its children when standard input closes.
     """
-    leave_imports_alone()  # or the children's collectors would copy what they have in common
+    leave_imports_alone()  # otherwise garbage collection in the children would copy the shared pages
     if not _is_fit_to_fork():
-        sys.exit("a library has started threads while it was imported, which a fork would cut off")
-    signal.pthread_sigmask(signal.SIG_BLOCK, _TO_END)  # until now it ends the nursery; from now on the input's end does
+        sys.exit("a library started threads on import, and they would not survive a fork")
+    signal.pthread_sigmask(signal.SIG_BLOCK, _TO_END)  # from here on, EOF on standard input stops the server
     _Nursery(listener, imported_with).serve()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _TO_END)
 
@@ -57,7 +58,7 @@ def serve(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
 class _Child:
     pid: int
     ended: int  # a pidfd
-    line: socket.socket  # to the process that it stands for
+    connection: socket.socket  # the connection to the child's proxy process
 
 
 class _Nursery:
@@ -73,99 +74,99 @@ class _Nursery:
         while True:
             for key, _ in self._selector.select():
                 if key.fileobj is self._listener:
-                    if self._has_forked():
+                    if self._handle_request():
                         return
                 elif key.fd == _LIFELINE:
                     if not os.read(_LIFELINE, 1):
-                        self._end()
+                        self._shut_down()
                 elif key.data in self._children:
                     child = self._children[key.data]
                     if key.fd == child.ended:
-                        self._bury(child)
+                        self._reap(child)
                     else:
-                        self._pass_on(child)
+                        self._forward_signal(child)
 
-    def _has_forked(self) -> bool:
-        """Takes an order; whether this is the child."""
-        line, _ = self._listener.accept()
-        line.settimeout(ORDER_SECONDS)
+    def _handle_request(self) -> bool:
+        """Handle one request, and return True in the child and False in the server."""
+        connection, _ = self._listener.accept()
+        connection.settimeout(ORDER_SECONDS)
         pipes: list[int] = []
         try:
-            line.sendall(READY)
-            length, pipes, _, _ = socket.recv_fds(line, LENGTH_BYTES, 3)
-            order = json.loads(_exactly(line, int.from_bytes(length, "big")))
-            theirs, ours = read_at_import(order["environment"]), self._imported_with
+            connection.sendall(READY)
+            length, pipes, _, _ = socket.recv_fds(connection, LENGTH_BYTES, 3)
+            request = json.loads(_exactly(connection, int.from_bytes(length, "big")))
+            theirs, ours = read_at_import(request["environment"]), self._imported_with
             if theirs == ours:
-                return self._fork(line, order, pipes)
+                return self._fork(connection, request, pipes)
             others = sorted(name for name in {*theirs, *ours} if theirs.get(name) != ours.get(name))
-            print("not forked, libraries were loaded with another", *others, file=sys.stderr, flush=True)
+            print("not forked: libraries were loaded with a different", *others, file=sys.stderr, flush=True)
         except (OSError, ValueError):
-            pass  # it is gone, perhaps within its order
+            pass  # the client has exited, possibly in the middle of its request
         finally:
             for pipe in pipes:
                 os.close(pipe)
-        line.close()
+        connection.close()
         return False
 
-    def _fork(self, line: socket.socket, order: dict[str, Any], pipes: Sequence[int]) -> bool:
+    def _fork(self, connection: socket.socket, request: dict[str, Any], pipes: Sequence[int]) -> bool:
         parent = os.getpid()
         pid = os.fork()
         if pid == 0:
             try:
-                self._forget()
-                line.close()
-                _begin(order, pipes, parent)
+                self._close_inherited()
+                connection.close()
+                _begin(request, pipes, parent)
             except BaseException:
                 traceback.print_exc()
-                os._exit(1)  # or there would be two nurseries
+                os._exit(1)  # otherwise the child would continue as a second fork server
             return True
-        child = self._children[pid] = _Child(pid, os.pidfd_open(pid), line)
+        child = self._children[pid] = _Child(pid, os.pidfd_open(pid), connection)
         self._selector.register(child.ended, selectors.EVENT_READ, pid)
-        self._selector.register(line, selectors.EVENT_READ, pid)
-        with suppress(OSError):  # its end is noticed as that of any other
-            line.sendall(BORN)
+        self._selector.register(connection, selectors.EVENT_READ, pid)
+        with suppress(OSError):  # the selector detects a dead client later
+            connection.sendall(BORN)
         return False
 
-    def _pass_on(self, child: _Child) -> None:
-        """A signal that the other process got; its end ends the child."""
+    def _forward_signal(self, child: _Child) -> None:
+        """Forward a signal from the proxy process to the child, or kill the child if the proxy has exited."""
         try:
-            kinds = child.line.recv(1)
+            kinds = child.connection.recv(1)
         except OSError:
             kinds = b""
         if not kinds:
-            self._selector.unregister(child.line)
+            self._selector.unregister(child.connection)
         _signal(child, signal.Signals(kinds[0]) if kinds else signal.SIGKILL)
 
-    def _bury(self, child: _Child) -> None:
-        # What it left behind ends too, as after the kill that follows a trainer's death; before its number is free.
+    def _reap(self, child: _Child) -> None:
+        # Kill the child's descendants too, as after a trainer's death. This must happen before waitpid frees its pid.
         signal_all(child.pid)
         _, status = os.waitpid(child.pid, 0)
         del self._children[child.pid]
         self._selector.unregister(child.ended)
         os.close(child.ended)
         with suppress(KeyError):
-            self._selector.unregister(child.line)
+            self._selector.unregister(child.connection)
         with suppress(OSError):
-            child.line.sendall(os.waitstatus_to_exitcode(status).to_bytes(STATUS_BYTES, "big", signed=True))
-        child.line.close()
+            child.connection.sendall(os.waitstatus_to_exitcode(status).to_bytes(STATUS_BYTES, "big", signed=True))
+        child.connection.close()
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         for child in tuple(self._children.values()):
             _signal(child, signal.SIGKILL)
-            self._bury(child)
+            self._reap(child)
         sys.exit()
 
-    def _forget(self) -> None:
-        """In a child: what only the nursery needs."""
+    def _close_inherited(self) -> None:
+        """Close the server's own descriptors in a new child."""
         self._selector.close()
         self._listener.close()
         for child in self._children.values():
             os.close(child.ended)
-            child.line.close()
+            child.connection.close()
 
 
-def _begin(order: dict[str, Any], pipes: Sequence[int], parent: int) -> None:
-    """Makes the child what the order says. The order comes from common/system/fork_client.py."""
+def _begin(request: dict[str, Any], pipes: Sequence[int], parent: int) -> None:
+    """Set up a new child according to the request from common/system/fork_client.py."""
     os.setsid()
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
@@ -173,14 +174,14 @@ def _begin(order: dict[str, Any], pipes: Sequence[int], parent: int) -> None:
     for target, pipe in enumerate(pipes):
         os.dup2(pipe, target)
     _reopen_streams()
-    os.chdir(order["directory"])
-    replace_environment(order["environment"])
-    command = order["command"]
+    os.chdir(request["directory"])
+    replace_environment(request["environment"])
+    command = request["command"]
     sys.argv = command[command.index("-m") + 1 :]
 
 
 def _reopen_streams() -> None:
-    """The nursery's own know whether one can seek in its files, and this is another file."""
+    """Recreate the standard streams, because the inherited objects cache whether the server's files are seekable."""
     encoding = sys.stdout.encoding
     sys.stdin = open(0, encoding=encoding, closefd=False)  # noqa: SIM115
     sys.stdout = open(1, "w", encoding=encoding, closefd=False)  # noqa: SIM115
@@ -188,16 +189,16 @@ def _reopen_streams() -> None:
 
 
 def _signal(child: _Child, kind: signal.Signals) -> None:
-    """To its whole group. Its number is its own until it is buried."""
+    """Send a signal to the child's process group. Its pid cannot be reused until the child is reaped."""
     try:
         os.killpg(child.pid, kind)
-    except ProcessLookupError:  # it has no group of its own yet, or is gone
+    except ProcessLookupError:  # the child has no process group of its own yet, or has exited
         with suppress(ProcessLookupError):
             os.kill(child.pid, kind)
 
 
 def _is_fit_to_fork() -> bool:
-    """Whether this process has one thread. BLAS ends its own before a fork, so one is tried."""
+    """Return whether this process is single-threaded. Forks once first, because BLAS stops its threads on a fork."""
     pid = os.fork()
     if pid == 0:
         os._exit(0)
@@ -205,11 +206,11 @@ def _is_fit_to_fork() -> bool:
     return len(os.listdir("/proc/self/task")) == 1
 
 
-def _exactly(line: socket.socket, length: int) -> bytes:
+def _exactly(connection: socket.socket, length: int) -> bytes:
     parts = bytearray()
     while len(parts) < length:
-        part = line.recv(length - len(parts))
+        part = connection.recv(length - len(parts))
         if not part:
-            raise ConnectionError("it ended within its order")
+            raise ConnectionError("the client disconnected in the middle of its request")
         parts += part
     return bytes(parts)

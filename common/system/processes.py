@@ -1,4 +1,8 @@
-"""What our child processes have in common: each leads a session, so that what it starts can be ended with it."""
+"""Process management on Unix: signals to child processes, shared SIGTERM handling and the open file limit.
+
+Each child process leads its own session, so it can be killed together with its descendants. A process has only one
+SIGTERM handler, so this module dispatches the signal to every component that needs to shut down.
+"""
 
 import asyncio
 import os
@@ -7,28 +11,29 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-_to_end: list[Callable[[], object]] = []
-RESERVE = 128  # for the journal, blobs, the registry, helper processes, logs: no stranger can take these
-MAX_CONNECTIONS = 10_000  # however many descriptors there are: each costs memory too
+RESERVE = 128  # descriptors for the journal, blobs, registry, helper processes and logs; peers cannot use them up
+MAX_CONNECTIONS = 10_000  # applies however many descriptors are available, because each connection also costs memory
+
+_to_end: list[Callable[[], object]] = []  # the callbacks to run on SIGTERM
 
 
 def signal_all(leader: int, kind: signal.Signals = signal.SIGKILL) -> None:
-    """To a child, by its number, and to all that it started; they may be gone."""
+    """Send a signal to the child with pid `leader` and all its descendants. They may have exited already."""
     with suppress(ProcessLookupError):
         os.killpg(leader, kind)
 
 
 def how_it_ended(status: int) -> str:
-    """The end of a sentence about a child that nobody meant to end."""
+    """Describe a child's unexpected exit, as a phrase that follows the child's name in a message."""
     if status >= 0:
         return f"ended with exit code {status}"
-    hint = " (often the system, short of memory)" if -status == signal.SIGKILL else ""
+    hint = " (often because the system ran out of memory)" if -status == signal.SIGKILL else ""
     return f"was ended by signal {signal.Signals(-status).name}{hint}"
 
 
 @contextmanager
 def ended_by_sigterm(end: Callable[[], object]) -> Iterator[None]:
-    """Calls `end` when SIGTERM comes while the block runs; nothing else ends by itself."""
+    """Call `end` if SIGTERM arrives while the block runs. The signal does not stop anything else."""
     loop = asyncio.get_running_loop()
     _to_end.append(end)
     loop.add_signal_handler(signal.SIGTERM, _end_all)
@@ -46,14 +51,14 @@ def _end_all() -> None:
 
 
 def raise_limit() -> None:
-    """As many as the system allows; 1,024, where most systems begin, would be 448 workers."""
+    """Raise the open file limit to the hard limit. The common default of 1,024 would allow only 448 workers."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # a system may say "unlimited" and mean a number of its own
+    with suppress(ValueError, OSError):  # some systems report "unlimited" but enforce a finite limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def most_connections() -> int:
-    """Connections that may be open at once, so that each can move a file too and the reserve stays free."""
+    """Return the connection limit that leaves one file descriptor per connection plus the reserve."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return MAX_CONNECTIONS

@@ -1,4 +1,4 @@
-"""Structured logs: one line an event, as text for people or JSON for machines, on standard error."""
+"""Structured logging to standard error, with one line of text or JSON per event."""
 
 import logging
 import sys
@@ -11,9 +11,9 @@ LogFormat = Literal["text", "json"]
 
 
 def set_up_logs(log_format: LogFormat, level: str, **context: str) -> None:
-    """Sends structlog's and the standard library's records to standard error in one format.
+    """Send records from structlog and the standard library to standard error in a single format.
 
-    `context` (federation, role, client) stands in every line.
+    `context` (federation, role, client) is added to every line.
     """
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -23,7 +23,7 @@ def set_up_logs(log_format: LogFormat, level: str, **context: str) -> None:
     renderer: Processor = (
         structlog.processors.JSONRenderer()
         if log_format == "json"
-        # Never rich tracebacks: they print local variables, and those may be keys or somebody's data.
+        # Never use rich tracebacks: they print local variables, which may contain keys or private data.
         else structlog.dev.ConsoleRenderer(
             colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
         )

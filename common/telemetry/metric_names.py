@@ -1,11 +1,11 @@
-"""Names of what is measured, where a name says how to read the number."""
+"""Names of the evaluation metrics that need a specific interpretation."""
 
 WHOLE_ANSWERS = "whole_answers"
-"""Of a language model's answers, those of which every token is the likeliest: it would generate them to the letter."""
+"""The fraction of a language model's answers in which every token is the most likely one (an exact greedy match)."""
 SHARES = frozenset(
     {"accuracy", "accuracy_norm", "exact_match", "token_accuracy", WHOLE_ANSWERS, "f1", "precision", "recall"}
 )
-"""Between 0 and 1: of all examples, tokens or entities."""
+"""Metrics that are a fraction (0 to 1) of all examples, tokens or entities."""
 SCORES = ("accuracy", "exact_match", "f1")
-"""How good an adapter is in one number: the first of them that was measured."""
+"""Candidates for an adapter's overall score. The first one that was measured is used."""
 LOSS = "eval_loss"

@@ -1,6 +1,7 @@
-"""Numbers for Prometheus: a process shows its own at an address of its own, to whoever comes and asks.
+"""Prometheus metrics: the data model, the setting and the HTTP server.
 
-What the numbers are, coordinator and worker decide; here are their form, the setting and the server.
+Each process serves its own metrics on its own address, without authentication. The coordinator and the worker define
+which metrics they export.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,30 +22,30 @@ log = structlog.get_logger()
 
 
 class MetricsConfig(Section):
-    """Numbers for Prometheus at http://HOST:PORT/metrics; they name no client (`raflora docs operations`)."""
+    """Prometheus metrics at http://HOST:PORT/metrics. They do not identify clients (`raflora docs monitoring`)."""
 
     listen: str = Field(default="", pattern=r"^(.+:[0-9]{1,5})?$")
-    """HOST:PORT; whoever reaches it can read them. Unset: nowhere."""
+    """HOST:PORT to listen on. Anyone who can reach it can read the metrics. Default: no metrics server."""
 
 
 @dataclass(frozen=True)
 class Reading:
-    """One metric as it stands: a value for each set of labels."""
+    """The current state of one metric, with one value per combination of labels."""
 
-    name: str  # by Prometheus' conventions: the unit last, a counter without _total
+    name: str  # follows Prometheus conventions: the unit comes last, and a counter omits _total
     help: str
-    values: Mapping[tuple[str, ...], float]  # by the labels' values, in the order of `labels`
+    values: Mapping[tuple[str, ...], float]  # keyed by label values, in the order of `labels`
     labels: tuple[str, ...] = ()
     kind: Literal["gauge", "counter"] = "gauge"
 
 
 def gauge(name: str, help: str, value: float) -> Reading:
-    """What goes up and down."""
+    """Create a reading for a value that can go up and down."""
     return Reading(name, help, {(): value})
 
 
 def counter(name: str, help: str, value: float) -> Reading:
-    """What only grows while the process lives."""
+    """Create a reading for a value that only increases during the life of the process."""
     return Reading(name, help, {(): value}, kind="counter")
 
 
@@ -53,7 +54,7 @@ class _Collector:
     read: Callable[[], Iterable[Reading]]
 
     def collect(self) -> "Iterator[Metric]":
-        """As prometheus_client asks for it, in a thread of its server."""
+        """Yield the current metrics. prometheus_client calls this from one of its server threads."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily  # noqa: PLC0415
 
         for reading in self.read():
@@ -66,14 +67,14 @@ class _Collector:
 
 @contextmanager
 def exposed(config: MetricsConfig, read: Callable[[], Iterable[Reading]]) -> Iterator[str]:
-    """Serves what `read` gives, and what the process itself takes, until the block ends; the address, if any.
+    """Serve the readings and the process's resource usage during the block. Yields the address, or "" if disabled.
 
-    `read` is called from another thread, at each look. Raises ConfigError if the address cannot be had.
+    `read` is called from another thread on each scrape. Raises ConfigError if the address cannot be bound.
     """
     if not config.listen:
         yield ""
         return
-    # Loaded only where it is used: most processes show nothing.
+    # Imported lazily because most processes serve no metrics.
     from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server  # noqa: PLC0415
 
     registry = CollectorRegistry()

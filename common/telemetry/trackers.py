@@ -1,9 +1,11 @@
-"""Hands numbers to TensorBoard, MLflow and Weights & Biases through their own libraries, each in a thread of its own.
+"""Experiment tracking with TensorBoard, MLflow and Weights & Biases: the settings and one writer thread per library.
 
-It never holds up, slows or breaks what it watches: what a library cannot take is told once in the log and dropped,
-and numbers that come faster than they can be handed on are dropped and counted. Nothing but the numbers, their steps
-and the settings named here is given to a library; what the libraries would add by themselves (the host's name, its
-load, the program's text, its output) and what they would tell their makers is switched off where they let us.
+Each process configures its own tracking. Its peer can neither request it nor see it.
+
+Tracking never blocks, slows or breaks a run. A library failure is logged once and its metrics are dropped. Metrics
+that arrive faster than they can be written are dropped and counted. A library receives only the metrics, their steps
+and the settings named here. Where possible, its automatic data collection (host name, system load, source code,
+console output) and its telemetry are disabled.
 """
 
 import contextlib
@@ -28,15 +30,15 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import Section, quiet_trackers
 from raflora.common.system.durable import write_durably
 
-MAX_WAITING = 10_000  # notes, of a few numbers each
-MAX_NAMES = 1000  # of curves in all: who names metrics may not make ever new ones
-_MAX_BATCH = 500  # of MLflow's numbers in one call, which takes a thousand
+MAX_WAITING = 10_000  # queued entries, each with a few metrics
+MAX_NAMES = 1000  # distinct metric names, so that a source of metrics cannot add new ones without limit
+_MAX_BATCH = 500  # metrics per MLflow call; MLflow accepts 1000
 CLOSE_SECONDS = 20.0  # for all libraries together; importing one takes seconds
 _RUNS = "tracking.json"
 _LONGEST_NAME = 200
-_LONGEST_CAUSE = 600  # of MLflow's own words, which say how a folder can still be used
+_LONGEST_CAUSE = 600  # characters quoted from an MLflow error, which explains how a folder can still be used
 _STRANGE = re.compile(r"[^A-Za-z0-9_./ -]")
-_KEEPING = threading.Lock()  # of the file that says which runs are ours; each library's thread writes to it
+_KEEPING = threading.Lock()  # guards the file of run ids, which every library's thread writes to
 _USER = re.compile(r"//[^/@\s]*@")
 _HOW_TO_INSTALL = 'pip install "raflora[tracking]"'
 
@@ -44,47 +46,47 @@ log = structlog.get_logger()
 
 
 class TrackingConfig(Section):
-    """Each one that is set gets the numbers; its library must be installed: pip install "raflora[tracking]"."""
+    """Experiment trackers that receive the metrics. Install their libraries with pip install "raflora[tracking]"."""
 
     tensorboard: Path | None = None
-    """A folder for event files; `tensorboard --logdir FOLDER` shows them. Nothing leaves this machine."""
+    """Folder for event files; view them with `tensorboard --logdir FOLDER`. Nothing leaves this machine."""
     mlflow: str = ""
-    """A server's http(s) address or, with the whole of MLflow installed, a database's (sqlite:///runs.db)."""
+    """HTTP(S) URL of an MLflow server, or a database URI (sqlite:///runs.db) with the full `mlflow` package."""
     wandb: str = Field(default="", pattern=r"^([A-Za-z0-9_.-]+/)?[A-Za-z0-9_.-]*$")
-    """A Weights & Biases project, or ENTITY/PROJECT; the key is the one that `wandb login` keeps."""
+    """Weights & Biases project, as PROJECT or ENTITY/PROJECT. Uses the API key stored by `wandb login`."""
     run_name: str = Field(default="", max_length=100)
-    """The run's name there; unset: the federation's, and for a worker its own."""
+    """Name of the run in the trackers. Default: the federation's name, or a worker's own name."""
 
     @property
     def is_used(self) -> bool:
-        """Whether anything is set."""
+        """Whether any tracker is configured."""
         return self.tensorboard is not None or bool(self.mlflow or self.wandb)
 
 
 @dataclass(frozen=True)
 class Run:
-    """What is tracked."""
+    """The run to track."""
 
     project: str  # the federation's name
     name: str
-    folder: Path  # keeps which run is ours, so that a restart goes on with it
-    settings: Mapping[str, str] = field(default_factory=dict)  # shown beside the curves
+    folder: Path  # stores the run ids, so that a restart resumes the same run
+    settings: Mapping[str, str] = field(default_factory=dict)  # logged as the run's parameters
 
 
 class Sink(Protocol):
-    """One library's run. Whatever it raises ends the use of it, and nothing else."""
+    """A run in one tracking library. An exception disables this sink and affects nothing else."""
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
-        """Takes numbers of a step."""
+        """Log the metrics of one step."""
         ...
 
     def close(self) -> None:
-        """Hands on what is still held."""
+        """Flush buffered metrics and finish the run."""
         ...
 
 
 def destinations(config: TrackingConfig) -> tuple[str, ...]:
-    """Where numbers go, for people; without passwords."""
+    """Describe where metrics are sent, with passwords removed."""
     found = []
     if config.tensorboard is not None:
         found.append(f"TensorBoard in {config.tensorboard} (this machine)")
@@ -96,12 +98,12 @@ def destinations(config: TrackingConfig) -> tuple[str, ...]:
 
 
 def leaves_this_machine(config: TrackingConfig) -> bool:
-    """Whether anybody else may see the numbers."""
+    """Return whether any tracker sends metrics to another machine."""
     return bool(config.wandb) or (bool(config.mlflow) and not _is_here(config.mlflow))
 
 
 def check_installed(config: TrackingConfig) -> None:
-    """Raises ConfigError if a library that the settings name is not here. Imports them: up to some seconds."""
+    """Raise ConfigError if a configured library is not installed. Imports the libraries, which can take seconds."""
     for name, is_wanted, load in (
         ("tensorboard", config.tensorboard is not None, _load_tensorboard),
         ("mlflow", bool(config.mlflow), _load_mlflow),
@@ -111,38 +113,38 @@ def check_installed(config: TrackingConfig) -> None:
             try:
                 load()
             except ImportError as error:
-                raise ConfigError(f"tracking.{name} is set, but {error.name} is not here; {_HOW_TO_INSTALL}") from None
+                raise ConfigError(f"tracking.{name} is set, but {error.name} is missing; {_HOW_TO_INSTALL}") from None
     if config.mlflow and _is_here(config.mlflow):
         _check_store(config.mlflow)
 
 
 def _check_store(uri: str) -> None:
-    """Raises ConfigError if MLflow does not open a store on this machine: which ones it does depends on its version."""
+    """Raise ConfigError if MLflow cannot open a local store. The supported stores depend on its version."""
     client, _, _ = _load_mlflow()
     try:
         client(tracking_uri=uri).search_experiments(max_results=1)
     except ImportError as error:
         raise ConfigError(
-            f"tracking.mlflow: {uri} needs the whole of MLflow ({error.name} is missing): pip install mlflow"
+            f"tracking.mlflow: {uri} needs the full MLflow package ({error.name} is missing): pip install mlflow"
         ) from None
-    except Exception as error:  # whatever its stores raise
+    except Exception as error:  # MLflow's stores raise many different exceptions
         raise ConfigError(
-            f"tracking.mlflow: {uri} cannot be opened: {str(error)[:_LONGEST_CAUSE]}; a server's address "
-            "works, and with the whole of MLflow (pip install mlflow) a database's, such as sqlite:///runs.db"
+            f"tracking.mlflow: {uri} cannot be opened: {str(error)[:_LONGEST_CAUSE]}; use a server URL, "
+            "or a database URI such as sqlite:///runs.db with the full MLflow package (pip install mlflow)"
         ) from None
 
 
 class Trackers:
-    """The sinks of one run, each with a thread of its own. `note` never blocks and never raises."""
+    """The sinks of one run, each with its own thread. `note` never blocks and never raises."""
 
     def __init__(self, open_sinks: Sequence[tuple[str, Callable[[], Sink]]]) -> None:
         self._names: set[str] = set()
         self._names_dropped = 0
-        self._hands = [_Hand(name, open_sink) for name, open_sink in open_sinks]
+        self._feeders = [_Hand(name, open_sink) for name, open_sink in open_sinks]
 
     @classmethod
     def of(cls, config: TrackingConfig, run: Run) -> "Trackers":
-        """Those that the settings name; none is the usual case and costs nothing."""
+        """Create the configured trackers. Usually there are none, which costs nothing."""
         sinks: list[tuple[str, Callable[[], Sink]]] = []
         if config.tensorboard is not None:
             folder = config.tensorboard
@@ -155,21 +157,21 @@ class Trackers:
 
     @property
     def dropped(self) -> int:
-        """Notes that came faster than they could be handed on, and numbers of names too many."""
-        return self._names_dropped + sum(hand.dropped for hand in self._hands)
+        """The number of entries dropped from a full queue, plus the values dropped because of MAX_NAMES."""
+        return self._names_dropped + sum(feeder.dropped for feeder in self._feeders)
 
     def note(self, step: int, values: Mapping[str, float]) -> None:
-        """Numbers of a step, by name; what is not finite is left out."""
-        if not self._hands:
+        """Queue the metrics of one step, skipping values that are not finite."""
+        if not self._feeders:
             return
-        finite = {self._known(name): float(value) for name, value in values.items() if math.isfinite(value)}
+        finite = {self._sanitize(name): float(value) for name, value in values.items() if math.isfinite(value)}
         finite.pop("", None)
         if finite:
-            for hand in self._hands:
-                hand.take(step, finite)
+            for feeder in self._feeders:
+                feeder.take(step, finite)
 
-    def _known(self, name: str) -> str:
-        """The name as every library takes it; empty for one too many."""
+    def _sanitize(self, name: str) -> str:
+        """Sanitize a metric name for all libraries. Returns "" for a new name beyond MAX_NAMES."""
         plain = _STRANGE.sub("_", name)[:_LONGEST_NAME].replace("..", "__").strip("/ ")
         if plain not in self._names:
             if len(self._names) >= MAX_NAMES:
@@ -179,41 +181,41 @@ class Trackers:
         return plain
 
     def close(self, timeout_seconds: float = CLOSE_SECONDS) -> None:
-        """Waits for what is still to be handed on, but not for ever: so long for all libraries together."""
+        """Wait for queued metrics to be written, for at most `timeout_seconds` across all libraries."""
         until = time.monotonic() + timeout_seconds
-        for hand in self._hands:
-            hand.finish()
-        for hand in self._hands:
-            hand.wait(until - time.monotonic())
-        if self.dropped or any(hand.is_busy for hand in self._hands):
-            waiting = sum(hand.still_waiting for hand in self._hands)
+        for feeder in self._feeders:
+            feeder.finish()
+        for feeder in self._feeders:
+            feeder.wait(until - time.monotonic())
+        if self.dropped or any(feeder.is_busy for feeder in self._feeders):
+            waiting = sum(feeder.still_waiting for feeder in self._feeders)
             log.warning("tracking is incomplete", dropped=self.dropped, still_waiting=waiting)
 
 
 class _Hand:
-    """Hands the notes of a run to one library, so that a slow or dead one holds up none of the others."""
+    """A queue and a thread that feed one library, so that a slow or failed library does not delay the others."""
 
     def __init__(self, name: str, open_sink: Callable[[], Sink]) -> None:
         self._name = name
         self._open_sink = open_sink
         self._waiting: queue.Queue[tuple[int, Mapping[str, float]] | None] = queue.Queue(MAX_WAITING)
-        self._is_over = threading.Event()  # nothing more will be noted
+        self._is_over = threading.Event()  # set when no more entries will be queued
         self.dropped = 0
-        self._thread = threading.Thread(target=self._hand_on, name=f"tracking {name}", daemon=True)
+        self._thread = threading.Thread(target=self._drain, name=f"tracking {name}", daemon=True)
         self._thread.start()
 
     @property
     def is_busy(self) -> bool:
-        """Whether the library still has something to do; once it has failed it has not."""
+        """Whether the thread is still running. It stops when the library fails."""
         return self._thread.is_alive()
 
     @property
     def still_waiting(self) -> int:
-        """Notes that nobody has taken yet."""
+        """The number of entries still in the queue."""
         return sum(note is not None for note in tuple(self._waiting.queue)) if self.is_busy else 0
 
     def take(self, step: int, values: Mapping[str, float]) -> None:
-        """Keeps the numbers until the library takes them."""
+        """Queue the metrics, or drop them if the queue is full."""
         if not self.is_busy:
             return
         try:
@@ -222,28 +224,28 @@ class _Hand:
             self.dropped += 1
 
     def finish(self) -> None:
-        """Nothing more will be noted."""
+        """Signal that no more entries will be queued."""
         self._is_over.set()
-        with contextlib.suppress(queue.Full):  # then the thread need not be woken
+        with contextlib.suppress(queue.Full):  # with a full queue, the thread needs no wake-up
             self._waiting.put_nowait(None)
 
     def wait(self, timeout_seconds: float) -> None:
-        """Until the library has all of it; if it hangs, its thread ends with the process."""
+        """Wait until the library has received all entries. If it hangs, its thread exits with the process."""
         self._thread.join(max(0.0, timeout_seconds))
 
-    def _hand_on(self) -> None:
+    def _drain(self) -> None:
         try:
             sink = self._open_sink()
-            for step, values in self._notes():
+            for step, values in self._entries():
                 sink.log(step, values)
             sink.close()
         except Exception as error:
-            # The libraries raise what they like, the network's errors among it; the run must not notice.
+            # The libraries raise arbitrary exceptions, including network errors. None may affect the run.
             why = _USER.sub("//", f"{type(error).__name__}: {error}")[:500]
             log.warning("tracking has ended", library=self._name, why=why)
 
-    def _notes(self) -> Iterator[tuple[int, Mapping[str, float]]]:
-        """All that is noted, in order, until there is nothing left and nothing more will come."""
+    def _entries(self) -> Iterator[tuple[int, Mapping[str, float]]]:
+        """Yield entries in order until the queue is empty and `finish` has been called."""
         while not (self._is_over.is_set() and self._waiting.empty()):
             note = self._waiting.get()
             if note is not None:
@@ -259,7 +261,7 @@ class _TensorBoard:
         scalars = [self._summary.Summary.Value(tag=name, simple_value=value) for name, value in values.items()]
         summary = self._summary.Summary(value=scalars)
         self._writer.add_event(self._event.Event(wall_time=time.time(), step=step, summary=summary))
-        self._writer.flush()  # somebody may be watching
+        self._writer.flush()  # keep a live dashboard up to date
 
     def close(self) -> None:
         self._writer.close()
@@ -318,7 +320,7 @@ class _WandB:
 
 
 def _load_tensorboard() -> tuple[Any, Any, Any]:
-    from tensorboard.compat.proto import event_pb2, summary_pb2  # noqa: PLC0415 - an extra
+    from tensorboard.compat.proto import event_pb2, summary_pb2  # noqa: PLC0415 - optional dependency
     from tensorboard.summary.writer.event_file_writer import EventFileWriter  # noqa: PLC0415
 
     return event_pb2, summary_pb2, EventFileWriter
@@ -326,8 +328,8 @@ def _load_tensorboard() -> tuple[Any, Any, Any]:
 
 def _load_mlflow() -> tuple[Any, Any, Any]:
     quiet_trackers()
-    logging.getLogger("urllib3").setLevel(logging.ERROR)  # it warns of every retry; that a server is gone is told once
-    from mlflow import MlflowClient  # noqa: PLC0415 - an extra, and seconds
+    logging.getLogger("urllib3").setLevel(logging.ERROR)  # it warns on every retry; we log a lost server once
+    from mlflow import MlflowClient  # noqa: PLC0415 - optional dependency, slow to import
     from mlflow.entities import Metric, Param  # noqa: PLC0415
 
     return MlflowClient, Metric, Param
@@ -335,13 +337,13 @@ def _load_mlflow() -> tuple[Any, Any, Any]:
 
 def _load_wandb() -> Any:
     quiet_trackers()
-    import wandb  # noqa: PLC0415 - an extra
+    import wandb  # noqa: PLC0415 - optional dependency
 
     return wandb
 
 
 def _is_here(uri: str) -> bool:
-    """Whether an MLflow URI is of this machine: a path, a file or a SQLite database; everything else is a server."""
+    """Return whether an MLflow URI is local: a path, a file or a SQLite database. Anything else is a server."""
     parts = urlsplit(uri)
     if not parts.scheme:
         return not uri.startswith("databricks")
@@ -349,7 +351,7 @@ def _is_here(uri: str) -> bool:
 
 
 def _runs_in(folder: Path) -> dict[str, str]:
-    """Which run of which place is ours; what cannot be read begins a new one."""
+    """Return the stored run id for each destination. If the file is unreadable, new runs are started."""
     try:
         kept = json.loads((folder / _RUNS).read_text(encoding="utf-8"))
     except (OSError, ValueError):

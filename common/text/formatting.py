@@ -1,12 +1,12 @@
-"""Bytes as people read them, in a screen, a log and a reason alike: GiB and its kin. Pure; imports nothing."""
+"""Formatting of untrusted text and byte counts for terminals, logs and gRPC statuses. This module has no imports."""
 
 _KIBI = 1024
 
 
 def plain(text: str, max_chars: int) -> str:
-    """The text without what a terminal would obey (escapes, line ends, marks that turn the direction), and cut.
+    """Make untrusted text safe to print on one line, and truncate it to `max_chars`.
 
-    Never an error.
+    Escape characters, line breaks and bidirectional control characters are replaced. Never raises.
     """
     cut = text[: max_chars + 1]
     clean = "".join(char if char.isprintable() else " " if char in "\t\r\n" else "?" for char in cut)
@@ -14,7 +14,7 @@ def plain(text: str, max_chars: int) -> str:
 
 
 def human_bytes(size_bytes: int) -> str:
-    """1536 -> "1.5 KiB", 24 << 30 -> "24.0 GiB"."""
+    """Format a byte count in binary units: 1536 -> "1.5 KiB", 24 << 30 -> "24.0 GiB"."""
     if size_bytes < _KIBI:
         return f"{size_bytes} B"
     size = size_bytes / _KIBI

@@ -1,6 +1,6 @@
-"""Text files as people, databases and Windows save them: UTF-8 or UTF-16, with a mark or without, gzipped or not.
+"""Reading of text files in UTF-8 or UTF-16, with or without a byte order mark (BOM), optionally gzipped.
 
-Nobody else opens a text that came from outside: data, settings and lists of names are read alike.
+All user-supplied text files are opened here, so data, settings and lists of names accept the same formats.
 """
 
 import codecs
@@ -12,48 +12,51 @@ from shlex import quote
 from typing import Any, BinaryIO, TextIO
 
 _PACKED = b"\x1f\x8b"  # gzip's first two bytes
-# What is no text at all, by its first bytes, and what to do with it.
+# The magic bytes of files that are not text, with a description and a remedy for each.
 _NO_TEXT = {
     b"PK\x03\x04": "an Excel workbook or another zip file; save its table as CSV UTF-8, or unpack it",
     b"\xd0\xcf\x11\xe0": "an Excel workbook; save its table as CSV UTF-8",
-    b"BZh9": "packed with bzip2; unpack it, or pack it with gzip",
-    b"\xfd7zXZ": "packed with xz; unpack it, or pack it with gzip",
-    b"\x28\xb5\x2f\xfd": "packed with zstd; unpack it, or pack it with gzip",
-    b"PAR1\x15": "a parquet file; give it the ending .parquet",
-    b"version https://git-lfs": "what Git LFS leaves in its place; `git lfs pull` fetches the file itself",
-    b"%PDF-": "a PDF; save what it shows as text",
-    b"\x89PNG": "a picture",
-    b"\xff\xd8\xff": "a picture",
+    b"BZh9": "compressed with bzip2; decompress it, or use gzip",
+    b"\xfd7zXZ": "compressed with xz; decompress it, or use gzip",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd; decompress it, or use gzip",
+    b"PAR1\x15": "a parquet file; give it the extension .parquet",
+    b"version https://git-lfs": "a Git LFS pointer; `git lfs pull` fetches the file itself",
+    b"%PDF-": "a PDF; save its content as text",
+    b"\x89PNG": "an image",
+    b"\xff\xd8\xff": "an image",
 }
 _MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark it begins with
+    codecs.BOM_UTF32_LE: "utf-32",  # must come before UTF-16, whose BOM is a prefix of this one
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_LOOKED_AT = 4096  # bytes that tell the encoding
-# Of Western Windows, Excel on a Mac, DOS and sqlcmd, Russian and Chinese Windows.
+_LOOKED_AT = 4096  # bytes used to detect the encoding
+# The encodings of Western Windows, Excel on a Mac, DOS and sqlcmd, Russian Windows and Chinese Windows.
 _LEGACY = ("windows-1252", "macintosh", "cp850", "windows-1251", "gb18030")
-_AROUND = 12  # bytes before and after one that is no UTF-8, by which a person tells the encoding
-_MOST_CHARACTERS = 64 << 20  # of a file that is read whole
+_AROUND = 12  # bytes of context on each side of an invalid byte, so that the user can recognize the encoding
+_MOST_CHARACTERS = 64 << 20  # the limit for a file that is read into memory at once
 
 
 class NoText(ValueError):
-    """What a file holds instead of text that can be read, and what to do."""
+    """Raised when a file is not readable text. The message says what the file is and what to do."""
 
 
 def what_begins(start: bytes) -> str:
-    """What begins with these bytes and is no text, and what to do with it; empty if it may be one."""
+    """Describe the non-text format that starts with these bytes and what to do, or return "" if it may be text."""
     return next((what for first, what in _NO_TEXT.items() if start.startswith(first)), "")
 
 
 def encoding_of(start: bytes) -> str:
-    """By a file's first bytes: UTF-8, unless a mark or the zeros of UTF-16 say otherwise. Never an error."""
+    """Detect the encoding from a file's first bytes: UTF-8, unless a BOM or UTF-16's zero bytes indicate another.
+
+    Never raises.
+    """
     marked = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
     if marked:
         return marked
-    # In UTF-16 a line's end is two bytes, one of them zero, and so is a quote or letter that begins the file. Other
-    # zeros, and a single one, are a text's own.
+    # In UTF-16, a newline is two bytes of which one is zero, and so is a quote or letter at the start of the file.
+    # Zeros elsewhere, or a single zero, are treated as part of the text.
     pairs = {start[at : at + 2] for at in range(0, len(start), 2)}
     big = b"\0\n" in pairs or start[:1] == b"\0"
     little = b"\n\0" in pairs or start[1:2] == b"\0"
@@ -63,9 +66,9 @@ def encoding_of(start: bytes) -> str:
 
 
 def open_text(path: Path, newline: str | None = None) -> TextIO:
-    """The file in its own encoding, unpacked.
+    """Open a text file in its detected encoding, decompressing it if it is gzipped.
 
-    Raises OSError, or NoText. What reads on meets EOFError or zlib.error where a gzip file was cut off or is broken.
+    Raises OSError or NoText. Later reads raise EOFError or zlib.error if a gzip file is truncated or corrupt.
     """
     file, start = _open(path)
     if found := what_begins(start):
@@ -75,37 +78,37 @@ def open_text(path: Path, newline: str | None = None) -> TextIO:
 
 
 def read_text(path: Path) -> str:
-    """A small file whole. Raises OSError, or NoText."""
+    """Read a small text file completely. Raises OSError or NoText."""
     try:
         with open_text(path) as file:
             text = file.read(_MOST_CHARACTERS + 1)
     except UnicodeDecodeError:
         raise NoText(undecodable(path)) from None
     except (EOFError, zlib.error):
-        raise NoText("a gzip file that was cut off or is broken") from None
+        raise NoText("a truncated or corrupt gzip file") from None
     if len(text) > _MOST_CHARACTERS:
-        raise NoText(f"longer than {_MOST_CHARACTERS:,} characters, which no file of this kind is")
+        raise NoText(f"longer than {_MOST_CHARACTERS:,} characters, the limit for this kind of file")
     return text
 
 
 def undecodable(path: Path) -> str:
-    """Where a file that could not be decoded is no UTF-8, how that reads in older encodings, and what to do."""
+    """Explain a decoding failure: where the file is not UTF-8, how that reads in legacy encodings, and what to do."""
     file, start = _open(path)
     with file:
         encoding = encoding_of(start)
         if not encoding.startswith("utf-8"):
-            return f"{encoding.upper()}, but it does not keep to that, or its end is missing; save it as UTF-8"
+            return f"{encoding.upper()}, but invalid or truncated; save it as UTF-8"
         for number, line in enumerate(file, start=1):
             try:
                 line.decode()
             except UnicodeDecodeError as error:
                 return f"line {number}: not UTF-8: {_readings(line, error.start)}; {_conversion(path)}"
-    return "not UTF-8, or its end is missing"
+    return "not UTF-8, or truncated"
 
 
 def _open(path: Path) -> tuple[BinaryIO, bytes]:
-    """The file's bytes, unpacked, and the first of them once more."""
-    file: Any = path.open("rb")  # whoever opens it closes it
+    """Open the file as a decompressed binary stream, and return it with a peek at its first bytes."""
+    file: Any = path.open("rb")  # the caller closes it
     if file.peek(len(_PACKED)).startswith(_PACKED):
         file.close()
         file = gzip.open(path)  # noqa: SIM115
@@ -113,7 +116,7 @@ def _open(path: Path) -> tuple[BinaryIO, bytes]:
 
 
 def _readings(line: bytes, place: int) -> str:
-    """Nearly every byte means something in every old encoding, so nobody but a person can tell which is right."""
+    """Show the offending word in each legacy encoding. Almost any byte is valid in all, so the user must choose."""
     before, after = line[max(0, place - _AROUND) : place].split(), line[place : place + _AROUND].split()
     word = (before[-1] if before and not line[place - 1 : place].isspace() else b"") + (after[0] if after else b"")
     return ", ".join(f"{word.decode(name, 'ignore')!r} in {name.upper()}" for name in _LEGACY)
@@ -124,7 +127,7 @@ def _conversion(path: Path) -> str:
     name = path.with_suffix("") if is_packed else path
     converted = quote(str(name.with_stem(f"{name.stem}-utf8")))
     command = f"iconv -f {_LEGACY[0].upper()} -t UTF-8"
-    return "save it as UTF-8, or convert it from the encoding in which that reads right: " + (
+    return "save it as UTF-8, or convert it from the encoding that looks correct: " + (
         f"zcat {quote(str(path))} | {command} > {converted}"
         if is_packed
         else f"{command} {quote(str(path))} > {converted}"

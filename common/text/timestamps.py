@@ -1,4 +1,4 @@
-"""Points in time, as people read them. Nothing here looks at a clock."""
+"""Human-readable timestamps. This module never reads the clock."""
 
 import time
 
@@ -6,8 +6,8 @@ DAY_SECONDS = 86_400.0
 
 
 def moment(seconds: float) -> str:
-    """Unix seconds for people: 2026-11-23 04:05 UTC."""
+    """Format Unix seconds, for example as "2026-11-23 04:05 UTC"."""
     try:
         return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))
     except (OverflowError, ValueError, OSError):
-        return "a time beyond all calendars"
+        return "an out-of-range time"

@@ -1,8 +1,8 @@
-"""gRPC channels and servers: options that were measured, credentials, retries of unary calls.
+"""gRPC channels and servers: options chosen by measurement, credentials and retries of unary calls.
 
-Two option names that are widely copied do nothing in this gRPC: min_recv_ping_interval_without_data_ms is
-ignored, and keepalive_timeout_ms alone does not notice a frozen peer (ping_timeout_ms does).
-tests/integration/test_keepalive.py holds both to account.
+Two widely copied options do not work in this version of gRPC. min_recv_ping_interval_without_data_ms is ignored, and
+keepalive_timeout_ms alone does not detect a frozen peer (ping_timeout_ms does).
+tests/integration/test_keepalive.py verifies both.
 """
 
 import ipaddress
@@ -19,11 +19,11 @@ from raflora.common.errors import ConfigError
 
 MAX_MESSAGE_BYTES = 4 << 20  # gRPC's default; nothing here needs more
 MAX_CALLS_PER_CONNECTION = 16
-HANDSHAKE_SECONDS = 5.0  # for TLS and HTTP/2's first words; gRPC's own two minutes are a place for whoever is silent
-MAX_PENDING_CALLS = 10_000  # that have arrived and wait for the event loop; gRPC ends those beyond, as CANCELLED
-MAX_PENDING_SECONDS = 3600  # that one of them waits
-WINDOW_BYTES = 1 << 20  # of a stream to the coordinator: what it may have to hold for each upload beside a message
-READ_BYTES = 64 << 10  # room that a connection keeps for what it reads next, also while it is silent
+HANDSHAKE_SECONDS = 5.0  # for TLS and the HTTP/2 preface; by default a silent peer holds a slot for two minutes
+MAX_PENDING_CALLS = 10_000  # calls waiting for the event loop; gRPC fails further calls as CANCELLED
+MAX_PENDING_SECONDS = 3600  # how long a pending call may wait
+WINDOW_BYTES = 1 << 20  # flow control window; the coordinator may buffer this much per upload on top of one message
+READ_BYTES = 64 << 10  # the read buffer that a connection keeps, even while it is idle
 REASON_KEY = "raflora-reason"
 COMMITTED_BYTES_KEY = "raflora-committed-bytes"
 
@@ -32,17 +32,17 @@ Options = Sequence[tuple[str, int | str]]
 
 @dataclass(frozen=True)
 class Keepalive:
-    """How both sides find out that the other is gone."""
+    """The intervals and timeouts with which each side detects a dead peer."""
 
     client_ping_seconds: float = 30.0
     server_ping_seconds: float = 60.0
     timeout_seconds: float = 15.0
-    # A caller that answers pings but never reads its stream: only the age of its connection ends that.
+    # Only the maximum connection age disconnects a caller that answers pings but never reads its stream.
     connection_seconds: float = 3600.0
-    connection_grace_seconds: float = 300.0  # for the calls that are under way then; new ones open a new connection
+    connection_grace_seconds: float = 300.0  # time for calls in progress to finish; new calls open a new connection
 
     def scaled(self, factor: float) -> "Keepalive":
-        """The same in another tempo."""
+        """Return a copy with all durations multiplied by `factor`."""
         return replace(
             self,
             client_ping_seconds=self.client_ping_seconds * factor,
@@ -53,26 +53,26 @@ class Keepalive:
         )
 
 
-# Of who can go to another coordinator: it hears in 20 s that one is gone. A server lets a client ping every 10 s.
+# For clients that can fail over: detects a dead coordinator within 20 s. Servers allow a client ping every 10 s.
 IMPATIENT = Keepalive(client_ping_seconds=12.0, timeout_seconds=8.0)
 
 
 @dataclass(frozen=True)
 class Tls:
-    """Files in PEM form. Clients are asked for a certificate only by a server that has a ca_file."""
+    """The paths of the TLS files, in PEM format. A server requests client certificates only if it has a ca_file."""
 
     ca_file: Path | None = None
     certificate_file: Path | None = None
     key_file: Path | None = None
 
     def read(self) -> "Pem":
-        """The files' bytes, as they are now. Raises ConfigError for a file that cannot be read."""
+        """Read the current content of the files. Raises ConfigError if a file cannot be read."""
         return Pem(_read(self.ca_file), _read(self.certificate_file), _read(self.key_file))
 
 
 @dataclass(frozen=True)
 class Pem:
-    """What stands in those files; None: the system's authorities, or nothing to show."""
+    """The content of the TLS files. None means the system's CAs, or no certificate and key to present."""
 
     authority: bytes | None = None
     certificate: bytes | None = None
@@ -80,11 +80,11 @@ class Pem:
 
 
 def client_options(keepalive: Keepalive, address: str = "") -> Options:
-    """Options of a worker's or observer's channel to this address."""
-    # gRPC would ask the proxy of http_proxy for this very machine, too, and the proxy would look on its own.
-    straight = [("grpc.enable_http_proxy", 0)] if is_loopback(address) else []
+    """Return the options of a worker's or observer's channel to this address."""
+    # gRPC would use http_proxy for loopback addresses too, and the proxy would then connect to its own machine.
+    no_proxy = [("grpc.enable_http_proxy", 0)] if is_loopback(address) else []
     return [
-        *straight,
+        *no_proxy,
         ("grpc.keepalive_time_ms", _ms(keepalive.client_ping_seconds)),
         ("grpc.keepalive_timeout_ms", _ms(keepalive.timeout_seconds)),
         ("grpc.http2.ping_timeout_ms", _ms(keepalive.timeout_seconds)),
@@ -92,10 +92,10 @@ def client_options(keepalive: Keepalive, address: str = "") -> Options:
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.initial_reconnect_backoff_ms", 500),
         ("grpc.min_reconnect_backoff_ms", 500),
-        # Between gRPC's own attempts a call fails at once, so this comes on top of the pauses between our calls.
+        # Calls fail immediately between gRPC's reconnect attempts, so this adds to our own retry delays.
         ("grpc.max_reconnect_backoff_ms", 5_000),
-        # Else all channels of a process to one address share a connection and its few calls, and those that wait for
-        # work keep those out that bring it. One connection is one participant here, with or without certificates.
+        # Otherwise all channels from a process to one address share a connection and its call limit, and polls for work
+        # block submissions. Each participant gets its own connection, with or without certificates.
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.service_config", _SERVICE_CONFIG),
         ("grpc.enable_retries", 1),
@@ -103,7 +103,7 @@ def client_options(keepalive: Keepalive, address: str = "") -> Options:
 
 
 def server_options(keepalive: Keepalive, max_connections: int | None = None) -> Options:
-    """Options of the coordinator's server; connections beyond so many are closed as soon as they come."""
+    """Return the options of the coordinator's server. Connections beyond `max_connections` are closed immediately."""
     most = [] if max_connections is None else [("grpc.max_allowed_incoming_connections", max_connections)]
     return [
         *most,
@@ -113,29 +113,29 @@ def server_options(keepalive: Keepalive, max_connections: int | None = None) -> 
         ("grpc.http2.ping_timeout_ms", _ms(keepalive.timeout_seconds)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
-        # Strictly below the client's interval, or a worker that trains is thrown out with too_many_pings.
+        # Must be below the client's interval, or a worker is disconnected with too_many_pings while it trains.
         ("grpc.http2.min_ping_interval_without_data_ms", _ms(keepalive.client_ping_seconds / 3)),
         ("grpc.max_connection_idle_ms", 900_000),
         ("grpc.max_connection_age_ms", _ms(keepalive.connection_seconds)),
         ("grpc.max_connection_age_grace_ms", _ms(keepalive.connection_grace_seconds)),
         ("grpc.max_concurrent_streams", MAX_CALLS_PER_CONNECTION),
         ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-        # As it comes it begins to end calls at 1,000: all workers ask at once when a coordinator starts anew.
+        # By default gRPC starts to cancel pending calls at 1,000, but all workers call at once after a restart.
         ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
         ("grpc.server.max_pending_requests_hard_limit", 2 * MAX_PENDING_CALLS),
-        # As it comes it also ends calls that have waited for 30 s, and 5,000 workers that ask at once take longer.
+        # By default gRPC also cancels calls that have waited 30 s, and serving 5,000 workers at once takes longer.
         ("grpc.server_max_unrequested_time_in_server", MAX_PENDING_SECONDS),
-        # gRPC's own estimate takes a disk that is behind for a wire that is long, and buffers 20 MB for every upload.
+        # gRPC's bandwidth-delay estimate mistakes a slow disk for a high-latency link and buffers 20 MB per upload.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
-        # As it comes the room follows what has ever come at once, and a connection that then waits keeps it for hours.
+        # By default the read buffer grows to the largest burst seen, and an idle connection keeps it for hours.
         ("grpc.experimental.tcp_max_read_buffer_size", READ_BYTES),
         ("grpc.so_reuseport", 0),  # a second coordinator on the same port must fail, not share it
     ]
 
 
 def client_channel(address: str, tls: Tls | Pem | None, keepalive: Keepalive = Keepalive()) -> grpc.aio.Channel:
-    """A channel to a coordinator; without `tls` in the clear. Files are read once, now."""
+    """Open a channel to a coordinator, without TLS if `tls` is None. The TLS files are read once, by this call."""
     if tls is None:
         return grpc.aio.insecure_channel(address, options=client_options(keepalive, address))
     pem = tls.read() if isinstance(tls, Tls) else tls
@@ -148,23 +148,23 @@ def client_channel(address: str, tls: Tls | Pem | None, keepalive: Keepalive = K
 
 
 def rotating_server_credentials(papers: Callable[[], Pem], *, asks_for_certificates: bool) -> grpc.ServerCredentials:
-    """Credentials that may change between two connections; `papers` is called for each, from gRPC's threads.
+    """Create server credentials that can rotate. gRPC's threads call `papers` for each new connection's certificates.
 
-    It must be quick and must not raise. Open connections keep what they began with.
+    The callback must be fast and must not raise. Open connections keep their original certificates.
     """
-    shown = papers()
+    current = papers()
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal shown
+        nonlocal current
         now = papers()
-        if now == shown:
+        if now == current:
             return None  # no change
-        shown = now
+        current = now
         return _configuration(now)
 
-    # The published types forget that None means "as before".
+    # The published type stubs omit that the callback may return None for "unchanged".
     return grpc.dynamic_ssl_server_credentials(
-        _configuration(shown), cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch), asks_for_certificates
+        _configuration(current), cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch), asks_for_certificates
     )
 
 
@@ -175,12 +175,12 @@ def _configuration(pem: Pem) -> grpc.ServerCertificateConfiguration:
 
 
 def addresses_of(address: str) -> tuple[str, ...]:
-    """Each HOST:PORT of a federation with several coordinators, which commas part."""
+    """Split a comma-separated list of coordinator addresses."""
     return tuple(part.strip() for part in address.split(",") if part.strip()) or (address,)
 
 
 def is_loopback(address: str) -> bool:
-    """Whether nobody outside this machine can reach the address, or any of several."""
+    """Return whether the address, or every address in a list, is reachable only from this machine."""
     if "," in address:
         return all(map(is_loopback, addresses_of(address)))
     if address.startswith("unix:"):
@@ -193,8 +193,8 @@ def is_loopback(address: str) -> bool:
 
 
 def proxy_for(address: str) -> str:
-    """The environment's variable that sends calls to this address through a proxy; empty: they go straight."""
-    from raflora.common.settings import grpc_proxy  # noqa: PLC0415 - it brings pydantic, and this is seldom needed
+    """Return the environment variable that routes this address through a proxy, or "" for a direct connection."""
+    from raflora.common.settings import grpc_proxy  # noqa: PLC0415 - imports pydantic, and is rarely needed
 
     variable, exempt = grpc_proxy()
     host, entries = host_of(address), [entry.strip() for entry in exempt.split(",") if entry]
@@ -202,7 +202,7 @@ def proxy_for(address: str) -> str:
 
 
 def _is_exempt(host: str, entry: str) -> bool:
-    """As gRPC compares them: by their ends, and numbers with a network's range."""
+    """Return whether a no_proxy entry matches the host, by suffix or by CIDR range as in gRPC."""
     if host.lower().endswith(entry.lower()):
         return True
     try:
@@ -212,13 +212,13 @@ def _is_exempt(host: str, entry: str) -> bool:
 
 
 def host_of(address: str) -> str:
-    """The name or number in HOST:PORT."""
+    """Return the host name or IP address of HOST:PORT."""
     address = address.removeprefix("dns:///").removeprefix("dns:")
     host = address if address.count(":") > 1 and "]" not in address else address.rpartition(":")[0] or address
     return host.strip("[]")
 
 
-# Unary calls only: a stream that has begun resumes at its offset in our own code, not from gRPC's retry buffer.
+# gRPC retries only unary calls. Our own code resumes an interrupted stream at its offset.
 _RETRIED = {
     "raflora.v1.FederationService": (
         "Handshake",

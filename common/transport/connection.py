@@ -1,4 +1,4 @@
-"""How observers and operators connect to the coordinator: options, the channel and typed errors.
+"""The connection of observers and operators to the coordinator: options, the channel and typed errors.
 
 Workers do not use this module; they have a client of their own.
 """
@@ -21,7 +21,7 @@ from raflora.common.transport.leader_discovery import serving_address
 from raflora.common.transport.wire_errors import meaning_of
 from raflora.v1 import status_pb2, status_pb2_grpc
 
-# What a server says that does not offer the service, or not to us; no reason of ours stands beside it.
+# Without a raFLoRA reason, these codes mean that the server does not offer the service or denies us access.
 _REFUSALS = frozenset(
     {grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED}
 )
@@ -32,27 +32,27 @@ Message = TypeVar("Message")
 
 @dataclass(frozen=True)
 class Connection:
-    """How to reach the coordinator."""
+    """Options for connecting to the coordinator."""
 
     coordinator: str | None = None
-    """HOST:PORT, of several all with commas between them; unset: the variable RAFLORA_COORDINATOR, else what the
-    identity says, else 127.0.0.1:7070."""
+    """Coordinator's HOST:PORT, or several separated by commas. Default: RAFLORA_COORDINATOR, then the identity's
+    address, then 127.0.0.1:7070."""
     identity: Path | None = None
-    """A folder of `raflora init` or `raflora access add`: who you are; unset: the variable RAFLORA_IDENTITY."""
+    """Your identity folder, created by `raflora init` or `raflora access add`. Default: RAFLORA_IDENTITY."""
     insecure: bool = False
-    """Speak in the clear to an address outside this machine (a private network, a tunnel)."""
+    """Connect to another machine without TLS, for example over a private network or a tunnel."""
     ca_file: Path | None = None
-    """PEM: the authority that signed the coordinator's certificate; unset: the system's."""
+    """PEM file of the CA that signed the coordinator's certificate. Default: the system's CAs."""
     certificate_file: Path | None = None
-    """PEM: your certificate, if the coordinator asks for one."""
+    """PEM file of your certificate, if the coordinator requires one."""
     key_file: Path | None = None
-    """PEM: the key of that certificate."""
+    """PEM file of your certificate's private key."""
     timeout_seconds: float = 10.0
-    """Seconds to wait for an answer."""
+    """Seconds to wait for a response."""
 
     @property
     def address(self) -> str:
-        """The coordinator's HOST:PORT, or those of several. Raises ConfigError if one has no port."""
+        """The coordinator's HOST:PORT, or a comma-separated list. Raises ConfigError if an address has no port."""
         identity = self.shown_identity
         addresses = self.coordinator or coordinator_address(otherwise=identity.address if identity else "")
         for address in addresses_of(addresses):
@@ -62,7 +62,7 @@ class Connection:
 
     @property
     def shown_identity(self) -> IdentityFolder | None:
-        """The folder that says who we are; flags that name files, or no TLS, are stronger than the variable."""
+        """The identity folder to authenticate with. TLS file flags and --insecure override RAFLORA_IDENTITY."""
         if self.identity is not None:
             return _identity_at(self.identity)
         if self.insecure or Tls(self.ca_file, self.certificate_file, self.key_file) != Tls():
@@ -72,18 +72,18 @@ class Connection:
 
     @property
     def tls(self) -> Tls | None:
-        """The files, or None for a connection in the clear. Raises ConfigError if the flags contradict each other."""
+        """The TLS files, or None for a connection without TLS. Raises ConfigError if the flags conflict."""
         tls = Tls(self.ca_file, self.certificate_file, self.key_file)
         if self.identity is not None and (self.insecure or tls != Tls()):
-            raise ConfigError("--identity has the certificates of TLS in it; leave --insecure and the files out")
+            raise ConfigError("--identity already includes the TLS certificates; omit --insecure and the file options")
         identity = self.shown_identity
         if identity is not None:
             identity.check()
             return identity.tls
         if (self.certificate_file is None) != (self.key_file is None):
-            raise ConfigError("--certificate-file and --key-file belong together; give both or none")
+            raise ConfigError("--certificate-file and --key-file belong together; pass both or neither")
         if self.insecure and tls != Tls():
-            raise ConfigError("--insecure means no TLS; leave it or the certificate files out")
+            raise ConfigError("--insecure means no TLS; omit either it or the certificate files")
         if tls == Tls() and (self.insecure or is_loopback(self.address)):
             return None
         return tls
@@ -91,7 +91,7 @@ class Connection:
 
 @asynccontextmanager
 async def reach(connection: Connection) -> AsyncIterator[grpc.aio.Channel]:
-    """A channel to the coordinator that serves; what goes wrong on it comes out as a RafloraError."""
+    """Open a channel to the leader. gRPC errors inside the block are re-raised as a RafloraError."""
     tls, seconds = connection.tls, connection.timeout_seconds
     connection = replace(connection, coordinator=await serving_address(connection.address, tls, seconds))
     async with client_channel(connection.address, tls) as channel:
@@ -102,7 +102,7 @@ async def reach(connection: Connection) -> AsyncIterator[grpc.aio.Channel]:
 
 
 async def fetch_status(connection: Connection) -> status_pb2.FederationStatus:
-    """How things stand now."""
+    """Fetch the federation's current status."""
     async with reach(connection) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
         answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)
@@ -110,45 +110,48 @@ async def fetch_status(connection: Connection) -> status_pb2.FederationStatus:
 
 
 async def _explained(error: grpc.aio.AioRpcError, connection: Connection) -> RafloraError:
-    """The typed error behind a status; if nobody answered, with what a look at each step of the connection found."""
-    meant = error_of(error, connection)
-    is_open = error.code() is grpc.StatusCode.UNAVAILABLE and isinstance(meant, Unavailable)
+    """Convert a gRPC error to a typed error. If the coordinator was unreachable, probe the connection for the cause."""
+    typed = error_of(error, connection)
+    is_open = error.code() is grpc.StatusCode.UNAVAILABLE and isinstance(typed, Unavailable)
     if not is_open or proxy_for(connection.address):
-        return meant
-    from raflora.common.transport.reachability import ContactStep, probe  # noqa: PLC0415 - cryptography is slow to load, and this seldom needed
+        return typed
+    # Imported lazily: `cryptography` is slow to load and rarely needed here.
+    from raflora.common.transport.reachability import ContactStep, probe  # noqa: PLC0415
 
     found = await asyncio.to_thread(probe, connection.address, connection.tls, min(3.0, connection.timeout_seconds))
     if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:
         return NotUnderstood(f"coordinator {connection.address} cannot be reached: {found.cause}")
-    return meant
+    return typed
 
 
 def error_of(error: grpc.aio.AioRpcError, connection: Connection) -> RafloraError:
-    """The typed error behind a status."""
+    """Convert a gRPC error to a typed error."""
     trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
     details = error.details() or "no details"
     if REASON_KEY not in trailing and error.code() in _REFUSALS:
         return Refused(f"coordinator {connection.address} answered {error.code().name}: {details}")
-    meant = meaning_of(error.code().name, details, trailing, connection.address)
-    if isinstance(meant, NotAllowed):
-        return NotAllowed(f"{meant}; `raflora access add` makes an identity that may: show it with --identity FOLDER")
-    return meant
+    typed = meaning_of(error.code().name, details, trailing, connection.address)
+    if isinstance(typed, NotAllowed):
+        return NotAllowed(
+            f"{typed}; create an authorized identity with `raflora access add` and pass --identity FOLDER"
+        )
+    return typed
 
 
 async def messages_of(
     call: grpc.aio.UnaryStreamCall[Request, Message], connection: Connection, *, silence_seconds: float = 0.0
 ) -> AsyncGenerator[Message, None]:
-    """A stream's messages; close it (aclosing) to end the call.
+    """Yield a stream's messages. Close the generator (`aclosing`) to cancel the call.
 
-    Raises Unavailable if the first takes longer than the timeout or a later one longer than `silence_seconds`
-    (at least the timeout), else what the call's status means.
+    Raises Unavailable if the first message takes longer than the timeout, or a later one takes longer than both
+    `silence_seconds` and the timeout. If the call fails, raises the typed error for its status.
     """
     messages = aiter(call)
-    patience_seconds = connection.timeout_seconds
+    wait_seconds = connection.timeout_seconds
     try:
         while True:
             try:
-                message = await asyncio.wait_for(anext(messages), patience_seconds)
+                message = await asyncio.wait_for(anext(messages), wait_seconds)
             except StopAsyncIteration:
                 return
             except TimeoutError:
@@ -156,19 +159,19 @@ async def messages_of(
             except grpc.aio.AioRpcError as error:
                 raise await _explained(error, connection) from None
             yield message
-            patience_seconds = max(silence_seconds, connection.timeout_seconds)
+            wait_seconds = max(silence_seconds, connection.timeout_seconds)
     finally:
         call.cancel()
 
 
 def _identity_at(path: Path) -> IdentityFolder:
-    """The folder itself; of a worker's state_dir the identity in it."""
+    """Return the identity folder at `path`, or the one inside it if `path` is a worker's state_dir."""
     inside = IdentityFolder(path / "identity")
     return inside if inside.is_complete else IdentityFolder(path)
 
 
 def _silent(connection: Connection) -> Unavailable:
-    """The error for a coordinator that takes the call and says nothing."""
+    """Return the error for a coordinator that accepts a call but does not respond."""
     return Unavailable(
         f"coordinator {connection.address} cannot be reached: no answer within {connection.timeout_seconds:g} s"
     )

@@ -1,4 +1,4 @@
-"""Which of a federation's coordinators serves now."""
+"""Discovery of the leader among a federation's coordinators."""
 
 import asyncio
 
@@ -10,26 +10,26 @@ from raflora.common.transport.channel import Tls, addresses_of, client_channel
 
 
 async def serving_address(address: str, tls: Tls | None, timeout_seconds: float) -> str:
-    """Of several coordinators the one that serves now; or else one that can say why nobody does, or the first."""
+    """Return the leader's address, or else that of a coordinator that can explain why none leads, or else the first."""
     first, *others = addresses_of(address)
     if not others:
         return first
-    asked = [asyncio.create_task(_health(one, tls, timeout_seconds)) for one in (first, *others)]
+    checks = [asyncio.create_task(_health(candidate, tls, timeout_seconds)) for candidate in (first, *others)]
     answering = ""
     try:
-        for answer in asyncio.as_completed(asked):
-            one, status = await answer
+        for answer in asyncio.as_completed(checks):
+            candidate, status = await answer
             if status == HealthCheckResponse.SERVING:
-                return one
-            answering = answering or (one if status is not None else "")
+                return candidate
+            answering = answering or (candidate if status is not None else "")
         return answering or first
     finally:
-        for task in asked:
+        for task in checks:
             task.cancel()
 
 
 async def _health(address: str, tls: Tls | None, timeout_seconds: float) -> tuple[str, int | None]:
-    """The address, and what the coordinator there says of itself; None if nobody answers."""
+    """Return the address and the health status of its coordinator, or None as the status if it does not respond."""
     async with client_channel(address, tls) as channel:
         try:
             answer = await HealthStub(channel).Check(HealthCheckRequest(), timeout=timeout_seconds)

@@ -1,7 +1,7 @@
-"""Blocking work in a thread while the event loop goes on with the piece before or after it; never two ahead.
+"""Pipelining of blocking work in threads, while the event loop handles the previous or the next piece.
 
-A transfer that reads, waits, sends and waits again is idle half of the time. Nothing is queued here: at most one
-piece is being worked on beside the one that is in hand.
+A transfer that alternates between reading and sending is idle half of the time. There is no queue here: besides the
+current piece, at most one other is in progress.
 """
 
 import asyncio
@@ -15,34 +15,33 @@ T = TypeVar("T")
 
 
 async def one_ahead(pieces: Generator[T]) -> AsyncGenerator[T, None]:
-    """The pieces of a blocking generator; the next one is made while the one before is used. Closes the generator."""
+    """Iterate over a blocking generator, producing each piece while the previous one is used. Closes the generator."""
     source = _Source(pieces)
-    making = _in_thread(source, 2)  # two at first: most files are one piece, and its end is then known too
+    pending = _in_thread(source, 2)  # ask for two: most files are one piece, and this also detects their end
     try:
-        held = await asyncio.shield(making)
+        held = await asyncio.shield(pending)
         has_more = len(held) == 2
         while held:
             piece = held.pop(0)
             if has_more and not held:
-                making = _in_thread(source, 1)
+                pending = _in_thread(source, 1)
             yield piece
             del piece
             if has_more and not held:
-                held = await asyncio.shield(making)
+                held = await asyncio.shield(pending)
                 has_more = bool(held)
     finally:
         try:
-            await _ended(making)
+            await _ended(pending)
         finally:
-            source.give_up()  # closes it; if the wait was cancelled, the thread that is in it does so
+            source.give_up()  # closes the generator; if the wait was cancelled, the thread that runs it does so
 
 
 class OneBehind:
-    """Does one thing after another in threads; the next one may wait behind the one that is being done, no second one.
+    """Runs jobs in threads one after another, with at most one job waiting behind the running one.
 
-    It then follows without the event loop's help, which has its own to do by then.
-    What one raises comes out of the next `start` or `settle`, once, and what waited behind it is not done.
-    Call `abandon` in a finally.
+    The waiting job starts without involving the event loop, which is busy by then. If a job fails, the next `start`
+    or `settle` raises its exception once, and the waiting job is skipped. Call `abandon` in a `finally` block.
     """
 
     def __init__(self, pool: Executor) -> None:
@@ -50,7 +49,7 @@ class OneBehind:
         self._last: _Piece | None = None
 
     async def start(self, work: Callable[[], object], pool: Executor | None = None) -> None:
-        """Returns as soon as nothing is left to be done before this work; it may have threads of another pool."""
+        """Schedule `work`, optionally on another pool, and return once all earlier jobs have finished."""
         before, self._last = self._last, _Piece(pool or self._pool, work)
         if before is None:
             self._last.begin()
@@ -60,11 +59,11 @@ class OneBehind:
             await asyncio.shield(before.ended)
         except BaseException:
             if before.ended.done():
-                await self.abandon()  # if that one failed, this one has ended with it
+                await self.abandon()  # if the previous job failed, this job has failed with it
             raise
 
     async def settle(self) -> None:
-        """Returns when nothing is being done; a caller that is cancelled leaves the work to its own end."""
+        """Wait for all jobs to finish. Cancelling the caller does not stop the jobs."""
         if (last := self._last) is not None:
             try:
                 await asyncio.shield(last.ended)
@@ -73,33 +72,33 @@ class OneBehind:
                     self._last = None
 
     async def abandon(self) -> None:
-        """Returns when nothing is being done, whatever became of it; a caller that is cancelled may wait again."""
+        """Wait for all jobs to finish and ignore their errors. A cancelled caller may call this again."""
         if self._last is not None:
             await _ended(self._last.ended)
             self._last = None
 
 
 class _Piece:
-    """Work for a thread, and what follows it if it succeeds."""
+    """A job for a thread, with an optional follower that starts if the job succeeds."""
 
     def __init__(self, pool: Executor, work: Callable[[], object]) -> None:
         self._pool = pool
         self._work = work
         self._is_over = False
         self._follower: _Piece | None = None
-        self._lock = threading.Lock()  # guards the two above
+        self._lock = threading.Lock()  # guards _is_over and _follower
         self._outcome: Future[None] = Future()
         self.ended = asyncio.wrap_future(self._outcome)
 
     def begin(self) -> None:
-        """In a thread, as soon as there is one."""
+        """Submit the job to its pool."""
         try:
             self._pool.submit(self._do)
-        except RuntimeError as error:  # the pool is closed: who waits must hear of it
+        except RuntimeError as error:  # the pool is shut down, and waiters must be notified
             self.end(error)
 
     def is_followed_by(self, follower: "_Piece") -> None:
-        """At once if this one is over."""
+        """Set the job that runs next. If this job has already finished, the follower is handled immediately."""
         with self._lock:
             if not self._is_over:
                 self._follower = follower
@@ -115,13 +114,13 @@ class _Piece:
             self.end(None)
 
     def end(self, error: BaseException | None) -> None:
-        """It is over, done or not; what follows it goes the same way."""
+        """Finish the job, then start the follower or fail it with the same error."""
         if error is None:
             self._outcome.set_result(None)
         else:
             self._outcome.set_exception(error)
         with self._lock:
-            self._is_over, self._work = True, _nothing  # which may have held a megabyte
+            self._is_over, self._work = True, _nothing  # release the callable, which may hold a megabyte of data
             follower, self._follower = self._follower, None
         _go_on(error, follower)
 
@@ -140,7 +139,7 @@ def _go_on(error: BaseException | None, follower: _Piece | None) -> None:
 
 
 class _Source(Generic[T]):
-    """A blocking generator that is closed as soon as it is given up and no thread is in it: one in use cannot be."""
+    """A blocking generator that is closed once it is abandoned and idle. A running generator cannot be closed."""
 
     def __init__(self, pieces: Generator[T]) -> None:
         self._pieces = pieces
@@ -148,7 +147,7 @@ class _Source(Generic[T]):
         self._is_given_up = False
 
     def some(self, most: int) -> list[T]:
-        """So many pieces, or those that are left."""
+        """Return up to `most` pieces."""
         try:
             with self._in_use:
                 return list(islice(self._pieces, most))
@@ -156,12 +155,12 @@ class _Source(Generic[T]):
             self._close_if_given_up()
 
     def give_up(self) -> None:
-        """No more pieces are wanted. Never waits."""
+        """Abandon the generator. Never blocks."""
         self._is_given_up = True
         self._close_if_given_up()
 
     def _close_if_given_up(self) -> None:
-        # Whoever finds it in use leaves it to its user, who comes by here afterwards.
+        # If another thread is running the generator, that thread calls this method when it is done.
         if self._is_given_up and self._in_use.acquire(blocking=False):
             try:
                 self._pieces.close()
@@ -173,7 +172,7 @@ def _in_thread(source: _Source[T], most: int) -> asyncio.Future[list[T]]:
     return asyncio.ensure_future(asyncio.to_thread(source.some, most))
 
 
-async def _ended(doing: asyncio.Future[T]) -> None:
-    await asyncio.wait({doing})
-    if not doing.cancelled():
-        doing.exception()  # nobody waits for it any more, and an error must not look forgotten
+async def _ended(future: asyncio.Future[T]) -> None:
+    await asyncio.wait({future})
+    if not future.cancelled():
+        future.exception()  # retrieve the exception, so that asyncio does not log it as never retrieved

@@ -1,7 +1,7 @@
-"""Why a coordinator cannot be reached, in words: each step of a connection on its own, from the name to HTTP/2.
+"""Diagnosis of an unreachable coordinator, by testing each connection step from name resolution to HTTP/2.
 
-Opens a connection, says hello and closes it; sends no request. gRPC tells these causes apart only in part: a server
-of gRPC that does not like a client's certificate closes the connection without a word.
+The probe opens a connection, sends the HTTP/2 preface and closes it without making a request. gRPC distinguishes only
+some of these causes. For example, a gRPC server that rejects a client certificate just closes the connection.
 """
 
 import socket
@@ -18,9 +18,9 @@ from raflora.common.errors import ConfigError, NotAuthenticated
 from raflora.common.text.timestamps import moment
 from raflora.common.transport.channel import Pem, Tls
 
-_HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # HTTP/2's, with empty settings
+_HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # HTTP/2 preface and empty SETTINGS
 _SETTINGS_FRAME = 4
-_TLS_RECORDS = (0x15, 0x16)  # an alert, a handshake
+_TLS_RECORDS = (0x15, 0x16)  # the record types alert and handshake
 _EXPIRED, _NOT_YET = 10, 9
 _OTHER_AUTHORITY = (2, 18, 19, 20, 21)
 _OTHER_NAME = (62, 64)
@@ -28,7 +28,7 @@ _FEW_NAMES = 5
 
 
 class ContactStep(StrEnum):
-    """How far a connection came."""
+    """A step in establishing a connection."""
 
     ADDRESS = "address"
     NAME = "name"
@@ -40,19 +40,19 @@ class ContactStep(StrEnum):
 
 @dataclass(frozen=True)
 class Probed:
-    """What a connection met."""
+    """The result of probing an address."""
 
     failed: ContactStep  # DONE: nothing failed
-    cause: str  # a sentence; empty if nothing failed
-    addresses: tuple[str, ...] = ()  # that the name stands for
-    server: Description | None = None  # the certificate that the server showed
-    seconds: float = 0.0  # that the TCP connection took
+    cause: str  # an explanation for the user; empty if nothing failed
+    addresses: tuple[str, ...] = ()  # the IP addresses that the name resolves to
+    server: Description | None = None  # the certificate that the server presented
+    seconds: float = 0.0  # the time taken to establish the TCP connection
 
 
 def host_and_port(address: str) -> tuple[str, int]:
-    """HOST:PORT, or [V6]:PORT, in two. Raises ConfigError."""
+    """Split HOST:PORT or [V6]:PORT into host and port. Raises ConfigError if the address is malformed."""
     if "/" in address.removeprefix("dns:///"):
-        raise ConfigError(f"address {address!r}: HOST:PORT alone, without http:// and without a path")
+        raise ConfigError(f"address {address!r}: expected only HOST:PORT, without http:// and without a path")
     host, _, port = address.rpartition(":")
     host = host.removeprefix("dns:///").removeprefix("dns:")
     if host.count(":") and not (host.startswith("[") and host.endswith("]")):
@@ -63,9 +63,9 @@ def host_and_port(address: str) -> tuple[str, int]:
 
 
 def probe(address: str, tls: Tls | Pem | None, timeout_seconds: float, now: float | None = None) -> Probed:
-    """Goes all the way to HTTP/2 and tells where it ended; no step takes longer than the timeout.
+    """Try each connection step up to HTTP/2 and report the first that fails. The timeout applies per step.
 
-    Blocks; name lookup has the system's own limit. `now` is this machine's clock, in unix seconds.
+    This call blocks, and name resolution uses the system's own timeout. `now` is this machine's time in Unix seconds.
     """
     clock = time.time() if now is None else now
     if address.startswith("unix:"):
@@ -130,29 +130,29 @@ def _over_tls(
     except OSError:
         return (
             ContactStep.TLS,
-            "the connection was closed during the TLS handshake; does the coordinator speak TLS?",
+            "the connection was closed during the TLS handshake; does the coordinator use TLS?",
             None,
         )
 
 
 _CLOSED = "closed the connection"
-_SILENT = "the coordinator is halted or too busy, or another program has this port"
+_SILENT = "the coordinator is suspended or too busy, or another program uses this port"
 THEY_SPEAK_TLS = (
-    "it speaks TLS, but this side speaks in the clear: a person says --identity FOLDER (fed/operator after `raflora "
-    "init fed`), a worker sets coordinator.join_token_file (the operator has the token) or [coordinator.tls]"
+    "it uses TLS, but this side does not: pass --identity FOLDER (fed/operator after `raflora init fed`), "
+    "or on a worker set coordinator.join_token_file (the operator has the token) or [coordinator.tls]"
 )
 
 
 def _in_the_clear(connection: socket.socket, host: str, port: int, timeout_seconds: float) -> tuple[ContactStep, str]:
-    failed, cause = _hello(connection, "in the clear")
-    # A gRPC server with TLS does not complain about a hello in the clear; it closes.
+    failed, cause = _hello(connection, "without TLS")
+    # A gRPC server with TLS closes the connection on a plaintext preface without sending an error.
     if cause.endswith(_CLOSED) and _shown(host, port, timeout_seconds) is not None:
         return failed, THEY_SPEAK_TLS
     return failed, cause
 
 
 def _hello(connection: socket.socket, how: str) -> tuple[ContactStep, str]:
-    """Whether the other side speaks HTTP/2, as every gRPC server does."""
+    """Check whether the peer speaks HTTP/2, as every gRPC server does."""
     try:
         connection.sendall(_HELLO)
         answer = connection.recv(64)
@@ -168,18 +168,18 @@ def _hello(connection: socket.socket, how: str) -> tuple[ContactStep, str]:
         return ContactStep.HTTP2, f"connected ({how}), but a web server answers (HTTP/1), not a coordinator"
     if answer[0] in _TLS_RECORDS and how != "TLS":
         return ContactStep.HTTP2, THEY_SPEAK_TLS
-    return ContactStep.HTTP2, f"connected ({how}), but what answers is no gRPC server"
+    return ContactStep.HTTP2, f"connected ({how}), but the peer is not a gRPC server"
 
 
 def _context(files: Tls | Pem) -> ssl.SSLContext:
     pem = files.read() if isinstance(files, Tls) else files
     context = ssl.create_default_context(cadata=pem.authority.decode("ascii") if pem.authority else None)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # gRPC is not that strict, and this must not say more than it
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the probe must not reject a certificate that gRPC accepts
     context.set_alpn_protocols(["h2"])
     if isinstance(files, Tls) and files.certificate_file is not None:
         context.load_cert_chain(files.certificate_file, files.key_file, password=lambda: "")
     elif isinstance(files, Pem) and pem.certificate and pem.key:
-        # The library takes files only; this folder is for its owner's eyes, and gone at once.
+        # `ssl` accepts only files. The folder is readable by its owner only and is deleted immediately.
         with TemporaryDirectory() as folder:
             chain = Path(folder) / "chain.pem"
             chain.touch(mode=0o600)
@@ -189,7 +189,7 @@ def _context(files: Tls | Pem) -> ssl.SSLContext:
 
 
 def _shown(host: str, port: int, timeout_seconds: float) -> Description | None:
-    """The certificate that a server shows to somebody who trusts nobody; nothing is sent to it."""
+    """Fetch a server's certificate without verifying it. No data is sent after the handshake."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with suppress(OSError, ConfigError), socket.create_connection((host, port), timeout_seconds) as connection:
@@ -210,13 +210,13 @@ def _why_not_trusted(error: ssl.SSLCertVerificationError, server: Description | 
         names = ", ".join(server.names[:_FEW_NAMES]) if server else ""
         return (
             f"the coordinator's certificate is for {names or 'no host at all'}, not for {host}: use one of its names "
-            "as the address, or let the operator add this one (server.identity.names)"
+            "as the address, or ask the operator to add this one (server.identity.names)"
         )
     if error.verify_code in _OTHER_AUTHORITY:
-        issuer = f" (it is of {server.issuer!r})" if server else ""
+        issuer = f" ({server.issuer!r})" if server else ""
         return (
-            f"the coordinator's certificate is of another authority than the one that this side trusts{issuer}: "
-            "is it the right coordinator, and the right ca_file or join token?"
+            f"the coordinator's certificate was issued by an untrusted CA{issuer}: "
+            "check the coordinator's address and the ca_file or join token"
         )
     return f"the coordinator's certificate is not trusted: {error.verify_message}{validity}"
 
@@ -224,16 +224,16 @@ def _why_not_trusted(error: ssl.SSLCertVerificationError, server: Description | 
 def _why_no_tls(error: ssl.SSLError) -> str:
     reason = error.reason or str(error)
     if reason in {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE", "UNEXPECTED_MESSAGE"}:
-        return "it does not speak TLS: a coordinator in the clear, or another program, listens on this port"
+        return "it does not use TLS: a coordinator without TLS, or another program, listens on this port"
     if "EOF" in reason:
-        return "the connection was closed during the TLS handshake; does the coordinator speak TLS?"
+        return "the connection was closed during the TLS handshake; does the coordinator use TLS?"
     return f"the TLS handshake failed: {reason.lower().replace('_', ' ')}"
 
 
 def _why_not_welcome(pem: Pem, now: float) -> str:
-    """The handshake was fine for us, and then the server closed: it did not like what we showed it."""
+    """Explain why the server rejected this client by closing the connection after the handshake."""
     if pem.certificate is None:
-        return "the coordinator wants to see a certificate, and this side shows none: a join token or certificate files"
+        return "the coordinator requires a certificate, but this side has none: use a join token or certificate files"
     try:
         mine = describe(pem.certificate)
     except (ConfigError, NotAuthenticated):
@@ -243,8 +243,8 @@ def _why_not_welcome(pem: Pem, now: float) -> str:
     if now < mine.not_before:
         return f"this side's certificate is not valid yet: one of the two clocks is wrong ({mine.validity(now)})"
     return (
-        f"the coordinator does not accept this side's certificate of the authority {mine.issuer!r} "
-        f"(good until {moment(mine.not_after)}): it is of another authority, or the coordinator's clock is wrong"
+        f"the coordinator does not accept this side's certificate from the CA {mine.issuer!r} "
+        f"(valid until {moment(mine.not_after)}): the coordinator trusts a different CA, or its clock is wrong"
     )
 
 
@@ -255,5 +255,5 @@ def _no_connection(error: OSError, address: str, timeout_seconds: float) -> str:
             "or the machine is off"
         )
     if isinstance(error, ConnectionRefusedError):
-        return f"{address} refuses the connection: the machine is there, but nothing listens on this port"
-    return f"{address} cannot be connected to: {error.strerror or error}"
+        return f"{address} refuses the connection: the machine is up, but nothing listens on this port"
+    return f"cannot connect to {address}: {error.strerror or error}"

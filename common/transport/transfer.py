@@ -1,7 +1,7 @@
-"""Bytes that arrive in chunks and survive an interruption: a part file with an offset and a digest.
+"""Resumable chunked transfers, backed by a part file with an offset and a digest.
 
-Both directions use it: the coordinator for uploads, the worker for downloads. Nothing here knows gRPC.
-The order is the promise: write, fsync, check the digest, rename, fsync the folder; only then is it complete.
+The coordinator uses this module for uploads and the worker for downloads. It does not depend on gRPC. A transfer is
+complete only after these steps, in this order: write, fsync, verify the digest, rename, fsync the folder.
 """
 
 import hashlib
@@ -26,32 +26,32 @@ from raflora.common.system.durable import DIGEST, begin_sync, named_failures, re
 from raflora.common.system.failpoints import reach
 
 CHUNK_BYTES = 1 << 20  # well under gRPC's 4 MiB default, so no side must raise it
-SYNC_BYTES = 16 << 20  # at most this much is sent again after a crash
-WRITE_BACK_BYTES = 1 << 20  # the disk begins with so much at once, long before the fsync waits for it
+SYNC_BYTES = 16 << 20  # the fsync interval; at most this much is resent after a crash
+WRITE_BACK_BYTES = 1 << 20  # write-back starts in steps of this size, long before the fsync waits for it
 Piece = TypeVar("Piece", bound=Sized)
 
 
 def check_digest(digest: str, whose: str) -> str:
-    """The digest itself; InvalidRequest unless it is 64 hexadecimal digits (so it is safe as a file name)."""
+    """Return `digest` if it is 64 hex digits, and thus safe as a file name. Raises InvalidRequest otherwise."""
     if not DIGEST.fullmatch(digest):
         raise InvalidRequest(f"{whose}: digest {digest[:80]!r} is not a SHA-256 of 64 hexadecimal digits")
     return digest
 
 
 def chunks_of(path: Path, offset: int = 0) -> Generator[bytes]:
-    """The file's bytes from an offset, in chunks that end at multiples of CHUNK_BYTES, so that no number is cut in two.
+    """Yield a file's bytes from `offset`. Chunks end at multiples of CHUNK_BYTES, so that no value is split.
 
-    Raises WrongOffset beyond its end, UnknownBlob if it is gone.
+    Raises WrongOffset if the offset is past the end, or UnknownBlob if the file does not exist.
     """
     return pieces_of(path, offset, FileIO.read, CHUNK_BYTES)
 
 
 def pieces_of(path: Path, offset: int, read: Callable[[FileIO, int], Piece], piece_bytes: int) -> Generator[Piece]:
-    """The same as what `read` makes of so many of its bytes, in pieces that end at multiples of `piece_bytes`."""
+    """Yield pieces like `chunks_of`, but read them with `read` and end them at multiples of `piece_bytes`."""
     try:
         file = path.open("rb", buffering=0)
     except FileNotFoundError:
-        raise UnknownBlob(f"blob {path.name[:12]} was deleted meanwhile; ask for the newest one") from None
+        raise UnknownBlob(f"blob {path.name[:12]} has been deleted; request the newest one") from None
     with file:
         size = os.fstat(file.fileno()).st_size
         if not 0 <= offset <= size:
@@ -63,7 +63,7 @@ def pieces_of(path: Path, offset: int, read: Callable[[FileIO, int], Piece], pie
 def pieces_from(
     read: Callable[[int], Piece], offset: int, piece_bytes: int, most_bytes: int | None = None
 ) -> Generator[Piece]:
-    """The same of an open file that stands at this offset, and at most so many bytes."""
+    """Yield aligned pieces from an open file that is positioned at `offset`, up to `most_bytes` in total."""
     ends_at = None if most_bytes is None else offset + most_bytes
     while ends_at is None or offset < ends_at:
         wanted = piece_bytes - offset % piece_bytes
@@ -72,12 +72,12 @@ def pieces_from(
             return
         offset += len(piece)
         yield piece
-        del piece  # whoever took it may be done with it before the next one is read
+        del piece  # let the piece be freed before the next one is read
 
 
 @dataclass(frozen=True)
 class Expected:
-    """What was announced before the first byte."""
+    """The digest and size that the sender announced before the transfer."""
 
     digest: str
     size_bytes: int
@@ -85,30 +85,31 @@ class Expected:
 
 
 class RunningDigest:
-    """SHA-256 of what was written so far, so that nothing need be read again in the end."""
+    """The SHA-256 of the bytes written so far, which avoids rereading the file at the end."""
 
     def __init__(self) -> None:
         self._sha256 = hashlib.sha256()
         self.size_bytes = 0
 
     def update(self, data: bytes | memoryview) -> None:
-        """Takes the next bytes in."""
+        """Add the next bytes to the digest."""
         self._sha256.update(data)
         self.size_bytes += len(data)
 
     def hexdigest(self) -> str:
-        """Of all of them."""
+        """Return the hex digest of all bytes so far."""
         return self._sha256.hexdigest()
 
 
 class PartFile:
-    """One transfer that is not complete yet, on disk.
+    """An incomplete transfer on disk.
 
-    `committed_bytes` is what survives a crash of this process or machine.
-    Call `close` in a finally; a part file that is not finished stays for the next attempt. `digest`, of the attempt
-    before in this process, spares it from being read again; it counts only if it is of as many bytes as are found.
-    Bytes that can be had again need not be durable: nothing waits for the disk then, and what a crash of the machine
-    leaves of them must be checked by their digest before it is used.
+    `committed_bytes` is the number of bytes that survive a crash of the process or the machine. Call `close` in a
+    `finally` block; an unfinished part file is kept for the next attempt. Passing the `digest` of this process's
+    previous attempt avoids rereading the file. It is used only if it covers exactly the bytes found on disk.
+
+    Data that can be fetched again need not be durable. With `is_durable=False` nothing waits for the disk, and data
+    left after a machine crash must be verified against its digest before use.
     """
 
     def __init__(
@@ -119,32 +120,32 @@ class PartFile:
         self._is_durable = is_durable
         self._digest = digest or RunningDigest()
         path.parent.mkdir(parents=True, exist_ok=True)
-        # Unbuffered: bytes that a full disk refused must not be written again by a later flush.
+        # Unbuffered, so that a later flush cannot write bytes that a full disk has rejected.
         self._file = path.open("r+b" if path.exists() else "w+b", buffering=0)
         reach("part.opened")
         self._written, self._synced = self._file.seek(0, os.SEEK_END), 0
-        self._begun = 0  # the disk was told to begin with what is before it
+        self._begun = 0  # the offset up to which write-back has been started
         if self._digest.size_bytes != self._written:
             self._digest = RunningDigest()
         if self._written > expected.size_bytes:
             self._restart()
         elif self._written:
-            self._sync_what_was_found()
+            self._sync_existing()
 
     @property
     def committed_bytes(self) -> int:
-        """The offset at which the sender goes on."""
+        """The offset at which the sender resumes."""
         return self._synced
 
     @property
     def digest(self) -> RunningDigest:
-        """Of what this process has written; for the next attempt."""
+        """The running digest of what this process has written, to pass to the next attempt."""
         return self._digest
 
     def append(self, offset: int, data: bytes | memoryview) -> None:
-        """Writes the next chunk. Raises WrongOffset, WrongSize or TooBusy, and keeps nothing of it then."""
+        """Write the next chunk. Raises WrongOffset, WrongSize or TooBusy, in which case none of it is kept."""
         if offset != self._written:
-            self.sync()  # so that the offset in the answer is the one that is taken next
+            self.sync()  # so that the error reports the offset that will be accepted next
             raise WrongOffset(
                 f"{self._expected.whose}: chunk at byte {offset}, expected {self._written}",
                 committed_bytes=self._synced,
@@ -153,7 +154,7 @@ class PartFile:
             raise WrongSize(
                 f"{self._expected.whose}: more bytes than the {self._expected.size_bytes} that were announced"
             )
-        with self._undone(self._written):
+        with self._truncating_on_failure(self._written):
             reach("part.writing")
             left = memoryview(data)
             while left:
@@ -168,24 +169,24 @@ class PartFile:
             self._begin_writing()
 
     def sync(self) -> None:
-        """Makes everything written so far durable. A failed fsync is never retried: the error goes up."""
+        """Make everything written so far durable. A failed fsync is never retried; its error propagates."""
         if self._synced == self._written:
             return
         if self._is_durable:
-            # The kernel may count pages as clean that it could not write: what the fsync was for is thrown away.
-            with self._undone(self._synced):
+            # The kernel may mark pages as clean that it failed to write, so unsynced bytes are discarded on failure.
+            with self._truncating_on_failure(self._synced):
                 sync(self._file.fileno(), self._path)
         self._synced = self._begun = self._written
 
     @property
     def is_complete(self) -> bool:
-        """Every announced byte is durable; the digest is not yet checked."""
+        """Whether all announced bytes are durable. The digest has not been verified yet."""
         return self._synced == self._expected.size_bytes
 
     def finish(self, target: Path) -> None:
-        """Checks the digest and gives the file its name.
+        """Verify the digest and rename the file to `target`.
 
-        Raises CorruptTransfer, and forgets the bytes, if they are not the announced ones.
+        Raises CorruptTransfer and discards the bytes if they differ from the announced ones.
         """
         self.sync()
         found = self._digest_found()
@@ -196,7 +197,7 @@ class PartFile:
                 f"{self._expected.whose}: {size} bytes with the digest {found[:12]}, "
                 f"expected {self._expected.size_bytes} with {self._expected.digest[:12]}; send them again"
             )
-        with named_failures(target):  # a disk over a network may tell only at the close that it is full
+        with named_failures(target):  # a network file system may report a full disk only on close
             self._file.close()
             reach("part.checked")
             if self._is_durable:
@@ -205,23 +206,23 @@ class PartFile:
                 os.replace(self._path, target)
 
     def close(self) -> None:
-        """Ends this attempt; what was synced stays."""
+        """Close the file, keeping the synced bytes for the next attempt."""
         self._file.close()
 
     def _digest_found(self) -> str:
         if self._digest.size_bytes == self._written:
             return self._digest.hexdigest()
-        self._file.seek(0)  # an earlier process has written some of it
+        self._file.seek(0)  # an earlier process wrote part of the file
         return hashlib.file_digest(self._file, "sha256").hexdigest()
 
     def _begin_writing(self) -> None:
         if self._is_durable:
-            with self._undone(self._synced):  # as for an fsync
+            with self._truncating_on_failure(self._synced):  # handle a failure like a failed fsync
                 begin_sync(self._file.fileno(), self._path, self._begun, self._written - self._begun)
         self._begun = self._written
 
-    def _sync_what_was_found(self) -> None:
-        # The attempt before may have ended between a write and its fsync.
+    def _sync_existing(self) -> None:
+        # The previous attempt may have stopped between a write and its fsync.
         try:
             self.sync()
         except BaseException:
@@ -229,16 +230,16 @@ class PartFile:
             raise
 
     @contextmanager
-    def _undone(self, size_bytes: int) -> Iterator[None]:
-        """If the disk is full the file has this size again, and everything in it was durable or may still be."""
+    def _truncating_on_failure(self, size_bytes: int) -> Iterator[None]:
+        """Truncate the file to `size_bytes` if the disk is full. What remains is durable or can still be synced."""
         try:
             with named_failures(self._path):
                 yield
         except TooBusy:
-            self._cut(size_bytes)
+            self._truncate(size_bytes)
             raise
 
-    def _cut(self, size_bytes: int) -> None:
+    def _truncate(self, size_bytes: int) -> None:
         reach("part.truncating")
         self._file.truncate(size_bytes)
         reach("part.truncated")
@@ -246,8 +247,8 @@ class PartFile:
         self._written, self._synced = size_bytes, min(self._synced, size_bytes)
         self._begun = self._synced
         if not size_bytes or self._digest.size_bytes > size_bytes:
-            # Of bytes that are no longer there; unless it begins anew with the file, all of it is read in the end.
+            # The digest covers discarded bytes. Unless the file is now empty, it is reread in full at the end.
             self._digest = RunningDigest()
 
     def _restart(self) -> None:
-        self._cut(0)
+        self._truncate(0)
