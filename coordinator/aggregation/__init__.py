@@ -1,1 +1,1 @@
-"""How trained factors become the next global adapter, and what can be said about its ranks."""
+"""Aggregation of trained factors into the next global adapter, and reports on its rank spectrum."""

@@ -1,4 +1,4 @@
-"""What every method demands of its inputs and of its result, so that no method states it anew."""
+"""Input and output validation shared by all aggregation methods."""
 
 from collections.abc import Sequence
 
@@ -11,13 +11,13 @@ from raflora.coordinator.aggregation.updates import parts_of
 
 
 def check_inputs(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> None:
-    """Raises InvalidRequest, AdapterMismatch, WrongRank or NotFinite for factors that cannot be merged."""
+    """Raise InvalidRequest, AdapterMismatch, WrongRank or NotFinite if the factors cannot be aggregated."""
     check_shapes(previous, updates, num_examples)
     check_finite(updates)
 
 
 def check_shapes(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> None:
-    """All of it but NotFinite: no number is looked at."""
+    """Validate counts, shapes and ranks without reading any values."""
     if not updates or len(updates) != len(num_examples):
         raise InvalidRequest(f"{len(updates)} updates with {len(num_examples)} num_examples; one each is expected")
     if min(num_examples) < 1:
@@ -25,23 +25,23 @@ def check_shapes(previous: Factors, updates: Sequence[Factors], num_examples: Se
     out_features, in_features = previous.lora_B.shape[0], previous.lora_A.shape[1]
     for part in parts_of(updates):
         if part.shape != (out_features, in_features):
-            raise AdapterMismatch(f"an update of a layer {part.shape}, but the layer is {(out_features, in_features)}")
+            raise AdapterMismatch(f"an update has shape {part.shape}, but the layer is {(out_features, in_features)}")
         if not 0 < part.rank <= previous.rank:
             raise WrongRank(f"an update of rank {part.rank}; the global adapter has the ranks 1 to {previous.rank}")
 
 
 def check_finite(updates: Sequence[Factors]) -> None:
-    """Raises NotFinite if an update holds NaN or infinity."""
+    """Raise NotFinite if an update contains NaN or infinity."""
     for update in updates:
-        # A diverged client is told here; a singular value decomposition would only fail to converge.
+        # Report a diverged client here. An SVD would only fail to converge, without naming the cause.
         if not (np.isfinite(update.lora_A).all() and np.isfinite(update.lora_B).all()):
             raise NotFinite("an update holds NaN or infinity")
 
 
 def to_single(matrix: Matrix) -> Array:
-    """The same in float32. Raises NotFinite if that cannot hold it."""
+    """Convert a matrix to float32. Raises NotFinite if it overflows."""
     with np.errstate(over="ignore"):
         single = matrix.astype(np.float32)
     if not np.isfinite(single).all():
-        raise NotFinite(f"the merged update has the norm {np.linalg.norm(matrix):.3g}, beyond float32")
+        raise NotFinite(f"the aggregated update has the norm {np.linalg.norm(matrix):.3g}, beyond float32")
     return single

@@ -1,15 +1,16 @@
-"""Clipping: who changed the adapter much further than the others of a round is taken back to what is usual.
+"""Update clipping: a change that is much larger than the others in its round is scaled down to the usual size.
 
-So that a broken site (a rate a thousand times too high, damaged memory) cannot ruin what all have trained. For client k
-and rank partition p, with d the root mean square of its changes in learning rates and s its number of steps:
+This stops a broken site (a learning rate a thousand times too high, faulty memory) from ruining the global adapter.
+For client k and rank partition p, let d be the root mean square change in units of the learning rate, and s the
+number of steps:
 
     kept_kp = 1 if d_kp <= times usual_k, else usual_k / d_kp        update = slice + kept_kp (update - slice)
     usual_k = median over the others j of d_j max(1, s_k / s_j), and of pace s_k as if it were one more of them
 
-The pace, in learning rates a step, is what the round before has shown. In the first round it is 1, the most that AdamW
-moves a number: so a lone client and a lone owner of a partition have a bound, and half of the clients must be broken
-alike to lift it. What is trained beside LoRA factors, cores too, is a partition of its own. Where nobody is clipped
-the merge is, to the bit, what it would be without.
+The pace is the change per step in the previous round, in units of the learning rate. In the first round it is 1, the
+most that AdamW moves a parameter. The pace gives a bound even to a single client or to the only owner of a partition,
+and half of the clients must be broken in the same way to raise that bound. The non-LoRA tensors, including core
+matrices, form a partition of their own. If no client is clipped, the result is bit-identical to that without clipping.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,59 +24,59 @@ from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
-Span: TypeAlias = tuple[int, int]  # of rank indices: low (inclusive) to high (exclusive)
+Span: TypeAlias = tuple[int, int]  # a half-open range of rank indices
 
-BESIDE: Span = (0, 0)  # no rank index: what is trained beside LoRA factors
+BESIDE: Span = (0, 0)  # the empty range, which stands for the non-LoRA tensors
 _FIRST_PACE = 1.0
 
 
 @dataclass(frozen=True)
 class ChangeRule:
-    """How far a client may go in this round."""
+    """The limit on a client's change in this round."""
 
-    times: float  # the others' change
+    times: float  # the clipping threshold, as a multiple of the usual change
     learning_rate: float
     pace: float = _FIRST_PACE
 
 
 @dataclass(frozen=True)
 class Clipped:
-    """A part of a client's update that was taken back."""
+    """A part of a client's update that was clipped."""
 
     client_id: str
-    low: int  # the rank partition; both 0: what is trained beside LoRA factors
+    low: int  # the rank partition; low = high = 0 stands for the non-LoRA tensors
     high: int
-    times: float  # how far it went, as a multiple of what is usual
+    times: float  # the size of the change, as a multiple of the usual change
 
     @property
     def words(self) -> str:
-        """The part, for people."""
+        """The name of the part for messages."""
         if self.high == 0:
-            return "what is trained beside LoRA"
+            return "the non-LoRA tensors"
         return f"ranks {self.low + 1}-{self.high}" if self.high > self.low + 1 else f"rank {self.high}"
 
 
 def told_change(part: str, times: float) -> str:
-    """ "it changed ranks 1-4 1,200 times as much as is usual"."""
-    return f"it changed {part} {float(f'{times:.2g}'):,.15g} times as much as is usual"
+    """Describe an oversized change, such as "it changed ranks 1-4 1,200 times as much as usual"."""
+    return f"it changed {part} {float(f'{times:.2g}'):,.15g} times as much as usual"
 
 
 @dataclass(frozen=True)
 class Clipping:
-    """What a round showed, and who was clipped in it."""
+    """The clipping statistics of a round, and the parts that were clipped."""
 
     pace: float = _FIRST_PACE
-    furthest: float = 0.0  # of all parts of updates, as Clipped.times; 0: not measured
+    furthest: float = 0.0  # the largest change of any part, in the unit of Clipped.times; 0: not measured
     clipped: tuple[Clipped, ...] = ()
 
     @property
     def worst(self) -> Mapping[str, Clipped]:
-        """By client, the part that went furthest."""
+        """The clipped part with the largest change, by client id."""
         return {part.client_id: part for part in sorted(self.clipped, key=lambda part: part.times)}
 
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> "Clipping":
-        """The inverse of asdict."""
+        """Rebuild an instance from the output of `asdict`."""
         return cls(**{**content, "clipped": tuple(Clipped(**each) for each in content.get("clipped", ()))})
 
 
@@ -84,28 +85,28 @@ NOBODY_CLIPPED = Clipping()
 
 @dataclass(frozen=True)
 class Changes:
-    """What a round's clients have changed, in the order of their ids."""
+    """The sizes of the clients' changes in a round, ordered by client id."""
 
     client_ids: tuple[str, ...]
     ranks: tuple[int, ...]
     steps: tuple[int, ...]
-    squares: Matrix  # [clients, global_rank]: of all modules, as squares_of has them
-    beside: Matrix  # [clients]: of all tensors beside LoRA, as square_of has them
-    numbers: tuple[int, int]  # that a client trains for each rank index, and beside them
+    squares: Matrix  # [clients, global_rank]: squares_of, summed over all modules
+    beside: Matrix  # [clients]: square_of, summed over all non-LoRA tensors
+    numbers: tuple[int, int]  # the parameter counts per rank index and in the non-LoRA tensors
 
 
 @dataclass(frozen=True)
 class Kept:
-    """The share of its change that is taken from a client, by its id; of who is not named, all."""
+    """The fraction of each client's change that is kept, by client id. Clients that are not listed keep all of it."""
 
     factors: dict[str, Array] = field(default_factory=dict)  # [rank]
     beside: dict[str, float] = field(default_factory=dict)
 
 
 def squares_of(previous: Factors, parts: Sequence[Part], scalings: Sequence[float]) -> Matrix:
-    """What each client has changed at each rank index of a module, in the numbers that it trains itself.
+    """Return each client's squared change per rank index of a module, in the unscaled parameters that it trains.
 
-    One client's factors are in memory at a time.
+    Only one client's factors are in memory at a time.
     """
     largest = max(part.rank for part in parts)
     lora_A = np.empty((largest, previous.lora_A.shape[1]), np.float32)
@@ -121,15 +122,15 @@ def squares_of(previous: Factors, parts: Sequence[Part], scalings: Sequence[floa
 
 
 def square_of(previous: Array, values: Iterable[Array]) -> Matrix:
-    """What each client has changed in a tensor."""
+    """Return each client's squared change of one tensor."""
     changes = (value.astype(np.float64) - previous for value in values)
     return np.array([np.vdot(change, change) for change in changes])
 
 
 def clip(rule: ChangeRule, changes: Changes) -> tuple[Kept, Clipping]:
-    """What is taken of everybody's change, and what is told of it."""
-    steps, went = np.asarray(changes.steps, np.float64), _distances(changes) / rule.learning_rate
-    usual = np.array([_usual(rule, went, steps, client) for client in range(len(steps))])
+    """Return the fraction of each change to keep, and the clipping statistics for the report."""
+    steps, overall = np.asarray(changes.steps, np.float64), _distances(changes) / rule.learning_rate
+    usual = np.array([_usual(rule, overall, steps, client) for client in range(len(steps))])
     kept, clipped, furthest = Kept(), [], 0.0
     for (low, high), distances in _by_partition(changes):
         times = distances / rule.learning_rate / usual
@@ -142,17 +143,17 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[Kept, Clipping]:
             else:
                 kept.factors.setdefault(client_id, np.ones(changes.ranks[client], np.float32))[low:high] = share
     names = {part.client_id for part in clipped}
-    is_whole = np.array([client_id not in names for client_id in changes.client_ids])
-    return kept, Clipping(_pace(rule, went / steps, is_whole), furthest, tuple(clipped))
+    is_unclipped = np.array([client_id not in names for client_id in changes.client_ids])
+    return kept, Clipping(_pace(rule, overall / steps, is_unclipped), furthest, tuple(clipped))
 
 
 def taken(changed: Array, previous: Array, kept: Array | float) -> Array:
-    """The numbers after this share of their change."""
+    """Return `previous` plus the fraction `kept` of the change."""
     return previous + (changed - previous) * np.float32(kept)
 
 
 def clipped_factors(changed: Factors, previous: Factors, kept: Array) -> Factors:
-    """One module of a client that was clipped."""
+    """Apply the clipping fractions to one module of a client."""
     rank = changed.rank
     return Factors(
         taken(changed.lora_A, previous.lora_A[:rank], kept[:rank, None]),
@@ -160,33 +161,33 @@ def clipped_factors(changed: Factors, previous: Factors, kept: Array) -> Factors
     )
 
 
-def _usual(rule: ChangeRule, went: Matrix, steps: Matrix, client: int) -> float:
-    """How far somebody goes who trains for as long as this client, in learning rates."""
+def _usual(rule: ChangeRule, overall: Matrix, steps: Matrix, client: int) -> float:
+    """Return the usual change for this client's number of steps, in units of the learning rate."""
     own = steps[client]
-    others = np.delete(went * np.maximum(1.0, own / steps), client)
-    return float(np.median(np.append(others[others > 0.0], rule.pace * own)))  # who changed nothing shows nothing
+    others = np.delete(overall * np.maximum(1.0, own / steps), client)
+    return float(np.median(np.append(others[others > 0.0], rule.pace * own)))  # ignore clients that changed nothing
 
 
-def _pace(rule: ChangeRule, paces: Matrix, is_whole: NDArray[np.bool_]) -> float:
-    """What the next round takes for usual: what those did who were not clipped.
+def _pace(rule: ChangeRule, paces: Matrix, is_unclipped: NDArray[np.bool_]) -> float:
+    """Return the pace for the next round: the median over the clients that were not clipped.
 
-    Where all were, they may have another optimizer than AdamW, and are believed step by step.
+    If all were clipped, they may use an optimizer other than AdamW, so the pace is raised gradually.
     """
     moved = paces > 0.0
-    if (moved & is_whole).any():
-        return float(np.median(paces[moved & is_whole]))
+    if (moved & is_unclipped).any():
+        return float(np.median(paces[moved & is_unclipped]))
     return min(float(np.median(paces[moved])), rule.times * rule.pace) if moved.any() else rule.pace
 
 
 def _distances(changes: Changes) -> Matrix:
-    """[clients]: the root mean square over all that each has trained."""
+    """Return each client's root mean square change over all its trained parameters, [clients]."""
     of_index, beside = changes.numbers
     numbers = np.asarray(changes.ranks) * of_index + beside
     return _root(changes.squares.sum(axis=1) + changes.beside, numbers)
 
 
 def _by_partition(changes: Changes) -> Iterator[tuple[Span, Matrix]]:
-    """Likewise over each part alone; zero for who does not train it."""
+    """Yield the clients' root mean square changes for each partition, with zero for clients that do not train it."""
     of_index, beside = changes.numbers
     bounds = sorted(set(changes.ranks)) if of_index else []
     for low, high in zip((0, *bounds), bounds, strict=False):

@@ -1,8 +1,8 @@
-"""The algebra of the methods that average factors: lora_B with lora_B, lora_A with lora_A, index by index.
+"""Shared algebra of the methods that average lora_B and lora_A separately, rank index by rank index.
 
-The product of two means is not the mean of the products: what the clients disagree on is lost or invented (the
-cross terms 1/2 sum_jk p_j p_k (B_j - B_k)(A_j - A_k)), and a client's scaling counts in lora_B only. That is what
-these methods do; the methods of stacking.py exist because of it.
+The product of two means is not the mean of the products. They differ by the cross terms
+1/2 sum_jk p_j p_k (B_j - B_k)(A_j - A_k), which grow as the clients disagree. A client's scaling also applies to
+lora_B only. Both are inherent in these methods, and the methods built on stacking.py exist to avoid them.
 """
 
 from collections.abc import Sequence
@@ -17,11 +17,11 @@ from raflora.coordinator.aggregation.stacking import canonical
 
 
 def mean_factors(previous: Factors, updates: Sequence[Factors], weights: Matrix) -> tuple[Matrix, Matrix]:
-    """(lora_B [m, global_rank], lora_A [global_rank, n]): each index the sum of the updates' by `weights`.
+    """Return the weighted sums (lora_B [m, global_rank], lora_A [global_rank, n]) of the updates, per rank index.
 
-    `weights` is [clients, global_rank], zero where a client does not own the index. Where all weights are zero
-    lora_B is zero, as zero padding makes it, but the lora_A row is the previous one: the product is the same,
-    and the direction can still be trained.
+    `weights` is [clients, global_rank], with zero where a client does not own the index. If all weights of an index
+    are zero, its lora_B column is zero, as with zero padding, but its lora_A row keeps the previous value. The product
+    is the same, and the direction stays trainable.
     """
     lora_B = np.zeros(previous.lora_B.shape)
     lora_A = np.zeros(previous.lora_A.shape)
@@ -34,7 +34,7 @@ def mean_factors(previous: Factors, updates: Sequence[Factors], weights: Matrix)
 
 
 def as_they_are(lora_B: Matrix, lora_A: Matrix, base_change: Factors | None = None) -> MergedModule:
-    """The mean factors as the next global factors: nothing is decomposed, nothing cut off."""
+    """Use the mean factors as the next global factors, without decomposition or truncation."""
     factors = Factors(to_single(lora_A), to_single(lora_B))
     singular_values = np.zeros(factors.rank)
     found = product_singular_values(factors.lora_B.astype(np.float64), factors.lora_A.astype(np.float64))
@@ -43,6 +43,6 @@ def as_they_are(lora_B: Matrix, lora_A: Matrix, base_change: Factors | None = No
 
 
 def moved(previous: Factors, lora_B: Matrix, lora_A: Matrix) -> MergedModule:
-    """The next global factors after these changes of the previous ones, decomposed anew."""
+    """Add the given changes to the previous factors and decompose the product into the next global factors."""
     left, right = previous.lora_B + lora_B, previous.lora_A + lora_A
     return canonical(truncate_product(left, right, reserve=previous.lora_A.astype(np.float64)))

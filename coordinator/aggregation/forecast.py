@@ -1,6 +1,6 @@
-"""What a rank-agnostic average would do to a federation, from its census of ranks alone.
+"""A forecast of rank collapse under a rank-agnostic average, from the clients' ranks and example counts.
 
-Standard library only: the answer is known before anything is trained (docs/method.md).
+The forecast is available before any training and uses only the standard library. See docs/explanation/method.md.
 """
 
 import math
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class CollapseForecast:
-    """How fast the energy above the smallest rank would die under a rank-agnostic average (FlexLoRA)."""
+    """How fast the energy above the smallest rank would decay under a rank-agnostic average (FlexLoRA)."""
 
     smallest_rank: int
     largest_rank: int
@@ -20,12 +20,12 @@ class CollapseForecast:
 
 
 def forecast_collapse(census: Sequence[tuple[int, int]], cohort: int = 0) -> CollapseForecast:
-    """The forecast for clients given as (rank, num_examples), of which `cohort` train in a round (0: all).
+    """Forecast the collapse for clients given as (rank, num_examples), of which `cohort` train per round (0: all).
 
-    With q the share of examples that clients above the smallest rank hold, a direction just above it is
-    multiplied by q each round and its energy by E[q^2] = q^2 + q (1 - q) / m * (K - m) / (K - 1) for m of K
-    clients drawn at random: exact where all have as many examples, an estimate otherwise. Higher partitions
-    have fewer owners and die faster. A client whose num_examples is not known yet (0) counts as one example.
+    Let q be the fraction of examples held by clients above the smallest rank. Each round multiplies a direction just
+    above that rank by q, and its energy by E[q^2] = q^2 + q (1 - q) / m * (K - m) / (K - 1) when m of K clients are
+    sampled at random. This is exact if all clients have equally many examples, and an estimate otherwise. Higher
+    partitions have fewer owners and decay faster. An unknown num_examples (0) counts as one example.
     """
     if not census:
         return CollapseForecast(0, 0, 1.0, 0.0, "no clients yet: nothing to forecast")
@@ -43,20 +43,20 @@ def forecast_collapse(census: Sequence[tuple[int, int]], cohort: int = 0) -> Col
     drawn = min(cohort, clients) if cohort > 0 else clients
     factor = energy_factor(share, clients, drawn)
     half_life_rounds = half_life_of(factor)
-    fate = _fate(factor, half_life_rounds)
-    sentence = f"under a rank-agnostic average the energy above rank {smallest} would {fate}"
+    decay = _fate(factor, half_life_rounds)
+    sentence = f"under a rank-agnostic average the energy above rank {smallest} would {decay}"
     return CollapseForecast(smallest, largest, factor, half_life_rounds, sentence)
 
 
 def energy_factor(share: float, clients: int, drawn: int) -> float:
-    """E[q^2], for a direction whose owners hold this share of the examples and `drawn` of the clients drawn a round."""
+    """Return E[q^2] for a direction whose owners hold `share` of the examples, with `drawn` clients per round."""
     if clients < 2:
         return share**2
     return share**2 + share * (1.0 - share) / drawn * (clients - drawn) / (clients - 1)
 
 
 def half_life_of(factor: float) -> float:
-    """Rounds until half of the energy is left: 0 where all of it is gone at once, infinity where none ever goes."""
+    """Return the rounds until half of the energy is left: 0 if it vanishes at once, infinity if it never decays."""
     if factor <= 0.0:
         return 0.0
     return math.inf if factor >= 1.0 else math.log(2.0) / -math.log(factor)
@@ -64,5 +64,5 @@ def half_life_of(factor: float) -> float:
 
 def _fate(factor: float, half_life_rounds: float) -> str:
     if half_life_rounds < 0.95:
-        return f"fall to {factor:.2g} of itself every round"
+        return f"be multiplied by {factor:.2g} every round"
     return f"halve every {half_life_rounds:,.1f} rounds"

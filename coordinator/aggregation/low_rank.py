@@ -1,8 +1,8 @@
-"""The truncated SVD of a product of tall factors, without the product.
+"""The truncated SVD of a product of tall factors, computed without forming the product.
 
-With m x n the layer and R the number of stacked directions, the largest matrix made here is the core of
-min(m, R) x min(n, R): never larger than the stacks themselves, and no m x n matrix while R is below m or n.
-Everything is float64. Nothing here knows clients, weights or files.
+For an m x n layer and R stacked directions, the matrix that is decomposed is min(m, R) x min(n, R). It is never larger
+than the stacks themselves, and no m x n matrix is formed while R is below m or n. All computation is in float64. This
+module knows nothing about clients, weights or files.
 """
 
 from dataclasses import dataclass
@@ -15,36 +15,37 @@ from raflora.coordinator.aggregation.certificate import MergeCertificate
 
 Matrix = NDArray[np.float64]
 
-_INDEPENDENT = 1e-6  # the least part of a reserve row outside all others; orthonormal rows are far above it
+_INDEPENDENT = 1e-6  # minimum norm of a reserve row's component outside the other rows; orthonormal rows far exceed it
 _ROUNDOFF = float(np.finfo(np.float64).eps)
-SQUARED = 1e-3  # of the largest value: down to it the squares' eigenvectors are as good as singular vectors
-_FIRST_ROWS = 64  # nearly always they tell already that no column of a stack is zero
-# Of the condition in Frobenius norms, of columns of unit length: up to here one Cholesky decomposition leaves them
-# orthonormal to about 1e-9, far below float32, in which they are kept; up to there two are as good as Householder's.
+SQUARED = 1e-3  # down to this fraction of the largest value, Gram eigenvectors are as accurate as singular vectors
+_FIRST_ROWS = 64  # these rows almost always suffice to show that a stack has no zero column
+# Limits on the Frobenius condition number of unit-length columns. Up to the first, one Cholesky QR makes them
+# orthonormal to about 1e-9, far below the float32 precision in which they are stored. Up to the second, two Cholesky
+# QRs are as accurate as Householder QR.
 _FIT_FOR_ONE = 2e3
 _FIT_FOR_TWO = 1e6
 
 
 @dataclass(frozen=True)
 class LowRank:
-    """A product `left @ right` in the form in which the global adapter is kept."""
+    """A product `left @ right` in the canonical form of the global adapter."""
 
-    left: Matrix  # [m, rank], U S: orthogonal columns of descending norm, exactly zero where nothing is left
-    right: Matrix  # [rank, n], V^T: orthonormal rows, the dead directions' included
+    left: Matrix  # [m, rank], U S: orthogonal columns of descending norm, exactly zero for empty directions
+    right: Matrix  # [rank, n], V^T: orthonormal rows, including those of empty directions
     energy_lost: float  # sum of the squared singular values beyond the rank
     certificate: MergeCertificate
 
 
 def truncate_product(left: Matrix, right: Matrix, reserve: Matrix, middle: Matrix | None = None) -> LowRank:
-    """The best approximation of `left @ right`, or of `left @ middle @ right`, of rank len(reserve).
+    """Return the best rank-len(reserve) approximation of `left @ right` or `left @ middle @ right`.
 
-    `left` is [m, R], `right` [R, n], both of any R. `reserve` ([rank, n], orthonormal rows) gives the row
-    space of the directions that the product leaves empty. The same input gives the same bits on one BLAS
-    thread. Raises AdapterMismatch if rows of `reserve` are needed and dependent.
+    `left` is [m, R] and `right` is [R, n], for any R. `reserve` ([rank, n], orthonormal rows) supplies the rows of
+    directions that the product leaves empty. The result is bit-reproducible on one BLAS thread. Raises AdapterMismatch
+    if rows of `reserve` are needed and are linearly dependent.
     """
     rank = len(reserve)
     if middle is None:
-        # Directions of weight zero cost nothing.
+        # Drop zero-weight directions so that they cost nothing.
         if (used := _used(left)) is not None:
             left, right = left[:, used], right[used]
     else:
@@ -69,9 +70,9 @@ def truncate_product(left: Matrix, right: Matrix, reserve: Matrix, middle: Matri
 
 
 def truncate_by_squares(left: Matrix, right: Matrix, reserve: Matrix) -> LowRank | None:
-    """What truncate_product makes of `left @ right`, without a basis of either: faster, however alike the columns are.
+    """Compute `truncate_product` from Gram matrices. It needs no bases, so it is faster even for similar columns.
 
-    None where that is not as exact: the last direction drowns in the rounding of squares, or is not there.
+    Returns None if this would be less accurate: the last direction is missing or is lost in the rounding of squares.
     """
     rank, directions = len(reserve), len(right)
     if not rank <= directions <= min(len(left), right.shape[1]):
@@ -84,7 +85,7 @@ def truncate_by_squares(left: Matrix, right: Matrix, reserve: Matrix) -> LowRank
     across = triangle @ rows
     squares, vectors = np.linalg.eigh(across @ triangle.T)
     squares, vectors = squares[::-1], vectors[:, ::-1]
-    # Not beside the largest square alone: updates that cancel leave the rounding of what they were.
+    # Compare with the terms' norms, not just the largest square: updates that cancel leave their rounding errors.
     terms = float(np.sqrt(columns.diagonal()) @ np.sqrt(rows.diagonal()))
     if not squares[rank - 1] * SQUARED**2 > _ROUNDOFF * terms**2:
         return None
@@ -101,14 +102,14 @@ def truncate_by_squares(left: Matrix, right: Matrix, reserve: Matrix) -> LowRank
 
 
 def small_svd(matrix: Matrix, rank: int) -> tuple[Matrix, Matrix, Matrix]:
-    """The left vectors and the singular values of a small matrix, and the first `rank` right vectors, in columns."""
+    """Return a small matrix's left vectors, singular values and first `rank` right vectors. Vectors are columns."""
     squares, vectors = np.linalg.eigh(matrix @ matrix.T)
     squares, vectors = squares[::-1], vectors[:, ::-1]
     if len(squares) >= rank > 0 and squares[rank - 1] > SQUARED**2 * squares[0]:
-        # What rounding leaves of a zero is a square of this size.
+        # Rounding turns a zero into a square of up to this size.
         values = np.sqrt(np.where(squares > len(squares) * _ROUNDOFF * squares[0], squares, 0.0))
         return vectors, values, matrix.T @ vectors[:, :rank] / values[:rank]
-    # The squares of small values drown in the largest one's rounding.
+    # The squares of the small values would be lost in the rounding error of the largest one.
     left, values, right = np.linalg.svd(matrix, full_matrices=False)
     return left, values, right[:rank].T
 
@@ -116,9 +117,9 @@ def small_svd(matrix: Matrix, rank: int) -> tuple[Matrix, Matrix, Matrix]:
 def completed(
     columns: Matrix, rows: Matrix, reserve: Matrix, energy_lost: float, certificate: MergeCertificate
 ) -> LowRank:
-    """The form that the global adapter has, of the live directions alone: `columns` is U S, `rows` V^T.
+    """Pad the nonzero directions to the rank of `reserve` and normalize their signs.
 
-    May overwrite both.
+    `columns` is U S and `rows` is V^T. Both may be overwritten.
     """
     live = len(rows)
     if live < len(reserve):
@@ -131,12 +132,12 @@ def completed(
 
 
 def captured_share(captured: float, lost: float) -> float:
-    """The share of an energy; all of nothing is 1."""
+    """Return the fraction of the energy that is captured, or 1 if nothing is lost."""
     return captured / (captured + lost) if lost > 0.0 else 1.0
 
 
 def product_singular_values(left: Matrix, right: Matrix) -> Matrix:
-    """All singular values of `left @ right`, descending, [min(m, n, R)]; exactly zero where there is only noise."""
+    """Return all min(m, n, R) singular values of `left @ right` in descending order, with rounding noise set to 0."""
     columns, rows = _compress(left), _compress(right.T)
     sigma = np.linalg.svd(columns.core @ rows.core.T, compute_uv=False)
     return np.where(sigma > _noise_of(columns, rows), sigma, np.float64(0.0))
@@ -144,7 +145,7 @@ def product_singular_values(left: Matrix, right: Matrix) -> Matrix:
 
 @dataclass(frozen=True)
 class _Compressed:
-    """A stack as (columns @ transform) @ core, the first of them orthonormal; None is the identity."""
+    """A stack factored as (columns @ transform) @ core, where the first factor is orthonormal. None is the identity."""
 
     columns: Matrix | None
     transform: Matrix | None
@@ -152,22 +153,22 @@ class _Compressed:
 
     @property
     def lengths(self) -> Matrix:
-        """Of the stack's columns, and so of the core's."""
+        """The norms of the stack's columns, which equal those of `core`'s columns."""
         return np.asarray(np.linalg.norm(self.core, axis=0))
 
     @property
     def side(self) -> int:
-        """The length of the stack's columns."""
+        """The number of rows in the stack."""
         return len(self.core if self.columns is None else self.columns)
 
     def lift(self, vectors: Matrix) -> Matrix:
-        """Vectors of the core as vectors of the stack."""
+        """Map column vectors from the space of `core` to the space of the stack."""
         if self.transform is not None:
             vectors = self.transform @ vectors
         return vectors if self.columns is None else self.columns @ vectors
 
     def lift_rows(self, vectors: Matrix) -> Matrix:
-        """The same of vectors that lie in rows, and stay in rows: each in one piece of memory."""
+        """Map row vectors like `lift`, keeping each result row contiguous in memory."""
         if self.transform is not None:
             vectors = vectors @ self.transform.T
         return vectors if self.columns is None else vectors @ self.columns.T
@@ -186,10 +187,10 @@ def _by_householder(stack: Matrix) -> tuple[Matrix, None, Matrix]:
 
 
 def _by_cholesky(stack: Matrix) -> tuple[Matrix, Matrix, Matrix] | None:
-    """The same from Gram matrices, several times faster; None for columns that are nearly dependent.
+    """Compute a QR by Cholesky, several times faster than Householder. Returns None for nearly dependent columns.
 
-    A Gram matrix squares the condition. Where that matters it is done twice, the second time on columns that are
-    nearly orthonormal, which leaves no more than rounding (CholeskyQR2, Fukaya et al. 2014).
+    A Gram matrix squares the condition number. If that matters, a second pass over the nearly orthonormal columns
+    reduces the error to rounding level (CholeskyQR2, Fukaya et al. 2014).
     """
     triangle, inverse, condition = _triangle_of(stack)
     if condition <= _FIT_FOR_ONE:
@@ -202,35 +203,35 @@ def _by_cholesky(stack: Matrix) -> tuple[Matrix, Matrix, Matrix] | None:
 
 
 def _triangle_of(stack: Matrix) -> tuple[Matrix, Matrix, float]:
-    """A Gram matrix's upper triangle, its inverse, and a bound of their condition; infinite if there is none."""
+    """Return the Gram matrix's upper Cholesky factor, its inverse and a condition bound (infinite on failure)."""
     try:
         triangle = np.asarray(np.linalg.cholesky(stack.T @ stack).T, dtype=np.float64)
         inverse = np.asarray(np.linalg.inv(triangle), dtype=np.float64)
     except np.linalg.LinAlgError:
         return stack, stack, np.inf
-    # The sides of a triangle say little of its condition; the Frobenius norms bound it. How long the stack's columns
-    # are does not matter, for Cholesky's errors are relative to each (Demmel 1989).
+    # A triangular matrix's diagonal says little about its condition number, but the Frobenius norms bound it. Column
+    # norms do not matter, because Cholesky's errors are relative to each column (Demmel 1989).
     lengths = np.linalg.norm(triangle, axis=0)
     return triangle, inverse, float(len(lengths) ** 0.5 * np.linalg.norm(inverse * lengths[:, None]))
 
 
 def _used(stack: Matrix) -> NDArray[np.bool_] | None:
-    """Which columns are not zero; None if all are."""
+    """Return a mask of the nonzero columns, or None if the first rows already show that all are nonzero."""
     return None if stack[:_FIRST_ROWS].any(axis=0).all() else np.asarray(stack.any(axis=0))
 
 
 def _noise_of(left: _Compressed, right: _Compressed, middle: Matrix | None = None) -> float:
-    # QR and SVD err column by column, so the rounding error of the product is bounded by the sum of the
-    # norms of its terms, not by its own norm: updates that cancel leave noise, and noise is not a direction.
+    # QR and SVD errors are columnwise, so the product's rounding error is bounded by the sum of its terms' norms, not
+    # by its own norm. Updates that cancel leave noise, which must not be mistaken for a direction.
     lengths = left.lengths if middle is None else left.lengths @ np.abs(middle)
     return float(max(left.side, right.side) * _ROUNDOFF * (lengths @ right.lengths))
 
 
 def _complete(rows: Matrix, reserve: Matrix) -> Matrix:
-    """As many further orthonormal rows as `reserve` has more than `rows`, out of its row space.
+    """Return len(reserve) - len(rows) additional orthonormal rows, derived from the rows of `reserve`.
 
-    Gram-Schmidt that takes the reserve row with the largest part outside what is there. With orthonormal
-    reserve rows and j rows to go, those parts have squares that sum to at least j, so none taken is tiny.
+    This is Gram-Schmidt with pivoting: each step takes the reserve row with the largest component outside the current
+    rows. With orthonormal reserve rows and j rows to go, the squared components sum to at least j, so no pivot is tiny.
     """
     missing = len(reserve) - len(rows)
     if missing == 0:
@@ -238,7 +239,7 @@ def _complete(rows: Matrix, reserve: Matrix) -> Matrix:
     outside = _without(rows, _without(rows, reserve))
     taken: list[Matrix] = []
     for _ in range(missing):
-        # Rounded, so that of equal parts the first is taken: rows that nothing touched keep their order.
+        # Round so that ties go to the first row, which keeps untouched rows in their order.
         best = int(np.argmax(np.round(np.linalg.norm(outside, axis=1), 6)))
         basis = np.vstack([rows, *taken])
         row = _without(basis, outside[best : best + 1])
@@ -256,6 +257,6 @@ def _without(basis: Matrix, rows: Matrix) -> Matrix:
 
 
 def _signs(rows: Matrix) -> Matrix:
-    """The sign rule: the largest entry of each row is positive, the first one if several are largest."""
+    """Return the signs that make each row's largest-magnitude entry positive. Ties go to the first entry."""
     largest = np.take_along_axis(rows, np.abs(rows).argmax(axis=1)[:, None], axis=1)[:, 0]
     return np.where(largest < 0.0, -1.0, 1.0)

@@ -1,7 +1,7 @@
-"""The aggregation of a masked round: the sum is freed of its pads, and moves the global factors (raflora-factors).
+"""The coordinator's side of secure aggregation: unmask the sum and add it to the global factors (raflora-factors).
 
-Nothing but sums exists here at any time. A segment that too few organisations have sent stays masked, and its rank
-indices keep their directions.
+Only sums are ever unmasked. A segment sent by too few organizations stays masked, and its rank indices keep their
+previous directions.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,17 +31,17 @@ from raflora.coordinator.aggregation.round import Aggregated, assembled, blas
 
 @dataclass(frozen=True)
 class MaskedInputs:
-    """What the members of one sum have sent."""
+    """The messages and vectors that the members sent in one attempt."""
 
     roster: Roster
-    seed_digests: Mapping[str, Sequence[bytes]]  # by client, of all who shared their secrets
-    vectors: Mapping[str, Path]  # of those whose vector arrived in time
-    openings: Mapping[str, Opening]  # by who handed it out
+    seed_digests: Mapping[str, Sequence[bytes]]  # by client, for every client that shared its secrets
+    vectors: Mapping[str, Path]  # by client, for every vector that arrived in time
+    openings: Mapping[str, Opening]  # by the client that revealed the shares
 
 
 @dataclass(frozen=True)
 class MaskedJob:
-    """Everything that a masked round's aggregation depends on."""
+    """All inputs of a round's secure aggregation."""
 
     spec: AdapterSpec
     global_rank: int
@@ -53,15 +53,18 @@ class MaskedJob:
 
 @dataclass(frozen=True)
 class MaskedSum:
-    """The sum of a round's changes, by tensor of the adapter; of closed segments there is none."""
+    """The unmasked sum of a round's changes, by adapter tensor. Segments that stay masked contribute nothing."""
 
-    changes: Mapping[str, Numbers] = field(repr=False)  # the owners' weighted mean change; zero where closed
-    cut: float  # the share of changes that were beyond the limit
-    train_loss: float | None  # None: nobody tells one
+    changes: Mapping[str, Numbers] = field(repr=False)  # the owners' weighted mean change; zero where still masked
+    cut: float  # the fraction of changes that were clipped to the limit
+    train_loss: float | None  # None if no client reported a loss
 
 
 def aggregate_masked(job: MaskedJob) -> tuple[Aggregated, MaskedSum]:
-    """The next global adapter. Raises InvalidRequest if nothing may be opened, CorruptTransfer for a false share."""
+    """Compute the next global adapter.
+
+    Raises InvalidRequest if no segment may be unmasked, or CorruptTransfer if a revealed share is invalid.
+    """
     with blas().limit(limits=1):
         mean = mean_change(job.inputs, job.spec, job.global_rank)
         layout = Layout(job.spec, job.global_rank, WireDtype.FLOAT32)
@@ -81,12 +84,12 @@ def aggregate_masked(job: MaskedJob) -> tuple[Aggregated, MaskedSum]:
 
 
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:
-    """What the sum says, in numbers. Raises as aggregate_masked."""
+    """Unmask and dequantize the sum. Raises the same errors as `aggregate_masked`."""
     roster, unmasking = inputs.roster, _Unmasking(inputs)
     if not roster.opens(0, inputs.vectors):
         raise InvalidRequest(
-            f"masked sum of {len(inputs.vectors)} clients: it is opened with {roster.min_organisations} organisations "
-            "or more, of which none weighs more than two thirds"
+            f"secure aggregation of {len(inputs.vectors)} clients: unmasking needs at least {roster.min_organisations} "
+            "organizations, none with more than two thirds of the weight"
         )
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
     for module in spec.modules:
@@ -112,12 +115,12 @@ def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> Ma
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0] / sent
         offset += count
-    cut, train_loss, told = map(float, meters)
-    return MaskedSum(changes, cut, train_loss / told if told > 0.0 else None)
+    cut, train_loss, reporting_weight = map(float, meters)
+    return MaskedSum(changes, cut, train_loss / reporting_weight if reporting_weight > 0.0 else None)
 
 
 class _Unmasking:
-    """Recovers what takes the pads off, once for all segments."""
+    """Recovers the secrets that remove the masks. One instance serves all segments."""
 
     def __init__(self, inputs: MaskedInputs) -> None:
         self._inputs = inputs
@@ -126,7 +129,7 @@ class _Unmasking:
         self._answers = {self._roster.places[holder]: opening for holder, opening in answers}
 
     def total(self, segment: int, offset: int, count: int) -> Words:
-        """The plain sum of one segment over those who have sent it; `offset` words come before it in every vector."""
+        """Return the unmasked sum of one segment over its senders. It starts at word `offset` of every vector."""
         total = np.zeros(count, np.uint16)
         arrived = self._inputs.vectors
         for member in self._roster.owners(segment):
@@ -138,7 +141,7 @@ class _Unmasking:
                 if self._roster.member(lost).rank < self._roster.segments[segment][1]:
                     continue
                 pad = crypto.Pad(crypto.agreed(key, member.mask_key, b"mask" + self._roster.digest), segment)
-                if member.client_id < lost:  # it has added the pad of the two
+                if member.client_id < lost:  # the client with the smaller id added the pairwise mask
                     pad.subtract_from(total)
                 else:
                     pad.add_to(total)
@@ -146,7 +149,7 @@ class _Unmasking:
 
     @cached_property
     def _lost_keys(self) -> Mapping[str, bytes]:
-        """The mask keys of those who shared their secrets and whose vector never came."""
+        """The mask keys of the clients that shared their secrets but whose vectors never arrived."""
         lost = sorted(set(self._inputs.seed_digests) - set(self._inputs.vectors))
         keys = {client_id: self._secret(client_id, 0) for client_id in lost}
         for client_id, key in keys.items():
@@ -166,4 +169,4 @@ class _Unmasking:
 
 
 def _false_share(client_id: str) -> CorruptTransfer:
-    return CorruptTransfer(f"masked sum: the shares of {client_id}'s secret that were handed out are not of one secret")
+    return CorruptTransfer(f"secure aggregation: the revealed shares of {client_id}'s secret are inconsistent")

@@ -1,6 +1,7 @@
-"""What a round did to the ranks of the global adapter, as numbers an operator can read.
+"""Statistics for operators on the global adapter's rank spectrum after a round.
 
-All follow from singular values and from who took part. Nothing here knows factors, or how they were merged.
+All statistics derive from the singular values and the participants. This module knows nothing about factors or
+aggregation methods.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -18,12 +19,12 @@ _MOST_OF_THE_ENERGY = 0.99
 
 @dataclass(frozen=True)
 class RankPartition:
-    """The rank indices from low (inclusive) to high (exclusive)."""
+    """The statistics of the rank indices from low (inclusive) to high (exclusive)."""
 
     low: int
     high: int
     energy_share: float
-    contributors: int  # clients of this round that own it
+    contributors: int  # the number of clients in this round that own the partition
     effective_contributors: float  # 1 / sum of their squared weights; 0 if there are none
 
 
@@ -31,29 +32,29 @@ class RankPartition:
 class RoundReport:
     """The global adapter's spectrum after a round.
 
-    The adapter's spectrum is, per index, the root of the sum of the modules' squared singular values, so that its
-    energy below an index is what a client of that rank receives (of a method that decomposes; of factor means it is
-    the most that it can receive). Without energy (nothing trained yet) shares and ranks are 0.
+    At each index, the spectrum is the square root of the sum of the modules' squared singular values. For a method that
+    decomposes, the energy below an index is thus what a client of that rank receives. For factor means it is an upper
+    bound. If the energy is zero (nothing has been trained yet), all shares and ranks are 0.
     """
 
     partitions: tuple[RankPartition, ...]
     rho: float  # energy share within the smallest rank of the federation
     effective_rank: float  # exp of the entropy of the spectrum
-    rank_99: int  # the least rank that holds 99 % of the energy
+    rank_99: int  # the smallest rank that holds 99 % of the energy
     energy: float  # sum of squared singular values over all modules
-    energy_lost: float  # share of the merged update's energy that truncation to the global rank cut off
-    norm: float  # root of the energy: the Frobenius norm over all modules
-    # How the modules were computed and what vouches for it; journals from before it have the default.
+    energy_lost: float  # the fraction of the aggregated update's energy removed by truncation to the global rank
+    norm: float  # the square root of the energy, which is the Frobenius norm over all modules
+    # The algorithms and accuracy of the decompositions. Older journals lack this field and get the default.
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE
-    clipping: Clipping = NOBODY_CLIPPED  # likewise
+    clipping: Clipping = NOBODY_CLIPPED  # also missing from older journals
 
     def to_json(self) -> dict[str, Any]:
-        """Plain numbers, lists and dicts."""
+        """Convert the report to plain numbers, lists and dicts."""
         return asdict(self)
 
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> "RoundReport":
-        """The inverse of to_json."""
+        """Rebuild a report from the output of `to_json`."""
         partitions = tuple(RankPartition(**partition) for partition in content["partitions"])
         certificate = RoundCertificate(**content.get("certificate", {}))
         clipping = Clipping.from_json(content.get("clipping", {}))
@@ -62,12 +63,12 @@ class RoundReport:
 
 @dataclass(frozen=True)
 class Participation:
-    """Who took part: what a report needs to know of the round beside its result."""
+    """The information about a round's participants that a report needs."""
 
-    ranks: tuple[int, ...]  # of the round's clients
-    num_examples: tuple[int, ...]  # of the same clients
+    ranks: tuple[int, ...]  # one per client of the round
+    num_examples: tuple[int, ...]  # in the same order
     levels: tuple[int, ...]  # the distinct ranks in the whole federation
-    teach_all: bool = False  # with a core beside their slices the clients teach every index, whatever their ranks
+    teach_all: bool = False  # whether clients also train a core matrix, and so contribute to every index at any rank
 
 
 def report_round(
@@ -76,10 +77,10 @@ def report_round(
     participation: Participation,
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE,
 ) -> RoundReport:
-    """The report on a merged adapter, or on anything else that has singular values.
+    """Build the report for an aggregated adapter, or for any other set of singular values.
 
-    `spectra` are the modules' singular values, each descending, of any length (a method that changes the base has
-    more of them than the global rank). `energy_lost` is the energy (not the share) that truncation cut off.
+    `spectra` holds each module's singular values in descending order. They may have any length: a method that changes
+    the base model has more than the global rank. `energy_lost` is the absolute energy removed by truncation.
     """
     spectrum = spectrum_of(spectra)
     energies = spectrum**2
@@ -101,7 +102,7 @@ def report_round(
 
 
 def spectrum_of(spectra: Collection[Matrix]) -> Matrix:
-    """One value per index, as long as the longest: the root of the modules' summed squared singular values."""
+    """Return the square root of the modules' summed squared singular values per index, up to the longest spectrum."""
     squares = np.zeros(max(len(singular_values) for singular_values in spectra))
     for singular_values in spectra:
         squares[: len(singular_values)] += singular_values**2
@@ -109,7 +110,7 @@ def spectrum_of(spectra: Collection[Matrix]) -> Matrix:
 
 
 def _bounds(participation: Participation, length: int) -> tuple[int, ...]:
-    # A rank that an operator changed in the open round and indices above everybody's rank have their place.
+    # Also cover a rank that an operator changed during the round, and the indices above every client's rank.
     levels: Iterable[int] = (*participation.levels, *participation.ranks, length)
     return tuple(sorted({min(level, length) for level in levels}))
 

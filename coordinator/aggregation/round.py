@@ -1,9 +1,9 @@
-"""One round's aggregation: checked files or adapters in, the next global adapter and its report out.
+"""Aggregation of one round: from validated files or in-memory adapters to the next global adapter and its report.
 
-The result is a function of its input alone: not of the order of arrival, of the number of processes or of
-what maps the modules. Files are read where a method needs them: of one that averages products a few blocks of one
-module are in memory at a time and worker, however many clients there are (in a layer narrower than five global ranks
-all of one module's factors are). Nothing here writes or waits.
+The result depends only on the input, not on the order of arrival, the number of processes or the map function. Files
+are read lazily. A method that averages products keeps only a few blocks of one module in memory per pool worker,
+however many clients there are. The exception is a layer narrower than five times the global rank, for which all of the
+module's factors are loaded. This module never writes or waits.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -55,36 +55,36 @@ _T = TypeVar("_T")
 
 
 class Run(Protocol):
-    """What map does, in this process or in others: the results in the order of what they are made of."""
+    """A map function that runs in this process or in a pool and returns results in input order."""
 
     def __call__(self, function: Callable[[_S], _T], each: Sequence[_S], /) -> Iterable[_T]:
-        """Apply the function to each."""
+        """Apply the function to every item."""
 
 
 @dataclass(frozen=True)
 class AggregationInput:
-    """One accepted update, as it lies in the store: checked against its layout when it arrived."""
+    """An accepted update in the store. It was validated against its layout on arrival."""
 
     client_id: str
     path: Path
     rank: int
-    scaling: float  # what the client multiplied lora_B lora_A by
+    scaling: float  # the factor by which the client multiplied lora_B @ lora_A
     num_examples: int
-    steps: int = 1  # that it has trained; for a ChangeRule
+    steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
 
 
 @dataclass(frozen=True)
 class AggregationJob:
-    """Everything that a round's aggregation depends on; picklable."""
+    """All inputs of a round's aggregation, in picklable form."""
 
-    spec: AdapterSpec  # of the inputs; with a core for each module, if clients train them beside their slices
-    wire_dtype: WireDtype  # likewise
+    spec: AdapterSpec  # the inputs' spec; includes a core matrix per module if clients train one with their slices
+    wire_dtype: WireDtype  # the inputs' dtype
     global_rank: int
     previous: Path  # the global adapter that the round started from, in float32
     inputs: tuple[AggregationInput, ...]  # kept sorted by client id
     options: MethodOptions
     levels: tuple[int, ...]  # the distinct ranks in the federation; for the report only
-    rule: ChangeRule | None = None  # None: nobody is clipped
+    rule: ChangeRule | None = None  # None: no clipping
 
     def __post_init__(self) -> None:
         inputs = tuple(sorted(self.inputs, key=lambda entry: entry.client_id))
@@ -93,40 +93,40 @@ class AggregationJob:
 
     @cached_property
     def cores(self) -> frozenset[str]:
-        """The names of the cores beside the slices."""
+        """The names of the core matrices that clients train with their slices."""
         return cores_beside((m.name for m in self.spec.modules), (t.name for t in self.spec.tensors))
 
     @cached_property
     def previous_spec(self) -> AdapterSpec:
-        """Of the global adapter, which has no cores beside its factors."""
+        """The spec of the global adapter, which excludes those core matrices."""
         tensors = tuple(tensor for tensor in self.spec.tensors if tensor.name not in self.cores)
         return AdapterSpec(self.spec.modules, tensors) if self.cores else self.spec
 
 
 @dataclass(frozen=True)
 class EffectiveUpdate:
-    """One client's trained adapter in memory, its scaling folded in (raflora.common.lora.adapter.effective)."""
+    """One client's trained adapter in memory, with its scaling folded in (raflora.common.lora.adapter.effective)."""
 
     client_id: str
     adapter: Adapter | UnevenAdapter
     num_examples: int
-    steps: int = 1  # that it has trained; this and the next for a ChangeRule
-    scaling: float = 1.0  # that is folded in
+    steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
+    scaling: float = 1.0  # the scaling that is folded in; used by a ChangeRule
 
 
 @dataclass(frozen=True)
 class Aggregated:
-    """What a round brought about."""
+    """The result of a round's aggregation."""
 
     adapter: Adapter  # the next global adapter
-    report: RoundReport  # on the adapter alone, without what changed in the base
-    # By module, what every client adds to its frozen weight; empty unless the method changes the base.
+    report: RoundReport  # covers the adapter only, not changes to the base model
+    # By module, what every client adds to its frozen weight. Empty unless the method changes the base model.
     base_changes: Mapping[str, Factors] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class _Cohort:
-    """Whose updates are merged, in their order."""
+    """The clients whose updates are aggregated, in order."""
 
     client_ids: tuple[str, ...]
     num_examples: tuple[int, ...]
@@ -134,19 +134,19 @@ class _Cohort:
 
 @dataclass(frozen=True)
 class _Module:
-    """A module as the round found it."""
+    """A module's state at the start of the round."""
 
     name: str
     previous: Factors
-    core: Array | None = None  # the clients' mean, where they trained one beside their slices
+    core: Array | None = None  # the clients' mean core matrix, if they trained one with their slices
 
 
 def aggregate(job: AggregationJob, run: Run = map) -> Aggregated:
-    """The next global adapter, module by module through `run` (map, or a pool's map), and the report on it.
+    """Compute the next global adapter and its report, module by module through `run` (`map` or a pool's map).
 
-    Raises what a method raises; NotFinite names the module and the client with the largest update.
+    The method's errors propagate. NotFinite names the module and the client with the largest update.
     """
-    make_method(job.options)  # A wrong name is told here, not by a pool.
+    make_method(job.options)  # reject an unknown method here rather than inside the pool
     names = [module.name for module in job.spec.modules]
     tensor_names = [tensor.name for tensor in job.previous_spec.tensors]
     with blas().limit(limits=1):
@@ -168,7 +168,7 @@ def aggregate_adapters(
     *,
     run: Run = map,
 ) -> Aggregated:
-    """The same for adapters in memory: equal input gives equal bytes. `levels` and `rule` as in AggregationJob."""
+    """Aggregate in-memory adapters, reproducibly to the bit. `levels` and `rule` are as in AggregationJob."""
     updates = sorted(updates, key=lambda update: update.client_id)
     cohort = _Cohort(
         client_ids=tuple(update.client_id for update in updates),
@@ -179,7 +179,7 @@ def aggregate_adapters(
     shapes = _shapes_of(started)
     for update in updates:
         if _shapes_of(update.adapter) != shapes:
-            raise AdapterMismatch(f"{update.client_id}: other modules or tensors than the global adapter's")
+            raise AdapterMismatch(f"{update.client_id}: its modules or tensors differ from the global adapter's")
     with blas().limit(limits=1):
         updates, clipping = _clipped(started, updates, rule)
         tensors = {
@@ -199,7 +199,7 @@ def aggregate_adapters(
 
 
 def _clipped_stored(job: AggregationJob, run: Run) -> tuple[Kept, Clipping]:
-    """What is taken of the clients' changes."""
+    """Compute the fraction of each stored update's change to keep, and the clipping statistics."""
     if job.rule is None:
         return Kept(), NOBODY_CLIPPED
     spec = job.spec
@@ -219,10 +219,10 @@ def _clipped_stored(job: AggregationJob, run: Run) -> tuple[Kept, Clipping]:
 def _clipped(
     previous: Adapter, updates: Sequence[EffectiveUpdate], rule: ChangeRule | None
 ) -> tuple[Sequence[EffectiveUpdate], Clipping]:
-    """The updates as they are taken."""
+    """Return the clipped updates and the clipping statistics."""
     if rule is None:
         return updates, NOBODY_CLIPPED
-    modules, tensors = sorted(previous.modules.items()), sorted(previous.tensors.items())  # as in a spec
+    modules, tensors = sorted(previous.modules.items()), sorted(previous.tensors.items())  # the order of a spec
     scalings, cores = [update.scaling for update in updates], cores_beside(previous.modules, previous.tensors)
     squares = (squares_of(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules)
     beside = (
@@ -242,7 +242,7 @@ def _clipped(
 
 
 def _summed(parts: Iterable[Matrix], *shape: int) -> Matrix:
-    """In their order, one at a time: of many layers and clients together they would fill the memory."""
+    """Sum the parts in order, one at a time. With many layers and clients they would not all fit in memory."""
     total = np.zeros(shape)
     for part in parts:
         total += part
@@ -264,20 +264,20 @@ def _telling(aggregated: Aggregated, clipping: Clipping) -> Aggregated:
 
 
 def initialise_pool() -> None:
-    """The initializer of a process pool for `run`: one BLAS thread, since bits can depend on their number."""
+    """Initialize a pool process for `run`. It uses one BLAS thread, because results can depend on the thread count."""
     threadpool_limits(limits=1)
-    keep_memory_flat()  # matrices of a megabyte come and go, as messages do in the coordinator
+    keep_memory_flat()  # megabyte-sized matrices are allocated and freed as often as the coordinator's messages
 
 
 @cache
 def blas() -> ThreadpoolController:
-    """Its threads, of which a merge uses one: bits can depend on their number."""
-    # Looking for the loaded libraries takes milliseconds; numpy's is loaded by now, and no other one computes here.
+    """Return the BLAS thread controller. Aggregation uses one thread, because results can depend on the count."""
+    # Cached because the library scan takes milliseconds. numpy's BLAS is already loaded, and no other one is used here.
     return ThreadpoolController()
 
 
 def _merge_stored(job: AggregationJob, kept: Kept, name: str) -> MergedModule:
-    """One module of a job; the only part of the files that is read."""
+    """Aggregate one module of a job, reading only that module from the files."""
     previous = _previous_module(job, name)
     started = balanced(name, previous) if job.cores and kept.factors else previous
     parts = [
@@ -305,13 +305,13 @@ def _average_stored(job: AggregationJob, kept: Kept, name: str) -> Array:
 
 
 def _parts(job: AggregationJob, name: str) -> list[StoredPart]:
-    """One module of every client's file."""
+    """Return a lazy reader of one module for each client's file."""
     layouts = _layouts(job)
     return [StoredPart(e.client_id, e.path, layouts[e.rank], name, e.scaling) for e in job.inputs]
 
 
 def _values(job: AggregationJob, name: str) -> Iterable[Array]:
-    """One tensor of every client's file."""
+    """Read one tensor lazily from each client's file."""
     layouts = _layouts(job)
     return (read_tensor(entry.path, layouts[entry.rank], name) for entry in job.inputs)
 
@@ -342,7 +342,7 @@ def _previous_tensor(job: AggregationJob, name: str) -> Array:
 
 @lru_cache(maxsize=_LAYOUTS_KEPT)
 def _layout(spec: AdapterSpec, rank: int, dtype: WireDtype) -> Layout:
-    # A layout computes the whole file's header once; a module's task must not compute it anew.
+    # A Layout caches the header of the entire file, so reuse it instead of recomputing that for every module.
     return Layout(spec, rank, dtype)
 
 
@@ -356,7 +356,7 @@ def _merge(options: MethodOptions, module: _Module, updates: Sequence[Factors], 
         if module.core is None:
             return method.merge(module.previous, updates, cohort.num_examples)
         if method.merge_taught is None:
-            raise AdapterMismatch(f"{module.name}: {options.name} cannot merge the cores that came with the updates")
+            raise AdapterMismatch(f"{module.name}: {options.name} cannot aggregate the core matrices in the updates")
         taught = taught_to(module.name, module.previous, module.core)
         return method.merge_taught(module.previous, updates, cohort.num_examples, taught)
     except NotFinite as error:
@@ -368,15 +368,15 @@ def _merge(options: MethodOptions, module: _Module, updates: Sequence[Factors], 
 def _size_of(updates: Sequence[Factors], index: int) -> float:
     try:
         factors = updates[index]
-    except NotFinite:  # of a file, which is checked as it is read
+    except NotFinite:  # a stored update is validated as it is read
         return np.inf
     norms = [np.linalg.norm(matrix.astype(np.float64)) for matrix in (factors.lora_A, factors.lora_B)]
     size = float(norms[0] * norms[1])
-    return size if np.isfinite(size) else np.inf  # NaN is larger than nothing, but it is the culprit
+    return size if np.isfinite(size) else np.inf  # NaN never compares as larger, but it marks the faulty update
 
 
 def _average(values: Iterable[Array], num_examples: Sequence[int]) -> Array:
-    """The mean weighted by num_examples, added in float64 in the clients' order, one array at a time."""
+    """Return the mean weighted by num_examples, accumulated in float64 in client order, one array at a time."""
     total = sum(num_examples)
     mean = sum(value.astype(np.float64) * (n / total) for value, n in zip(values, num_examples, strict=True))
     return np.asarray(mean).astype(np.float32)
@@ -385,7 +385,7 @@ def _average(values: Iterable[Array], num_examples: Sequence[int]) -> Array:
 def assembled(
     merged: Mapping[str, MergedModule], tensors: dict[str, Array], participation: Participation
 ) -> Aggregated:
-    """The modules and tensors of a round as one adapter, with its report."""
+    """Assemble a round's modules and tensors into one adapter with its report."""
     adapter = Adapter({name: module.factors for name, module in merged.items()}, tensors)
     energy_lost = sum(module.energy_lost for module in merged.values())
     spectra = [module.singular_values for module in merged.values()] or core_spectra(tensors)
@@ -396,13 +396,13 @@ def assembled(
 
 
 def _shapes_of(adapter: Adapter | UnevenAdapter) -> tuple[dict[str, tuple[int, int]], dict[str, tuple[int, ...]]]:
-    """What a spec says, unchecked: a thousand specs would be checked for the sake of one comparison."""
+    """Return the names and shapes without building a spec, whose validation is too slow for a thousand updates."""
     modules = {name: (f.lora_B.shape[0], f.lora_A.shape[1]) for name, f in adapter.modules.items()}
     return modules, {name: tensor.shape for name, tensor in adapter.tensors.items()}
 
 
 def _check_ids(client_ids: Sequence[str]) -> None:
     if not client_ids:
-        raise InvalidRequest("aggregation: no updates; a round without any keeps its adapter and is not aggregated")
+        raise InvalidRequest("aggregation: no updates; an empty round keeps its adapter and is not aggregated")
     if len(set(client_ids)) != len(client_ids):
         raise InvalidRequest("aggregation: a client has two updates in one round; one each is expected")

@@ -1,12 +1,12 @@
-"""A small stack in memory, in float64: all clients' factors of a module side by side, as one product.
+"""A small in-memory stack in float64: all clients' factors of one module, concatenated into a single product.
 
-What clients began with is the better half of what they send back, and the same for all. Where it is in the stack anyway
-their factors stand there as what they changed of it, which is the same product:
+The clients' factors consist largely of their common starting point. If that previous adapter is in the stack anyway,
+each client's factors are stacked as differences from it, which gives the same product:
 
     P + sum_k (B + D_k) diag(v_k) (A + E_k)  =  [B | D_k] M [A ; E_k]
 
-Whole factors become alike as there is less to learn, and a basis of columns that are alike takes several times as long.
-Where clients train cores beside their slices no basis is made (truncate_by_squares), and the factors stand there whole.
+The full factors grow similar as training converges, and orthonormalizing similar columns takes several times as long.
+If clients also train core matrices, no basis is computed (truncate_by_squares) and the full factors are stacked.
 """
 
 from collections.abc import Iterator, Sequence
@@ -21,7 +21,7 @@ from raflora.coordinator.aggregation.svd.stack import Weighted
 
 @dataclass(frozen=True)
 class Product:
-    """left @ middle @ right; no middle is the identity."""
+    """The product left @ middle @ right. A `middle` of None is the identity."""
 
     left: Matrix  # [out_features, R]
     right: Matrix  # [R, in_features]
@@ -29,13 +29,13 @@ class Product:
 
 
 def factors_of(entries: Sequence[Weighted]) -> Product:
-    """[B_k] and [diag(v_k) A_k], without the directions that have no weight."""
+    """Stack [B_k] and [diag(v_k) A_k], omitting directions of weight zero."""
     out_features, in_features = entries[0].part.shape
     used = [np.flatnonzero(entry.weights) for entry in entries]
     left, right = np.empty((out_features, sum(map(len, used)))), np.empty((sum(map(len, used)), in_features))
     at = 0
     for entry, kept, (lora_A, lora_B) in zip(entries, used, _read(entries), strict=True):
-        end, chosen = at + len(kept), kept if len(kept) < len(entry) else slice(None)  # to pick some out is a copy
+        end, chosen = at + len(kept), kept if len(kept) < len(entry) else slice(None)  # a slice avoids a copy
         left[:, at:end] = lora_B[:, chosen]
         np.multiply(lora_A[chosen], entry.weights[chosen, None], out=right[at:end])
         at = end
@@ -43,7 +43,7 @@ def factors_of(entries: Sequence[Weighted]) -> Product:
 
 
 def changes_of(entries: Sequence[Weighted], previous: Factors, weights: Matrix) -> Product:
-    """[B | D_k], M and [A ; E_k], of the previous global with these weights."""
+    """Stack [B | D_k], M and [A ; E_k]. `weights` are the weights of the previous global adapter's directions."""
     out_features, in_features = entries[0].part.shape
     rank, directions = previous.rank, previous.rank + sum(map(len, entries))
     left, middle, right = (
@@ -65,7 +65,7 @@ def changes_of(entries: Sequence[Weighted], previous: Factors, weights: Matrix) 
 
 
 def _read(entries: Sequence[Weighted]) -> Iterator[tuple[Array, Array]]:
-    """Every client's lora_A and lora_B, in memory that the next one overwrites."""
+    """Yield each client's lora_A and lora_B, in buffers that the next iteration overwrites."""
     out_features, in_features = entries[0].part.shape
     largest = max(map(len, entries))
     rows, scratch = np.empty((largest, in_features), np.float32), np.empty(out_features * largest, np.float32)

@@ -1,8 +1,8 @@
-"""The algebra of the methods that average products: stack, then one truncated SVD.
+"""Shared algebra of the methods that average products: stack the factors, then take one truncated SVD.
 
-Stack [P | B_k] against [diag(v) V^T ; diag(v_k) A_k]: the product of the two is the weighted average of everybody's
-lora_B lora_A, and it is never formed. A method is only the rule for v_k, the weights of a client's directions,
-and for the weights in P, the previous global's own. No client's factors are mixed with another's.
+The product of the stacks [P | B_k] and [diag(v) V^T ; diag(v_k) A_k] is the weighted average of all clients'
+lora_B @ lora_A, but it is never formed. A method only defines the weights: v_k for a client's directions and v for
+those of P, the previous global adapter. Factors of different clients are never mixed.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,30 +21,30 @@ from raflora.coordinator.aggregation.svd.iterated import is_large, truncate_stac
 from raflora.coordinator.aggregation.svd.stack import KEPT_BYTES, Weighted
 from raflora.coordinator.aggregation.updates import HeldPart, Updates, parts_of
 
-_HELD_TWICE_BYTES = 256 << 20  # of factors that are in memory anyway: one module's may be copied side by side
+_HELD_TWICE_BYTES = 256 << 20  # the budget for a stacked copy of one module's factors that are already in memory
 
 
 @dataclass(frozen=True)
 class Weights:
-    """What every rank index takes from whom."""
+    """The weights of the previous global adapter and of each client, per rank index."""
 
     previous: Matrix  # [global_rank]
     updates: Matrix  # [clients, global_rank], zero where a client does not own the index
 
 
-# Ranks and num_examples of the clients, and the global rank.
+# Arguments: the clients' ranks, their num_examples and the global rank.
 WeightRule: TypeAlias = Callable[[Sequence[int], Sequence[int], int], Weights]
 
 
 def shares_of(num_examples: Sequence[int]) -> Matrix:
-    """Every client's share of all examples, [clients]."""
+    """Return each client's share of all examples, [clients]."""
     examples = np.asarray(num_examples, dtype=np.float64)
     shares: Matrix = examples / examples.sum()
     return shares
 
 
 def owned(ranks: Sequence[int], values: Sequence[float] | Matrix, global_rank: int) -> Matrix:
-    """[clients, global_rank]: a client's value at every index below its rank, else zero."""
+    """Return a [clients, global_rank] matrix with each client's value at the indices below its rank, else zero."""
     owns = np.asarray(ranks)[:, None] > np.arange(global_rank)
     return np.where(owns, np.asarray(values, dtype=np.float64)[:, None], 0.0)
 
@@ -58,11 +58,12 @@ def combine(
 ) -> MergedModule:
     """Combine one module's factors into the next global factors of the same rank.
 
-    `taught` [out_features, rank] is what all clients together have added to the previous lora_B (raflora.common.lora.core_matrix).
+    `taught` [out_features, rank] is what the clients' mean core matrix adds to the previous lora_B (see
+    raflora.common.lora.core_matrix). The rows of the previous lora_A must be orthonormal, as they are in every global
+    adapter of these methods.
 
-    The rows of the previous lora_A are orthonormal, as in every global adapter of these methods. Raises
-    InvalidRequest, WrongRank or AdapterMismatch for factors that do not fit together, NotFinite if the result
-    leaves float32.
+    Raises InvalidRequest, WrongRank or AdapterMismatch if the factors are incompatible, or NotFinite if the result
+    overflows float32.
     """
     return canonical(truncated_stack(rule, previous, updates, num_examples, taught))
 
@@ -74,9 +75,9 @@ def truncated_stack(
     num_examples: Sequence[int],
     taught: Array | None = None,
 ) -> LowRank:
-    """The truncated SVD of the weighted average, in float64; raises as combine.
+    """Return the truncated SVD of the weighted average in float64. Raises the same errors as `combine`.
 
-    A small stack is decomposed as it is, a large one by what it does to a few columns (iterated.py).
+    A small stack is decomposed directly, and a large one iteratively (svd/iterated.py).
     """
     check_shapes(previous, updates, num_examples)
     parts = parts_of(updates)
@@ -100,7 +101,7 @@ def truncated_stack(
 
 
 def _kept(previous: Factors, weights: Matrix, taught: Array | None) -> Weighted:
-    """What stays of the previous global, and what was taught between its directions: no direction more in the stack."""
+    """Return the previous global adapter's stack entry. Folding `taught` into it avoids extra stacked directions."""
     if taught is None:
         return Weighted(HeldPart(previous), weights)
     moved = Factors(previous.lora_A, to_single(previous.lora_B * weights + taught))
@@ -108,14 +109,14 @@ def _kept(previous: Factors, weights: Matrix, taught: Array | None) -> Weighted:
 
 
 def canonical(result: LowRank) -> MergedModule:
-    """What the coordinator keeps: lora_B = U S, lora_A = V^T, orthonormal also where the singular value is zero."""
+    """Convert to the stored form: lora_B = U S and lora_A = V^T, orthonormal even for zero singular values."""
     factors = Factors(to_single(result.right), to_single(result.left))
     singular_values = np.sqrt(np.einsum("ij,ij->j", factors.lora_B, factors.lora_B, dtype=np.float64))
     return MergedModule(factors, singular_values, result.energy_lost, certificate=result.certificate)
 
 
 def stacked_average(updates: Sequence[Factors], num_examples: Sequence[int]) -> tuple[Matrix, Matrix]:
-    """The average of the products as it is, (left [m, R], right [R, n]) with R the sum of the ranks."""
+    """Return the untruncated average of the products as (left [m, R], right [R, n]), with R the sum of the ranks."""
     shares = shares_of(num_examples)
     left = [update.lora_B * share for update, share in zip(updates, shares, strict=True)]
     return np.hstack(left), np.vstack([update.lora_A.astype(np.float64) for update in updates])

@@ -1,4 +1,4 @@
-"""A module's updates as they lie in the store: read where and when an aggregation needs them, one client at a time."""
+"""The stored updates of one module, read on demand and one client at a time."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from raflora.coordinator.aggregation.updates import Part, Updates
 
 @dataclass(frozen=True)
 class StoredPart:
-    """One client's factors of one module, in a file that was checked against its layout when it arrived."""
+    """One client's factors of one module, in a file that was validated against its layout on arrival."""
 
     client_id: str
     path: Path
@@ -26,21 +26,21 @@ class StoredPart:
 
     @property
     def rank(self) -> int:
-        """The number of directions."""
+        """The LoRA rank."""
         return self.layout.rank
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Of the layer."""
+        """The layer's (out_features, in_features)."""
         shapes = self.layout.shapes
         return shapes[name_of_lora_B(self.module)][0], shapes[name_of_lora_A(self.module)][1]
 
     def read_lora_A(self, target: Array) -> None:
-        """Straight from the file."""
+        """Read lora_A from the file directly into `target`."""
         read_into(self.path, self.layout, name_of_lora_A(self.module), target)
 
     def read_lora_B(self, scratch: Array) -> Array:
-        """Likewise; multiplied by the scaling as `effective` does it, to the bit."""
+        """Read lora_B into `scratch` and fold in the scaling. The result is bit-identical to that of `effective`."""
         lora_B = scratch[: self.shape[0] * self.rank].reshape(self.shape[0], self.rank)
         read_into(self.path, self.layout, name_of_lora_B(self.module), lora_B)
         if self.scaling != 1.0:
@@ -49,7 +49,7 @@ class StoredPart:
         return lora_B
 
     def factors(self) -> Factors:
-        """Both, effective and checked once more. Raises NotFinite."""
+        """Read both effective factors and check their values again. Raises NotFinite."""
         read = read_module(self.path, self.layout, self.module, whose=self.client_id)
         if self.scaling == 1.0:
             return read
@@ -64,24 +64,24 @@ class StoredPart:
 
 @dataclass(frozen=True)
 class ClippedPart(StoredPart):
-    """Likewise, of a client of whose change only a share is taken."""
+    """The stored factors of a clipped client, of whose change only a fraction is kept."""
 
     previous: Factors
     kept: Array  # [rank]
 
     def read_lora_A(self, target: Array) -> None:
-        """Moved back in place."""
+        """Read lora_A into `target` and clip it in place."""
         super().read_lora_A(target)
         target[:] = taken(target, self.previous.lora_A[: self.rank], self.kept[:, None])
 
     def read_lora_B(self, scratch: Array) -> Array:
-        """Likewise."""
+        """Read lora_B into `scratch` and clip it in place."""
         lora_B = super().read_lora_B(scratch)
         lora_B[:] = taken(lora_B, self.previous.lora_B[:, : self.rank], self.kept)
         return lora_B
 
     def factors(self) -> Factors:
-        """Both, as they are taken. Raises NotFinite."""
+        """Read and clip both factors. Raises NotFinite."""
         return clipped_factors(super().factors(), self.previous, self.kept)
 
 
@@ -93,7 +93,7 @@ class StoredUpdates(Updates):
 
     @property
     def parts(self) -> Sequence[Part]:
-        """One a client, in the clients' order."""
+        """One part per client, in client order."""
         return self._parts
 
     def __len__(self) -> int:

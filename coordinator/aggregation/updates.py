@@ -1,7 +1,7 @@
-"""A module's updates as an aggregation method sees them: factors in memory, or parts of files, read when needed.
+"""The updates of one module as an aggregation method sees them: factors in memory, or read lazily from files.
 
-A method may take them as a sequence of Factors and know nothing else. The stack (stack.py) reads them part by part
-into blocks of its own, so that a round's memory does not grow with the number of clients.
+A method can treat them as a plain sequence of Factors. The stack (svd/stack.py) reads them one at a time into its own
+blocks, so that a round's memory use does not grow with the number of clients.
 """
 
 from abc import abstractmethod
@@ -13,57 +13,57 @@ from raflora.common.lora.adapter import Array, Factors
 
 
 class Part(Protocol):
-    """One client's effective factors, to be read as often as there are passes over them."""
+    """One client's effective factors, which can be read again in every pass."""
 
     @property
     def rank(self) -> int:
-        """The number of directions."""
+        """The LoRA rank."""
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Of the layer: (out_features, in_features)."""
+        """The layer's (out_features, in_features)."""
 
     def read_lora_A(self, target: Array) -> None:
-        """Fill a contiguous [rank, in_features]."""
+        """Fill `target`, a contiguous [rank, in_features] array, with lora_A."""
 
     def read_lora_B(self, scratch: Array) -> Array:
-        """A contiguous [out_features, rank], the client's scaling folded in; may lie in `scratch`, a flat buffer."""
+        """Return a contiguous [out_features, rank] lora_B with scaling folded in, possibly in the flat `scratch`."""
 
 
 class Updates(Sequence[Factors]):
-    """Updates that can be read part by part; as a sequence every element is read anew, and checked."""
+    """Updates that can be read lazily. Each access as a sequence element rereads and validates the factors."""
 
     @property
     @abstractmethod
     def parts(self) -> Sequence[Part]:
-        """The same, in the same order."""
+        """The updates as lazy parts, in the same order."""
 
 
 @dataclass(frozen=True)
 class HeldPart:
-    """Factors in memory."""
+    """A Part whose factors are in memory."""
 
     factors: Factors
 
     @property
     def rank(self) -> int:
-        """The number of directions."""
+        """The LoRA rank."""
         return self.factors.rank
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Of the layer."""
+        """The layer's (out_features, in_features)."""
         return self.factors.lora_B.shape[0], self.factors.lora_A.shape[1]
 
     def read_lora_A(self, target: Array) -> None:
-        """Copies."""
+        """Copy lora_A into `target`."""
         target[:] = self.factors.lora_A
 
-    def read_lora_B(self, scratch: Array) -> Array:  # noqa: ARG002 (what is in memory needs no scratch)
-        """The array itself."""
+    def read_lora_B(self, scratch: Array) -> Array:  # noqa: ARG002 (factors in memory need no scratch buffer)
+        """Return lora_B without copying it."""
         return self.factors.lora_B
 
 
 def parts_of(updates: Sequence[Factors]) -> Sequence[Part]:
-    """The updates part by part, wherever they lie."""
+    """Return the updates as parts, whether they are in memory or in files."""
     return updates.parts if isinstance(updates, Updates) else [HeldPart(update) for update in updates]

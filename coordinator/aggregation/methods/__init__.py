@@ -1,4 +1,4 @@
-"""Every aggregation method, one small file each, found here by name; docs/method.md compares them."""
+"""The registry of aggregation methods, one per file. docs/explanation/method.md compares them."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -38,7 +38,7 @@ METHODS: Mapping[str, MethodFactory] = {
     )
 }
 
-# What each setting may be, and how a person is told.
+# For each setting, a validity check and the message for an invalid value.
 _RANGES: Mapping[str, tuple[Callable[[Any], bool], str]] = {
     "shrinkage": (lambda value: value in get_args(Shrinkage), f"one of {', '.join(get_args(Shrinkage))} is expected"),
     "weight_floor": (lambda value: 0.0 <= value <= 1.0, "a share of all examples, from 0 to 1, is expected"),
@@ -50,7 +50,7 @@ _RANGES: Mapping[str, tuple[Callable[[Any], bool], str]] = {
 
 
 def make_method(options: MethodOptions) -> Method:
-    """The method of this name with these settings. Raises ConfigError for a name or setting it cannot have."""
+    """Create the named method with its settings. Raises ConfigError for an unknown name or an invalid setting."""
     if options.name not in METHODS:
         known = ", ".join(sorted(METHODS))
         raise ConfigError(f"aggregation method {options.name!r} is not known; the methods are {known}")
@@ -62,7 +62,7 @@ def make_method(options: MethodOptions) -> Method:
 
 
 def _check_setting(factory: MethodFactory, setting: str, value: Any, default: Any) -> None:
-    # Another method's setting would be ignored in silence: a person who wrote it expects something of it.
+    # Reject another method's setting: it would be silently ignored, although the user expects it to have an effect.
     if setting not in factory.settings and value != default:
         have = ", ".join(factory.settings) or "none"
         name = setting.replace("_", " ")

@@ -1,11 +1,14 @@
-"""A core for every site: one small matrix a layer between fixed directions is trained by all, and averaged.
+"""Core-only aggregation: every site trains the same small matrix per layer between fixed bases, and these are averaged.
 
-W = W0 + U K V with K = sum_k n_k / N K_k; raflora.common.lora.core_matrix has U and V. What is sent are tensors, whose mean every
-method takes, so nothing is left to merge here: a core is linear, its mean is exact, and no rank index has few owners.
+W = W0 + U K V with K = sum_k n_k / N K_k; raflora.common.lora.core_matrix defines U and V. Core matrices are sent as
+plain tensors, which every method averages, so this method has no factors to aggregate. The update is linear in K, so
+the mean is exact, and every client owns every rank index.
 
-- Down and up, per client and layer: rank^2, the same for every client. Server: O(K rank^2).
-- Known failure: the directions do not follow the task. What they do not span cannot be learnt, so the rank has to be
-  larger than LoRA's.
+- Download and upload, per client and layer: rank^2, the same for every client. Server: O(K rank^2).
+- Known weakness: the bases do not adapt to the task. Nothing outside their span can be learned, so the rank must be
+  larger than for LoRA.
+- Prior work: in Fed-SB (arXiv 2502.15436), clients train an r x r matrix between frozen factors, which averages
+  exactly.
 """
 
 from collections.abc import Sequence
@@ -16,12 +19,12 @@ from raflora.coordinator.aggregation.method import MergedModule, Method, MethodF
 
 
 def merge(_: Factors, __: Sequence[Factors], ___: Sequence[int]) -> MergedModule:
-    """Raises AdapterMismatch: LoRA factors that were trained otherwise lie in other directions."""
-    raise AdapterMismatch("core: averages cores, and these are LoRA factors; use raflora for them")
+    """Raise AdapterMismatch, because LoRA factors do not lie in the span of the fixed bases."""
+    raise AdapterMismatch("core: this method averages core matrices, but these are LoRA factors; use raflora for them")
 
 
 def _make(options: MethodOptions) -> Method:
-    # "Whole" is what every client has of a core, so that adapter.download may say so.
+    # Every client has the full core matrix, so set averages_changes to allow adapter.download = "whole".
     return Method(options.name, merge, trains_core=True, averages_changes=True)
 
 

@@ -1,14 +1,15 @@
-"""FedEx-LoRA (arXiv 2410.09432): factor means as FedIT's, and what they lack is added to the base model.
+"""FedEx-LoRA (arXiv 2410.09432): FedIT's factor means, with their error added to the base model as a residual.
 
-B and A as in FedIT; the base changes by sum_k n_k / N s_k B_k A_k - B A, so that base and adapter together move by the
-exact mean of the products.
+B and A are as in FedIT. The base model changes by sum_k n_k / N s_k B_k A_k - B A, so that base model and adapter
+together move by the exact mean of the products.
 
-- Down, per client and layer: (m + n) r_k and the residual, (m + n) (R + r) in factor form with R the sum of the
-  round's ranks (or m n dense); up (m + n) r_k. Server: O(K (m + n) r), nothing is multiplied out.
-- Known failure: the base is another one after every round, and everybody must follow, also who was not invited. A
-  coordinator cannot serve it; the simulation can run it.
-- The paper has equal ranks; with unequal ones the means are zero-padded, and the residual returns what that loses. Its
-  code adds the transposed residual, right for GPT-2's Conv1D and wrong, silently for square layers, for nn.Linear.
+- Download, per client and layer: (m + n) r_k plus the residual, which is (m + n) (R + r) in factor form with R the sum
+  of the round's ranks (or m n dense). Upload: (m + n) r_k. Server: O(K (m + n) r); no dense product is formed.
+- Known weakness: the base model changes in every round, and all clients must follow, including those not in the cohort.
+  The simulation can run this method, but a coordinator cannot.
+- The paper assumes equal ranks. With heterogeneous ranks the means are zero-padded, and the residual restores what the
+  padding loses. The paper's code adds the transposed residual, which is correct for GPT-2's Conv1D but wrong for
+  nn.Linear, and silently so for square layers.
 """
 
 from collections.abc import Sequence
@@ -22,13 +23,13 @@ from raflora.coordinator.aggregation.method import MergedModule, Method, MethodF
 from raflora.coordinator.aggregation.stacking import owned, shares_of, stacked_average
 
 _REFUSAL = (
-    "every client, also one that is not invited, would have to fetch a residual of the sum of all ranks in each round, "
+    "every client, even outside the cohort, would have to download a residual of the sum of all ranks in each round, "
     "and the base model would no longer be the released one"
 )
 
 
 def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
-    """One module by FedEx-LoRA; the change of the base has the sum of the ranks and the global rank as its rank."""
+    """Aggregate one module with FedEx-LoRA. The residual's rank is the sum of the ranks plus the global rank."""
     check_inputs(previous, updates, num_examples)
     weights = owned([update.rank for update in updates], shares_of(num_examples), previous.rank)
     lora_B, lora_A = mean_factors(previous, updates, weights)

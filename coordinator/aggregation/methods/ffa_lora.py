@@ -1,12 +1,13 @@
-"""FFA-LoRA (arXiv 2403.12313): lora_A is frozen at its seeded first value, clients train and average lora_B alone.
+"""FFA-LoRA (arXiv 2403.12313): lora_A is frozen at its seeded initial value, and only lora_B is trained and averaged.
 
-B = sum_k n_k / N s_k B_k, zero-padded to the global rank; A stays what it was. With one common A the mean of the
-factors is the mean of the products: there are no cross terms.
+B = sum_k n_k / N s_k B_k, zero-padded to the global rank; A is unchanged. With a shared A, averaging the factors equals
+averaging the products, so there are no cross terms.
 
-- Down and up, per client and layer: m r_k (here (m + n) r_k: the frozen lora_A travels too, so that a worker needs no
-  state). Server: O(K m r).
-- Known failure: half the trainable numbers; with unequal ranks a direction shrinks by its owners' share q_i a round.
-- The paper has equal ranks; slices of one lora_A of orthonormal rows are the natural reading of unequal ones.
+- Download and upload, per client and layer: m r_k. Here it is (m + n) r_k, because the frozen lora_A is sent too so
+  that workers need no state. Server: O(K m r).
+- Known weakness: half as many trainable parameters. With heterogeneous ranks, a direction shrinks by its owners' share
+  q_i per round.
+- The paper assumes equal ranks. For heterogeneous ranks we use slices of one lora_A with orthonormal rows.
 """
 
 from collections.abc import Sequence
@@ -20,13 +21,13 @@ from raflora.coordinator.aggregation.factor_means import as_they_are, mean_facto
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.stacking import owned, shares_of
 
-# What a wire of bfloat16 may change of a number (its unit roundoff is 2^-9; this allows for going down and up again).
+# The relative error allowed for a bfloat16 wire dtype: its unit roundoff is 2^-9, doubled for download and upload.
 _WIRE_ROUNDING = 2.0**-8
-_WIRE_SMALLEST = 2.0**-24  # of float16, whose small numbers are coarse
+_WIRE_SMALLEST = 2.0**-24  # the absolute error allowed for float16, which represents small values coarsely
 
 
 def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
-    """One module by FFA-LoRA. Raises AdapterMismatch if an update's lora_A is not the previous one's first rows."""
+    """Aggregate one module with FFA-LoRA. Raises AdapterMismatch if an update has changed its slice of lora_A."""
     check_inputs(previous, updates, num_examples)
     for update in updates:
         _check_frozen(previous, update)
@@ -36,7 +37,7 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
 
 
 def _check_frozen(previous: Factors, update: Factors) -> None:
-    # Else its lora_B would belong to another lora_A than the one that it is averaged over.
+    # A changed lora_A would mean that the update's lora_B does not match the shared lora_A.
     sent = previous.lora_A[: update.rank].astype(np.float64)
     moved = np.abs(update.lora_A - sent) > _WIRE_ROUNDING * np.abs(sent) + _WIRE_SMALLEST
     if moved.any():

@@ -1,15 +1,15 @@
-"""FLoRA (arXiv 2409.05976): all updates are stacked and merged into the base model; the next round starts anew.
+"""FLoRA (arXiv 2409.05976): updates are stacked and merged into the base model, and each round starts a new adapter.
 
-The base changes by sum_k n_k / N s_k B_k A_k, as [p_k B_k] against [A_k]: exact, no decomposition. Then lora_B = 0 and
-a fresh random lora_A for everybody.
+The base model changes by sum_k n_k / N s_k B_k A_k, as the product of [p_k B_k] and [A_k]. This is exact and needs no
+decomposition. All clients then restart from lora_B = 0 and a new random lora_A.
 
-- Down, per client and layer: (m + n) R, R the sum of the round's ranks; up (m + n) r_k. Server: copying; every client
-  merges, O(m n R).
-- Known failure: the download grows with the number of clients; each round starts from lora_B = 0, which short rounds
-  pay for; the base drifts away from the released one. A coordinator cannot serve it; the simulation can run it.
-- Their code gives the server the scaling alpha max(r) against the clients' 2 r_k; we fold every client's own scaling
-  in. The fresh lora_A has orthonormal rows, as the seeded first one has, and its seed is the digest of the previous
-  one: a round is a function of its inputs, and no two rounds start alike.
+- Download, per client and layer: (m + n) R, with R the sum of the round's ranks. Upload: (m + n) r_k. The server only
+  copies; every client merges in O(m n R).
+- Known weakness: the download grows with the number of clients. Each round starts from lora_B = 0, which hurts short
+  rounds. The base model drifts from the released one. The simulation can run this method, but a coordinator cannot.
+- The authors' code uses the scaling alpha max(r) on the server but 2 r_k on the clients; we fold in each client's own
+  scaling. The new lora_A has orthonormal rows like the initial one, and is seeded with the digest of the previous one.
+  A round is thus a function of its inputs, and no two rounds start from the same lora_A.
 """
 
 import hashlib
@@ -25,13 +25,13 @@ from raflora.coordinator.aggregation.method import MergedModule, Method, MethodF
 from raflora.coordinator.aggregation.stacking import stacked_average
 
 _REFUSAL = (
-    "every client, also one that is not invited, would have to fetch the sum of all ranks in each round, "
+    "every client, even outside the cohort, would have to download the sum of all ranks in each round, "
     "and the base model would no longer be the released one"
 )
 
 
 def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
-    """One module by FLoRA; the change of the base has the sum of the ranks as its rank."""
+    """Aggregate one module with FLoRA. The rank of the base model change is the sum of the clients' ranks."""
     check_inputs(previous, updates, num_examples)
     left, right = stacked_average(updates, num_examples)
     into_base = Factors(to_single(right), to_single(left))

@@ -1,15 +1,17 @@
-"""raFLoRA on factors: each rank index moves by the sum of its owners' changes, lora_B and lora_A for themselves.
+"""raFLoRA on factors: each rank index moves by the sum of its owners' changes, separately for lora_B and lora_A.
 
     F[:, i] = lam_i sum_k n_k / N_i (s_k B_k[:, i] - U[:, i])      G[i] = lam_i sum_k n_k / N_i (A_k[i] - V[i])
 
-over the clients of rank > i; then the truncated SVD of (U + F)(V + G), with U V the previous global adapter. An index
-that nobody of the round owns keeps its direction. lam is raflora's shrinkage.
+The sums run over the clients of rank > i. The result is the truncated SVD of (U + F)(V + G), where U V is the previous
+global adapter. An index with no owner in the round keeps its direction. lam is raFLoRA's shrinkage.
 
-- A round is two sums of the size of the updates, and nothing else of any client is needed: that is what can be masked
-  (raflora.common.secure_aggregation). Down and up: (m + n) r_k. Server: O(K (m + n) r), QR and one small SVD.
-- Known failure: the cross terms of all means of factors. They are of second order in a round's changes, because all
-  clients start from slices of one adapter, and the next rounds correct them; a single long round shows them.
-- Our own: `rb-lora` with raflora's carry and shrinkage. With equal ranks and lora_A frozen it is `ffa-lora`.
+- A round needs only two sums of the size of the updates and nothing else from any client, so it works with secure
+  aggregation (raflora.common.secure_aggregation). Download and upload: (m + n) r_k. Server: O(K (m + n) r), a QR and
+  one small SVD.
+- Known weakness: cross terms, as in all factor means. They are second order in a round's changes, because all clients
+  start from slices of one adapter, and later rounds correct them. They are visible in a single long round.
+- This method is our own: `rb-lora` with raFLoRA's carry-over and shrinkage. With equal ranks and a frozen lora_A it
+  equals `ffa-lora`.
 """
 
 from collections.abc import Sequence
@@ -26,7 +28,7 @@ from raflora.coordinator.aggregation.stacking import WeightRule
 
 
 def merge(rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
-    """One module."""
+    """Aggregate one module with raFLoRA on factors."""
     check_inputs(previous, updates, num_examples)
     lora_B, lora_A = np.zeros(previous.lora_B.shape), np.zeros(previous.lora_A.shape)
     weights = rule([update.rank for update in updates], num_examples, previous.rank).updates

@@ -1,13 +1,13 @@
-"""Replication (arXiv 2406.17477): what a small client does not own is filled in from the largest clients of the round.
+"""Replication (arXiv 2406.17477): a client's missing rank indices are filled in from the round's highest-rank clients.
 
-Every client is padded to the round's largest rank with the rows and columns of the mean of those that have it, then
+Every client is padded to the round's largest rank with rows and columns from the mean of the clients of that rank. Then
 B = sum_k n_k / N s_k B_k and A = sum_k n_k / N A_k.
 
-- Down and up, per client and layer: (m + n) r_k. Server: O(K (m + n) r).
-- Known failure: cross terms, as all factor means; the largest clients speak for everybody who is smaller, also for
-  those that own an index themselves but not all; an index above the round's largest rank becomes zero.
-- Read as a description of small and large clients, not as code. With several levels everybody is filled from the
-  largest clients of the round; with two it is the factor mean of every partition.
+- Download and upload, per client and layer: (m + n) r_k. Server: O(K (m + n) r).
+- Known weakness: cross terms, as in all factor means. Only the highest-rank clients supply the padding, even at indices
+  that mid-rank clients also own. An index above the round's largest rank becomes zero.
+- This follows a description with low-rank and high-rank clients, not any code. With several rank levels, all padding
+  comes from the round's highest-rank clients. With two levels, the result is the factor mean of every partition.
 """
 
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ from raflora.coordinator.aggregation.stacking import owned, shares_of
 
 
 def replication_weights(ranks: Sequence[int], num_examples: Sequence[int], global_rank: int) -> Matrix:
-    """[clients, global_rank]: the own share, and for the largest clients what the others leave of an index."""
+    """Return [clients, global_rank] weights. The highest-rank clients also get the shares of an index's non-owners."""
     shares = shares_of(num_examples)
     largest = max(ranks)
     weights = owned(ranks, shares, global_rank)
@@ -33,7 +33,7 @@ def replication_weights(ranks: Sequence[int], num_examples: Sequence[int], globa
 
 
 def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
-    """One module by replication."""
+    """Aggregate one module with replication."""
     check_inputs(previous, updates, num_examples)
     weights = replication_weights([update.rank for update in updates], num_examples, previous.rank)
     return as_they_are(*mean_factors(previous, updates, weights))

@@ -1,1 +1,1 @@
-"""The singular values of what many clients sent, without forming it."""
+"""The truncated SVD of a sum of many clients' updates, computed without forming the sum."""

@@ -1,4 +1,4 @@
-"""The truncated SVD of a large stack: by iteration on the raw factors, and by the product itself where that fails."""
+"""The truncated SVD of a large stack, by iteration on the raw factors with a fallback to the dense product."""
 
 import hashlib
 from collections.abc import Callable, Sequence
@@ -10,23 +10,23 @@ from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, captured_s
 from raflora.coordinator.aggregation.svd.stack import Stack, Weighted
 from raflora.coordinator.aggregation.svd.subspace import PROBES, leading_triplets
 
-_MIN_RATIO = 4.0  # of directions to the rank: below it a decomposition of the whole stack is faster
-_MIN_DIRECTIONS = 150  # likewise, whatever the rank
-_MIN_SIDE_RANKS = 5  # the layer's smaller side in ranks, beside the probes: the bases need room
+_MIN_RATIO = 4.0  # stacked directions over the rank; below this, decomposing the full stack is faster
+_MIN_DIRECTIONS = 150  # below this many directions, decomposing the full stack is faster at any rank
+_MIN_SIDE_RANKS = 5  # the layer's smaller dimension in multiples of the rank, excluding probes; the bases need room
 
 
 def is_large(directions: int, shape: tuple[int, int], rank: int) -> bool:
-    """Whether iterating pays for so many stacked directions of a layer of this shape."""
+    """Return whether iteration is worthwhile for this many stacked directions in a layer of this shape."""
     return directions > max(_MIN_RATIO * rank, _MIN_DIRECTIONS) and min(shape) >= _MIN_SIDE_RANKS * rank + PROBES
 
 
 def truncate_stack(
     entries: Sequence[Weighted], reserve: Matrix, *, kept_bytes: int, check: Callable[[], None]
 ) -> LowRank:
-    """The best approximation of rank len(reserve) of the weighted sum of the entries' products.
+    """Return the best rank-len(reserve) approximation of the weighted sum of the entries' products.
 
-    `reserve` is as in truncate_product. `check` looks at every number and raises NotFinite for one that is not
-    finite; it is asked only when the result says that there is one.
+    `reserve` is as in `truncate_product`. `check` scans all values and raises NotFinite if one is not finite. It is
+    called only if the iteration cannot produce a finite, converged result.
     """
     rank = len(reserve)
     stack = Stack(entries, rank, kept_bytes=kept_bytes)
@@ -41,14 +41,14 @@ def truncate_stack(
 
 
 def _by_product(stack: Stack, reserve: Matrix) -> LowRank:
-    """For numbers beyond what float32 can multiply, and spectra that do not end: slow, but bounded in memory."""
+    """Decompose the dense product if float32 overflows or the iteration does not converge. Slow, but bounded memory."""
     result = truncate_product(stack.dense(), np.eye(stack.shape[1]), reserve)
     certificate = MergeCertificate("dense", captured=result.certificate.captured)
     return LowRank(result.left, result.right, result.energy_lost, certificate)
 
 
 def _generator(entries: Sequence[Weighted]) -> np.random.Generator:
-    # A seed of what is merged, never of when: the probes are the same in every process and after every restart.
+    # The seed depends only on the input, so the probes are the same in every process and after every restart.
     shapes = [(*entry.part.shape, entry.part.rank) for entry in entries]
     digest = hashlib.sha256(repr(shapes).encode()).digest()
     return np.random.Generator(np.random.PCG64(int.from_bytes(digest[:16], "big")))

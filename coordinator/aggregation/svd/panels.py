@@ -1,7 +1,7 @@
-"""Tall blocks of a few columns, and bases that grow by them.
+"""Panels (tall blocks of a few columns) and orthonormal bases that grow panel by panel.
 
-The columns are kept in float32, as the products that they come from and go into; they are made orthonormal in float64,
-as everything of a Gram matrix's size is. Nothing here knows operators or triplets.
+Columns are stored in float32, like the products that produce and consume them. Orthonormalization and all matrices of
+Gram matrix size use float64. This module knows nothing about operators or singular triplets.
 """
 
 from dataclasses import dataclass
@@ -11,14 +11,14 @@ import numpy as np
 from raflora.common.lora.adapter import Array
 from raflora.coordinator.aggregation.low_rank import Matrix
 
-_GRADED = 1e3  # of the condition: beyond it a panel is orthonormalised twice
-_SINGULAR = 1e6  # beyond it the gram matrix, whose condition is the square, says too little
-_ALIKE = 1e-4  # start columns of length one whose combinations are shorter are the same directions
-_SKEWED = 3e-4  # a part within the basis: its square is what it takes from a column's length
+_GRADED = 1e3  # above this condition number, a panel is orthonormalized twice
+_SINGULAR = 1e6  # above this condition number, the Gram matrix (which squares it) is too inaccurate
+_ALIKE = 1e-4  # unit start columns count as dependent if a combination of them is shorter than this
+_SKEWED = 3e-4  # tolerated component inside the basis; removing it shortens a column by about its square
 
 
 class Basis:
-    """Orthonormal columns that become more; room is made for several blocks at once."""
+    """A growing set of orthonormal columns, with storage preallocated for several blocks."""
 
     def __init__(self, block: Array, rows: int, room: int) -> None:
         self._columns = np.empty((rows, room), np.float32)
@@ -27,11 +27,11 @@ class Basis:
 
     @property
     def columns(self) -> Array:
-        """[rows, width], a view."""
+        """A [rows, width] view of the columns."""
         return self._columns[:, : self.width]
 
     def append(self, block: Array) -> None:
-        """Columns that are orthonormal, and orthogonal to all others."""
+        """Append columns that are orthonormal and orthogonal to the basis."""
         end = self.width + block.shape[1]
         if end > self._columns.shape[1]:
             grown = np.empty((len(self._columns), 2 * end), np.float32)
@@ -41,16 +41,16 @@ class Basis:
         self.width = end
 
     def extend(self, panel: Array, floor: float) -> "Extension":
-        """Append what a panel has outside of the basis, directions no longer than `floor` left out."""
+        """Append the panel's component outside the basis, dropping directions no longer than `floor`."""
         found = self.split(panel, floor)
         self.append(found.block)
         return found
 
     def split(self, panel: Array, floor: float) -> "Extension":
-        """The same without appending it. Overwrites the panel."""
+        """Split a panel into its components inside and outside the basis, without appending. Overwrites the panel."""
         coefficients = self.project(panel)
         block, triangle, gram = orthonormal(panel, floor)
-        # What float32 left within the basis is not small beside a short direction: once more, now that none is short.
+        # float32 leaves an error inside the basis that is large for a short direction. Project again after normalizing.
         again = self.project(block)
         coefficients += again @ triangle
         if np.any(np.abs(again) > _SKEWED):
@@ -59,7 +59,7 @@ class Basis:
         return Extension(block, coefficients, triangle, gram)
 
     def project(self, panel: Array) -> Matrix:
-        """The coefficients of a panel's part within the basis, which is taken out of the panel."""
+        """Subtract the panel's component inside the basis in place, and return its coefficients."""
         coefficients = self.columns.T @ panel
         panel -= self.columns @ coefficients
         return coefficients.astype(np.float64)
@@ -67,39 +67,39 @@ class Basis:
 
 @dataclass(frozen=True)
 class Extension:
-    """A panel by a basis: basis @ coefficients + block @ triangle."""
+    """A panel decomposed as basis @ coefficients + block @ triangle."""
 
-    block: Array  # orthonormal, outside of the basis as it was
+    block: Array  # orthonormal, and orthogonal to the basis before the extension
     coefficients: Matrix
     triangle: Matrix
-    gram: Matrix  # of the panel's part outside
+    gram: Matrix  # the Gram matrix of the panel's component outside the basis
 
 
 def orthonormal(panel: Array, floor: float) -> tuple[Array, Matrix, Matrix]:
-    """(basis, triangle, gram): panel = basis @ triangle with orthonormal columns, and the panel's own gram matrix.
+    """Return (basis, triangle, gram), where panel = basis @ triangle, basis is orthonormal and gram is the panel's.
 
-    Directions of the panel that are no longer than `floor` are left out; then the triangle is none.
+    Directions no longer than `floor` are dropped, in which case `triangle` is not triangular.
     """
     wide = panel.astype(np.float64)
     gram: Matrix = wide.T @ wide
     inverse, triangle, is_graded = _by_cholesky(gram, floor) or _by_eigenvalues(gram, floor)
     basis = wide @ inverse
     if is_graded:
-        # The gram matrix squares the condition: once more, on a basis that is nearly orthonormal.
+        # The Gram matrix squares the condition number, so repeat on the nearly orthonormal basis.
         again = _cholesky(basis.T @ basis)
         basis, triangle = basis @ np.linalg.inv(again), again @ triangle
     return basis.astype(np.float32), triangle, gram
 
 
 def gram_of(panel: Array) -> Matrix:
-    """In float64."""
+    """Return the panel's Gram matrix in float64."""
     wide = panel.astype(np.float64)
     gram: Matrix = wide.T @ wide
     return gram
 
 
 def _by_cholesky(gram: Matrix, floor: float) -> tuple[Matrix, Matrix, bool] | None:
-    """What makes the panel orthonormal, its inverse, and whether that must be done again; None if it cannot."""
+    """Return the orthonormalizing transform, its inverse and whether a second pass is needed, or None on failure."""
     try:
         triangle = _cholesky(gram)
     except np.linalg.LinAlgError:
@@ -107,8 +107,8 @@ def _by_cholesky(gram: Matrix, floor: float) -> tuple[Matrix, Matrix, bool] | No
     if len(triangle) == 0:
         return None
     inverse = np.linalg.inv(triangle)
-    # The sides of a triangle do not bound its condition, the norms of the two do.
-    reach = float(np.linalg.norm(inverse))  # no direction of the panel is shorter than one over it
+    # A triangular matrix's diagonal does not bound its condition number, but its norm and that of its inverse do.
+    reach = float(np.linalg.norm(inverse))  # no direction of the panel is shorter than 1 / reach
     condition = float(np.linalg.norm(triangle)) * reach / len(triangle)
     if not (reach * floor < 1.0 and condition < _SINGULAR):
         return None
@@ -116,7 +116,7 @@ def _by_cholesky(gram: Matrix, floor: float) -> tuple[Matrix, Matrix, bool] | No
 
 
 def _cholesky(gram: Matrix) -> Matrix:
-    """The upper triangle."""
+    """Return the upper Cholesky factor."""
     return np.asarray(np.linalg.cholesky(gram).T, dtype=np.float64)
 
 
@@ -129,17 +129,17 @@ def _by_eigenvalues(gram: Matrix, floor: float) -> tuple[Matrix, Matrix, bool]:
 
 
 def length(gram: Matrix) -> float:
-    """The 2-norm of a panel of few columns, by its gram matrix."""
+    """Return the 2-norm of a narrow panel from its Gram matrix."""
     return float(np.sqrt(max(np.linalg.eigvalsh(gram)[-1], 0.0))) if len(gram) else 0.0
 
 
 def squared_lengths(panel: Array) -> Array:
-    """Of the columns."""
+    """Return the squared norm of each column."""
     return np.asarray(np.einsum("ij,ij->j", panel, panel))
 
 
 def filled(start: Array, rank: int, rng: np.random.Generator) -> Array:
-    """`rank` orthonormal columns: the start's directions, whatever their lengths, and random ones if they are fewer."""
+    """Return `rank` orthonormal columns: the directions of `start` at any length, padded with random ones."""
     lengths = np.sqrt(squared_lengths(start))
     used = lengths > 0.0
     basis, _, _ = orthonormal(np.divide(start[:, used], lengths[used], dtype=np.float32), _ALIKE)
@@ -149,7 +149,7 @@ def filled(start: Array, rank: int, rng: np.random.Generator) -> Array:
 
 
 def outside(basis: Array, count: int, rng: np.random.Generator) -> Array:
-    """So many random orthonormal columns, orthogonal to the basis."""
+    """Return `count` random orthonormal columns that are orthogonal to the basis."""
     columns = rng.standard_normal((len(basis), count), dtype=np.float32)
     for _ in range(2):
         columns -= basis @ (basis.T @ columns)
@@ -158,14 +158,14 @@ def outside(basis: Array, count: int, rng: np.random.Generator) -> Array:
 
 
 def combined(basis: Array, vectors: Matrix) -> Array:
-    """The basis's columns combined by the vectors."""
+    """Return basis @ vectors in float32."""
     columns: Array = basis @ vectors.astype(np.float32)
     return columns
 
 
 def polished(columns: Array) -> Matrix:
-    """Columns that are orthonormal as float32 has it, as float64 has it."""
+    """Refine columns that are orthonormal to float32 precision to float64 precision."""
     wide = columns.astype(np.float64)
-    # One step of Newton and Schulz: of an error of some float32 roundings it leaves the square.
+    # One Newton-Schulz step squares the error, which starts at a few float32 roundoffs.
     straight: Matrix = wide @ (1.5 * np.eye(wide.shape[1]) - 0.5 * (wide.T @ wide))
     return straight

@@ -1,9 +1,9 @@
 """A module's raw factors as one operator W = sum_k lora_B_k diag(v_k) lora_A_k, applied block by block.
 
-Nothing is multiplied out and nothing is weighted in place: the weights touch the [R, l] intermediate alone, so the
-stored numbers are read as they came. Blocks are made of whole clients in their order, up to BLOCK_ROWS directions,
-and are the same whether they are kept between passes or read again: the bits cannot depend on that. Data and products
-are float32.
+The product is never formed and the factors are never weighted in place. The weights apply only to the [R, l]
+intermediate, so stored values are used unchanged. A block consists of whole clients in order, up to BLOCK_ROWS
+directions. Blocks are the same whether they are cached between passes or reread, so caching cannot affect the result.
+Data and products are float32.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,8 +16,8 @@ from raflora.common.lora.adapter import Array
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
-BLOCK_ROWS = 256  # directions that are multiplied at once: enough for BLAS, 6.3 MB of a 3072 x 3072 layer
-KEPT_BYTES = 8 << 20  # of blocks from files, kept between passes or read into anew in each
+BLOCK_ROWS = 256  # directions multiplied at once; enough for efficient BLAS, and 6.3 MB for a 3072 x 3072 layer
+KEPT_BYTES = 8 << 20  # the memory budget for blocks from files, covering both the cache and the reread buffer
 
 
 @dataclass(frozen=True)
@@ -28,26 +28,26 @@ class Weighted:
     weights: Matrix  # [rank]
 
     def __len__(self) -> int:
-        """The number of its directions."""
+        """Return the number of directions."""
         return len(self.weights)
 
 
 @dataclass(frozen=True)
 class _Block:
-    """The factors of some clients, side by side."""
+    """The concatenated factors of several clients."""
 
     lora_A: Array  # [rows, in_features]
     lora_B: Array  # [out_features, rows]
     weights: Array  # [rows, 1]
 
     def narrowed(self, rows: int) -> "_Block":
-        """The first part of the same memory, its rows as far apart as if there were no more of it."""
+        """Return a smaller contiguous block that reuses the start of this block's memory."""
         lora_B = self.lora_B.reshape(-1)[: len(self.lora_B) * rows].reshape(len(self.lora_B), rows)
         return _Block(self.lora_A[:rows], lora_B, self.weights[:rows])
 
 
 class Stack:
-    """The operator. Not safe to share between threads: blocks that are not kept use one buffer in turn."""
+    """The operator W. It is not thread-safe, because uncached blocks share one buffer."""
 
     def __init__(self, entries: Sequence[Weighted], global_rank: int, *, kept_bytes: int) -> None:
         self.shape = entries[0].part.shape
@@ -56,7 +56,7 @@ class Stack:
         self._scratch = np.empty(self.shape[0] * max(map(len, entries)), np.float32)
         rows = [_rows_of(group) for group in self._groups]
         if _BYTES * sum(rows) * sum(self.shape) > kept_bytes:
-            kept_bytes -= _BYTES * max(rows) * sum(self.shape)  # for what the others are read into
+            kept_bytes -= _BYTES * max(rows) * sum(self.shape)  # reserve the buffer for uncached blocks
         self._blocks_kept = _blocks_for(rows, self.shape, kept_bytes)
         self._spare = _empty_block(self.shape, max(rows[len(self._blocks_kept) :], default=0))
         self.mean_rows = np.zeros((global_rank, self.shape[1]), np.float32)
@@ -66,16 +66,16 @@ class Stack:
 
     @property
     def noise(self) -> float:
-        """How large a singular value float32 makes out of rounding alone; not finite if an update is not.
+        """The largest singular value that float32 rounding alone can produce. Not finite if an update is not finite.
 
-        Every client's term errs on its own, relative to the sum of its directions' norms (they may all be one and the
-        same direction): updates that cancel leave noise, and noise is not a direction. Weights differ by index, so each
-        direction counts with its own: the greatest for all of them would bury what a lone owner has.
+        Each client's term has an independent error, relative to the sum of its directions' norms (they may all be
+        parallel). Updates that cancel leave this noise, which must not be mistaken for a direction. Each direction
+        counts with its own weight, because using the largest weight for all would hide a sole owner's contribution.
         """
         return _NOISE * float(np.finfo(np.float32).eps) * float(np.linalg.norm(self._terms))
 
     def forward(self, columns: Array) -> Array:
-        """W @ columns, [out_features, l]."""
+        """Return W @ columns, [out_features, l]."""
         total = np.zeros((self.shape[0], columns.shape[1]), np.float32)
         product = np.empty_like(total)
         for block in self._blocks():
@@ -85,7 +85,7 @@ class Stack:
         return total
 
     def backward(self, columns: Array) -> Array:
-        """W^T @ columns, [in_features, l]."""
+        """Return W^T @ columns, [in_features, l]."""
         total = np.zeros((self.shape[1], columns.shape[1]), np.float32)
         product = np.empty_like(total)
         for block in self._blocks():
@@ -95,7 +95,7 @@ class Stack:
         return total
 
     def dense(self) -> Matrix:
-        """W itself in float64, for layers and spectra where nothing else will do."""
+        """Return W as a dense float64 matrix, the last resort for difficult layers and spectra."""
         total = np.zeros(self.shape)
         for block in self._blocks():
             total += (block.lora_B * block.weights[:, 0].astype(np.float64)) @ block.lora_A.astype(np.float64)
@@ -119,7 +119,7 @@ class Stack:
         return block
 
     def _note(self, group: Sequence[Weighted], block: _Block) -> None:
-        """What is told by the first reading: the terms' norms, and the mean of the lora_A by the weights."""
+        """Accumulate the terms' norms and the weighted mean of lora_A during the first pass."""
         with np.errstate(over="ignore", invalid="ignore"):
             rows = np.einsum("ij,ij->i", block.lora_A, block.lora_A).astype(np.float64)
             columns = np.einsum("ij,ij->j", block.lora_B, block.lora_B).astype(np.float64)
@@ -135,11 +135,11 @@ class Stack:
                 start = end
 
 
-_BYTES = 4  # of a number
-_PIECE = (
-    16 << 20
-)  # bytes; below what the allocator keeps for the next module (common/system/memory.py), above a large page
-_NOISE = 4.0  # updates that cancel leave less than this many roundings (tests/unit/test_aggregation_iterated.py)
+_BYTES = 4  # per float32 value
+# Bytes per allocation: more than a huge page, but less than the allocator retains for the next module
+# (common/system/memory.py).
+_PIECE = 16 << 20
+_NOISE = 4.0  # updates that cancel leave less than this many roundoffs (tests/unit/test_aggregation_iterated.py)
 
 
 def _grouped(entries: Sequence[Weighted]) -> list[list[Weighted]]:
@@ -159,7 +159,7 @@ def _rows_of(group: Sequence[Weighted]) -> int:
 
 
 def _blocks_for(rows: Sequence[int], shape: tuple[int, int], kept_bytes: int) -> list[_Block]:
-    """As many of the first blocks as fit, in pieces of memory for several: one each would be had in small pages."""
+    """Allocate as many leading blocks as fit. Blocks share allocations, because separate ones would get small pages."""
     fit = sum(_BYTES * end * sum(shape) <= kept_bytes for end in accumulate(rows))
     blocks: list[_Block] = []
     piece = np.empty(0, np.float32)
