@@ -1,1 +1,1 @@
-"""The worker: an agent that speaks gRPC and never imports torch, and beside it its trainer (worker/trainer)."""
+"""The worker: a gRPC agent that never imports torch, and its trainer process (worker/trainer)."""

@@ -1,6 +1,6 @@
-"""The worker's loop: shake hands, load, join, then ask for tasks until the federation is over.
+"""The worker's main loop: handshake, load the model, join, then poll for tasks until the federation finishes.
 
-Speaks to the coordinator and to the trainer process; never imports torch.
+The agent communicates with the coordinator and with the trainer process. It never imports torch.
 """
 
 import asyncio
@@ -57,10 +57,11 @@ from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Load, Loaded
 
 LEAVE_SECONDS = 5.0
-_SHORTEST_POLL_SECONDS = 1.0  # however fast a coordinator says that there is nothing to do
-_WORKER_ERROR = "worker_error"  # nobody foresaw it; its type's name is all that is told
-# Whose sentences are this program's own and hold nothing but numbers and names that the coordinator knows, or are
-# what the coordinator itself said. Of everything else, which may quote a path or a record, only the word leaves.
+_SHORTEST_POLL_SECONDS = 1.0  # minimum poll interval, even if the coordinator answers at once without a task
+_WORKER_ERROR = "worker_error"  # an unexpected exception; only its type name is reported
+# Failure reasons whose messages may be sent to the coordinator. These messages come from the coordinator itself, or are
+# our own and contain only numbers and names that it already knows. Any other message may quote a path or a record, so
+# only its reason is sent.
 _MAY_LEAVE = frozenset(
     {
         "policy_refused",
@@ -80,7 +81,7 @@ _MAY_LEAVE = frozenset(
     }
 )
 
-# What goes into the list of refusals: the coordinator asked for something, or sent something, that is not taken.
+# Failure reasons that are recorded in the refusal log: the worker rejected a request or data from the coordinator.
 _REFUSED = frozenset(
     {
         "policy_refused",
@@ -92,7 +93,7 @@ _REFUSED = frozenset(
     }
 )
 
-# What no retry mends: the worker ends and says why.
+# Errors that a retry cannot fix. The worker reports them and exits.
 FINAL: tuple[type[RafloraError], ...] = (
     *(Evicted, IdentityConflict, BaseModelMismatch, SpecMismatch, ProtocolTooOld),
     *(NotAuthenticated, NotAllowed, Revoked, BadJoinToken),
@@ -103,26 +104,26 @@ log = structlog.get_logger()
 
 
 class Agent:
-    """One worker of one federation."""
+    """The main loop of one worker in one federation."""
 
     def __init__(self, means: WorkerContext) -> None:
         self._means = means
         self._federation = ""
         self._said = ""
         self._data_stamp = ""
-        self._for_the_operator: RafloraError | None = None  # who can do something about it, and is told its words
+        self._for_the_operator: RafloraError | None = None  # a refusal whose full message goes to the operator
         self._ledger = egress.EgressCount(means.config.state_dir)
         self._home = PersonalizationScheduler(means)
 
     async def run(self) -> None:
-        """Works until the federation is over.
+        """Run until the federation finishes.
 
-        Raises PolicyRefused or TaskFailed if this site cannot take part, which the coordinator is told, and the errors
-        in FINAL.
+        Raises PolicyRefused or TaskFailed if this site cannot take part, after notifying the coordinator. Also raises
+        the errors in FATAL_ERRORS.
         """
         try:
             await self._take_part()
-        except FINAL:  # the coordinator said it
+        except FINAL:  # these come from the coordinator, so there is nothing to report to it
             raise
         except Exception as error:
             await self._give_up(error)
@@ -147,8 +148,8 @@ class Agent:
                 await self._means.contact.pause(forgotten)
 
     async def leave(self) -> None:
-        """Says goodbye, if somebody listens."""
-        if self._federation:  # who ends the work has not heard of it
+        """Notify the coordinator that this worker is leaving, if the coordinator is reachable."""
+        if self._federation:  # the calling task's log context does not have the federation name
             structlog.contextvars.bind_contextvars(federation=self._federation)
         try:
             await self._means.client.leave(LEAVE_SECONDS)
@@ -157,7 +158,7 @@ class Agent:
             log.info("left without a goodbye", why=str(error))
 
     async def _load(self, welcome: Welcome) -> tuple[Settled, Loaded]:
-        """The settings with a rank, and what the trainer holds once it has loaded what the federation asks for."""
+        """Load the federation's model. Return the settings with the rank resolved, and what the trainer loaded."""
         model = welcome.model
         await self._refuse_unless(lambda: forms.check_welcome(welcome))
         await self._refuse_unless(lambda: policy.check_welcome(self._means.config.policy, welcome))
@@ -172,21 +173,21 @@ class Agent:
         if is_older(welcome.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
         before = await asyncio.to_thread(stamp_of, config, model.task)
-        named = config.model_copy(update={"name": self._means.client.client_id})  # as its log calls it, too
+        named = config.model_copy(update={"name": self._means.client.client_id})  # for the trainer's log
         loaded = await self._loaded(Load(named.model_dump_json(), order, welcome.federation))
-        # Data that changed while they were read are like no other.
+        # Data that changed while it was being read gets no stamp, so no cached result can match it.
         self._data_stamp = before if before == await asyncio.to_thread(stamp_of, config, model.task) else ""
         digest, examples = loaded.base_model_digest, loaded.num_examples
         await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
         if welcome.min_organisations and not config.evaluator:
-            told = told_examples(config.policy, examples)  # for the refusal shows how many there are
+            told = told_examples(config.policy, examples)  # the refusal message reveals this count
             await self._refuse_unless(lambda: policy.check_batches(told, welcome.batch_size), is_told=True)
         return settled.on(loaded), loaded
 
     async def _loaded(self, order: Load) -> Loaded:
-        """The trainer's answer. Raises TaskFailed; what it refuses in the site's name is written down first."""
+        """Send the load request to the trainer. Raises TaskFailed, after recording it if it is a refusal."""
         try:
             return await self._means.trainer.load(order)
         except TaskFailed as error:
@@ -197,7 +198,7 @@ class Agent:
     async def _join(self, welcome: Welcome, settled: Settled, loaded: Loaded) -> JoinTerms:
         config, papers = settled.config, self._means.client.papers
         if welcome.min_organisations and papers is not None and papers.key is not None:
-            private_key(papers.key)  # which signs for masked sums: said now if it cannot, and not after a training
+            private_key(papers.key)  # secure aggregation signs with this key; fail now rather than after training
         spec = AdapterSpec(
             tuple(ModuleShape(*module) for module in loaded.modules),
             tuple(TensorShape(*tensor) for tensor in loaded.tensors),
@@ -253,7 +254,7 @@ class Agent:
         return terms
 
     async def _serve(self, terms: JoinTerms) -> None:
-        """One task after the other. Raises UnknownClient when the coordinator no longer knows this client."""
+        """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
         contact, clock = self._means.contact, self._means.clock
         has_script = bool(self._means.config.trainer.script)
         poll = partial(self._means.client.poll_task, wants_result=has_script or self._home.is_wanted)
@@ -267,7 +268,7 @@ class Agent:
                 await (self.leave() if error.for_good else self._give_up(error))
                 return
             for task in polled.tasks:
-                # Also what was taken back costs a pause: who hands out and takes back at once must not keep us busy.
+                # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.
                 failures = 0 if await self._do(task, terms) else failures + 1
             if polled.is_finished:
                 log.info("the federation is over", why=polled.status_sentence)
@@ -282,7 +283,7 @@ class Agent:
                 await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - asked_at)))
 
     async def _do(self, task: Task, terms: JoinTerms) -> bool:
-        """Whether the task was done; otherwise it was no longer wanted, or was given back with a reason."""
+        """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
         try:
             await self._check_budget(task)
             outcome = await Assignment(self._means, terms, task).carry_out()
@@ -298,7 +299,7 @@ class Agent:
             await self._give_back(task, error.reason, str(error))
             return False
         except Exception as error:
-            # A bug or a full disk must cost a task, not the worker.
+            # A bug or a full disk must fail only the task, not the worker.
             log.exception("unexpected", round=task.round)
             await self._give_back(task, _WORKER_ERROR, type(error).__name__)
             return False
@@ -329,7 +330,7 @@ class Agent:
             log.info("the coordinator wants that task no more", why=str(error))
 
     async def _check_budget(self, task: Task) -> None:
-        """Raises PolicyRefused if the site lets no more results leave; what has begun is brought to its end."""
+        """Raise PolicyRefused if an egress limit is reached. A secure aggregation round in progress may finish."""
         site_policy = self._means.config.policy
         is_begun = task.masked is not None and task.masked.step is not MaskedStep.WORK
         if policy.has_budget(site_policy) and not is_begun:
@@ -337,9 +338,10 @@ class Agent:
             policy.check_budget(site_policy, task, spent)
 
     async def _refuse_unless(self, check: Callable[[], None], *, is_told: bool = False) -> None:
-        """Carries out a check; what it raises is written down first.
+        """Run a check. If it fails, record the refusal and re-raise the error.
 
-        `is_told`: the operator gets it, too, who can do something about it; the rest of a policy is nobody's business.
+        With `is_shared`, the message is also sent to the operator, who can fix the cause. Otherwise the details of the
+        site policy stay private.
         """
         try:
             check()
@@ -350,25 +352,25 @@ class Agent:
             raise
 
     async def _give_up(self, error: Exception) -> None:
-        """Tells the coordinator why this worker ends, as far as that may leave; it may never have joined."""
+        """Report why this worker is exiting, as far as that may be disclosed. The worker may never have joined."""
         word, message = _WORKER_ERROR, type(error).__name__
         if isinstance(error, RafloraError):
             word, message = error.word if isinstance(error, TaskFailed) else error.reason, str(error)
         may_leave = error is self._for_the_operator or word in _MAY_LEAVE - {"policy_refused"}
         words = f"{word}: {_told(message if may_leave else '')}"
-        with suppress(RafloraError, OSError):  # why it ends is more than that nobody heard of it
+        with suppress(RafloraError, OSError):  # a failure to report must not hide the original error
             await record_departure(self._means, egress.Departure(kind="failure", words=words))
             await self._means.client.leave(LEAVE_SECONDS, words)
 
     def _say(self, sentence: str) -> None:
-        """Why nothing happens, once."""
+        """Log why the worker is waiting, unless the status is unchanged."""
         if sentence and sentence != self._said:
             log.info("waiting", why=sentence)
         self._said = sentence
 
 
 def _told(message: str) -> str:
-    return printable(message) or "the worker's log says more"
+    return printable(message) or "see the worker's log for details"
 
 
 def _as_departure(enrolment: Enrolment) -> egress.Departure:
@@ -379,7 +381,7 @@ def _as_departure(enrolment: Enrolment) -> egress.Departure:
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
     if (measured := profile.measured) is not None:
         more += (
-            f"; measured {measured.base_bytes} bytes and {measured.bytes_per_rank} a rank at micro-batch "
+            f"; measured {measured.base_bytes} bytes plus {measured.bytes_per_rank} per rank at micro-batch "
             f"{measured.micro_batch} ({measured.quantization}), {profile.examples_per_second:.3g} examples/s"
         )
     return egress.Departure(

@@ -1,4 +1,4 @@
-"""One task from its slice to its submission."""
+"""Execution of one task, from downloading the rank slice to submitting the result."""
 
 import asyncio
 import math
@@ -32,17 +32,17 @@ from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Evaluate, ProgressMade, RemainderFile, Train
 from raflora.worker.transport import uploads
 
-NOTHING_TO_EVALUATE = "no_test_data"  # the word of a site that evaluates nothing: asking again would not change it
+NOTHING_TO_EVALUATE = "no_test_data"  # failure reason of a site that cannot evaluate; a retry would not help
 
 Result = TypeVar("Result")
 
-_UPLOAD = "upload"  # what a transfer is called that brings the update to the coordinator
+_UPLOAD = "upload"  # name of the transfer that sends the update to the coordinator
 
 log = structlog.get_logger()
 
 
 class Assignment:
-    """One task in the hands of this worker."""
+    """One task assigned to this worker."""
 
     def __init__(self, means: WorkerContext, terms: JoinTerms, task: Task) -> None:
         self._means = means
@@ -52,14 +52,14 @@ class Assignment:
         self._lease = Lease(task, means.client, means.contact, means.clock, heartbeat_seconds=terms.heartbeat_seconds)
 
     async def carry_out(self) -> Outcome:
-        """Does the task and commits its result.
+        """Run the task and submit its result.
 
-        Raises PolicyRefused, LeaseLost, TaskFailed, TrainerDied, or what the coordinator found wrong.
+        Raises PolicyRefused, LeaseLost, TaskFailed, TrainerDied, or the error that the coordinator returned.
         """
         forms.check_task(self._task)
         is_mute = bool(self._means.config.trainer.script) and not self._terms.num_test_examples
         if self._task.kind is TaskKind.EVALUATE and is_mute:
-            raise TaskFailed(NOTHING_TO_EVALUATE, "this site's own code evaluates nothing")
+            raise TaskFailed(NOTHING_TO_EVALUATE, "this site's custom training script does not evaluate")
         check_task(
             self._means.config.policy,
             self._task,
@@ -73,8 +73,8 @@ class Assignment:
         check_masks(self._task, self._terms.min_organisations, told)
         if self._task.manifest_digest != self._terms.manifest_digest:
             raise AdapterMismatch(
-                f"round {self._task.round}: a task of the manifest {self._task.manifest_digest[:12]}, but this worker "
-                f"joined {self._terms.manifest_digest[:12]}"
+                f"round {self._task.round}: the task is for manifest {self._task.manifest_digest[:12]}, but this "
+                f"worker joined {self._terms.manifest_digest[:12]}"
             )
         if self._task.adapter.size_bytes != self._layout.size_bytes:
             raise AdapterMismatch(
@@ -84,7 +84,7 @@ class Assignment:
         down, up = self._layout.size_bytes + self._remainder_bytes(), self._update_layout.size_bytes
         check_size(self._means.config.policy, self._task, max(down, up))
         client, contact = self._means.client, self._means.contact
-        # The heartbeat ends before the submission: the lease ends with it, and that must not look like a loss.
+        # Heartbeats stop before the submission, because submitting ends the lease and must not look like losing it.
         if self._task.kind is TaskKind.EVALUATE:
             evaluation = await self._lease.hold(self._evaluate())
             reach("evaluation.submitting")
@@ -110,7 +110,7 @@ class Assignment:
         return await self._sent(done, self._update_path, done.update, metrics, words)
 
     async def _trained(self) -> Finished:
-        """The work of a round; its update lies on this disk."""
+        """Download the slice and train it. The update is left on disk."""
         task = self._task
         slice_path, remainder = await self._fetch()
         order = Train(
@@ -130,7 +130,7 @@ class Assignment:
     async def _sent(
         self, done: Finished, path: Path, blob: Blob, metrics: Mapping[str, float], words: str = ""
     ) -> Update:
-        """What is to be submitted, once its bytes have arrived."""
+        """Upload the update file and return the update to submit."""
         task, trained = self._task, done.trained
         num_examples = told_examples(self._means.config.policy, trained.num_examples)
         self._lease.turn_to(replace(self._lease.progress, activity="uploading"))
@@ -150,7 +150,7 @@ class Assignment:
         return Update(task, blob, num_examples, metrics, told_speed(self._means.config.policy, trained.seconds))
 
     async def _answer(self, asked: MaskedTask) -> bytes:
-        """What a step of a masked round wants beside the masked changes."""
+        """Return this site's answer to a secure aggregation step other than the masked upload."""
         part = self._part(asked)
         if asked.step is MaskedStep.WORK:
             done = await self._trained()
@@ -160,12 +160,12 @@ class Assignment:
         return await asyncio.to_thread(part.share if asked.step is MaskedStep.SHARE else part.opening)
 
     async def _mask(self, asked: MaskedTask) -> Update:
-        """The masked changes, in the place of the update that was trained for this round."""
+        """Mask this round's trained update and upload the masked vector in its place."""
         self._lease.turn_to(Progress("masking"))
         part, path = self._part(asked), self._update_path
         done = await asyncio.to_thread(recall, self._means.config.state_dir, None, path)
         if done is None or done.update.digest != await asyncio.to_thread(lambda: part.update):
-            raise TaskFailed("update_lost", "what this site trained for the sum is not on its disk any more")
+            raise TaskFailed("update_lost", "the update trained for secure aggregation is no longer on disk")
         loss = told_metrics(self._means.config.policy, done.trained.metrics).get("train_loss")
         slice_path = await self._in_time(self._means.slices.fetch(self._task.adapter), "download")
         usual = part.usual_change(done.trained.num_examples)
@@ -183,7 +183,7 @@ class Assignment:
         return (self._means.config.state_dir / "update.safetensors").absolute()
 
     async def _finished(self, order: Train, update_path: Path) -> Finished:
-        """The training, or what an earlier life of this worker made of the same task and had not sent."""
+        """Train, or reuse the unsent result of the same task from before a restart."""
         state_dir, task, stamp = self._means.config.state_dir, self._task, self._terms.data_stamp
         work = work_of(task, stamp)
         known = await asyncio.to_thread(recall, state_dir, work, update_path) if stamp else None
@@ -213,7 +213,11 @@ class Assignment:
         return done
 
     async def _budgeted(self, policy: PrivacyPolicy, order: Train) -> tuple[Train, str]:
-        """The order with its noise, and the mark of its entry in the ledger. Raises PolicyRefused, LedgerDamaged."""
+        """Spend privacy budget for this task.
+
+        Returns the request with its DP-SGD parameters, and the digest of its privacy ledger entry. Raises PolicyRefused
+        or LedgerDamaged.
+        """
         means, task, num_examples = self._means, self._task, self._terms.num_examples
         time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
         file = means.config.state_dir.absolute() / LEDGER
@@ -258,7 +262,7 @@ class Assignment:
         return Evaluation(task, num_examples, metrics)
 
     def _remainder_bytes(self) -> int:
-        """Of what goes with the slice. Raises AdapterMismatch if it cannot be this federation's."""
+        """Return the size of the task's remainder. Raises AdapterMismatch if it does not match this federation."""
         if self._task.remainder is None:
             return 0
         rank, global_rank = self._task.lora_rank, self._terms.global_rank
@@ -267,13 +271,13 @@ class Assignment:
             expected = RemainderLayout(self._terms.spec, rank, global_rank).size_bytes
         if found != expected:
             raise AdapterMismatch(
-                f"round {self._task.round}: the remainder has {found} bytes, but what is above rank {rank} of "
+                f"round {self._task.round}: the remainder has {found} bytes, but the part above rank {rank} of "
                 f"{global_rank} is exactly {expected}"
             )
         return found
 
     async def _fetch(self) -> tuple[Path, RemainderFile | None]:
-        """The task's slice on this disk, and what goes with it."""
+        """Download the task's slice and its remainder, if any."""
         means, remainder = self._means, self._task.remainder
         slice_path = await self._in_time(means.slices.fetch(self._task.adapter), "download")
         if remainder is None:
@@ -282,7 +286,7 @@ class Assignment:
         return slice_path, RemainderFile(str(path.absolute()), self._terms.global_rank)
 
     async def _in_time(self, transfer: Coroutine[Any, Any, Result], what: str) -> Result:
-        """The transfer's result. Raises TaskFailed: who trickles must not hold this worker for ever."""
+        """Await a transfer. Raises TaskFailed at the time limit, so that a slow peer cannot block the worker."""
         limit_seconds = self._means.config.policy.max_task_seconds
         try:
             async with asyncio.timeout(limit_seconds):
@@ -320,7 +324,7 @@ class Assignment:
     def _note(self, made: ProgressMade) -> None:
         policy = self._means.config.policy
         progress = Progress(made.activity, made.step, made.total_steps, made.train_loss)
-        is_told = self._task.masked is None  # else the coordinator learns the mean, with the sum
+        is_told = self._task.masked is None  # secure aggregation reveals only the mean loss, as part of the sum
         told = told_metrics(policy, {"loss": made.train_loss}) if is_told else {}
         self._lease.progress = replace(told_progress(policy, self._task, progress), train_loss=told.get("loss", 0.0))
         self._means.course.at(self._task, progress)
@@ -328,7 +332,7 @@ class Assignment:
 
 
 def _finite(metrics: Mapping[str, float]) -> Mapping[str, float]:
-    """The metrics themselves. Raises TaskFailed if one of them is no number."""
+    """Return the metrics unchanged. Raises TaskFailed if any of them is NaN or infinite."""
     for name, value in metrics.items():
         if not math.isfinite(value):
             raise TaskFailed("diverged", f"the trainer reports {name} = {value}")

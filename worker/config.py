@@ -1,4 +1,7 @@
-"""What a site decides: where the coordinator is, which model, which data, and what it will not do."""
+"""Worker settings (worker.toml): coordinator connection, base model, data, multi-GPU launch and site policy.
+
+The settings reference is generated from the class and field docstrings in this module.
+"""
 
 import math
 import re
@@ -14,8 +17,8 @@ from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 
 _HIGHEST_PORT = 65_535
-LAYER_PATTERN = r"^[A-Za-z0-9_*?-]+(\.[A-Za-z0-9_*?-]+)*$"  # * and ? stand for anything, matched in linear time
-LAYER_NAME = r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$"  # no pattern language: what has one may run for ever
+LAYER_PATTERN = r"^[A-Za-z0-9_*?-]+(\.[A-Za-z0-9_*?-]+)*$"  # * and ? are wildcards, matched in linear time
+LAYER_NAME = r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$"  # no regular expressions: matching one can take unbounded time
 Probability = Annotated[float, Field(gt=0, lt=1)]
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 LayerName = Annotated[str, Field(pattern=LAYER_NAME)]
@@ -24,42 +27,45 @@ KNOWN_TASKS = (
     *("sequence-classification", "image-classification", "feature-classification"),
     *("causal-lm", "token-classification", "custom"),
 )
-CUSTOM = "custom"  # the task of a federation in which every site runs code of its own
+CUSTOM = "custom"  # the task type in which every site runs a custom training script
 TaskName = Annotated[str, Field(pattern=f"^({'|'.join(KNOWN_TASKS)})$")]
-HUB_IDS = "a hub id is ORGANISATION/NAME, such as distilbert/distilbert-base-uncased"
+HUB_IDS = "a hub id is ORGANIZATION/NAME, such as distilbert/distilbert-base-uncased"
 
 
 class TlsConfig(Section):
-    """Files in PEM form."""
+    """TLS with your own certificate authority (CA), as an alternative to a join token. All files are PEM."""
 
     ca_file: Path | None = None
-    """The authority that signed the coordinator's certificate; unset: the system's."""
+    """Certificate of the CA that signed the coordinator's certificate. Unset: the system's trusted CAs."""
     certificate_file: Path | None = None
-    """This worker's certificate, if the coordinator asks for one."""
+    """This worker's client certificate, for a coordinator that requires mutual TLS. Unset: none is presented."""
     key_file: Path | None = None
-    """The key of that certificate."""
+    """Private key that belongs to `certificate_file`."""
 
 
 class CoordinatorAddress(Section):
-    """Where the coordinator listens."""
+    """The connection to the coordinator."""
 
     address: str = "127.0.0.1:7070"
-    """HOST:PORT; of several coordinators of one federation all, with commas between them."""
+    """Coordinator address as HOST:PORT. For failover, list all coordinators of the federation, separated by commas.
+    If you leave it out, the address in the join token takes precedence over the default."""
     insecure: bool = False
-    """Speak in the clear to an address outside this machine (a private network, a tunnel)."""
-    join_token: str = Field(default="", repr=False, exclude=True)  # a secret: in no log, and not for the trainer
-    """What `raflora site add` printed; the worker gets its own certificate with it, once."""
+    """Connect without TLS to a coordinator on another machine. Use this only on a private network or in a tunnel."""
+    join_token: str = Field(default="", repr=False, exclude=True)  # secret: never logged or passed to the trainer
+    """The join token printed by `raflora site add`. The worker uses it once, to enroll and obtain its own
+    certificate. Not needed after enrollment."""
     join_token_file: Path | None = None
-    """The same in a file."""
+    """File that contains the join token, as an alternative to `join_token`."""
     tls: TlsConfig | None = None
-    """Certificates of an authority of yours. Unset, and no join token, on loopback: in the clear."""
+    """Certificates from your own CA. Unset, with no join token: a loopback address is contacted without TLS."""
     rpc_timeout_seconds: float = Field(default=10.0, gt=0, le=300)
-    """The bound of every small call."""
+    """Timeout of each short gRPC call. Uploads, downloads and polls for a task have longer timeouts of their own."""
     store: str = Field(default="", pattern=r"^(https?://[A-Za-z0-9.\[\]:-]+/?)?$")
-    """https://HOST or https://HOST:PORT, without a path, of the object store through which adapters and updates may go;
-    unset: through the coordinator."""
+    """The object store that this worker may contact directly, with presigned URLs, to download adapters and upload
+    updates: https://HOST or https://HOST:PORT, without a path. Empty: all transfers go through the coordinator."""
     encoding: Literal["identity", "byte-planes"] = "identity"
-    """How factors travel; byte-planes: lossless, a third fewer bytes in bfloat16, for links below some 20 MB/s."""
+    """Compression of LoRA factors in transit. `identity`: none. `byte-planes`: lossless compression that saves about
+    a third of the bytes in bfloat16; useful on links slower than about 20 MB/s."""
 
     @field_validator("address")
     @classmethod
@@ -71,236 +77,289 @@ class CoordinatorAddress(Section):
 
 
 class ModelConfig(Section):
-    """The base model; nothing of it is ever downloaded from the coordinator."""
+    """The frozen base model. Each site loads its own copy; it is never downloaded from the coordinator."""
 
     path: str
-    """A local folder or a hub id."""
+    """Base model: a local folder or a Hugging Face Hub model id."""
     revision: str | None = None
-    """A hub commit."""
+    """Hub commit that pins the version of the base model. Unset: the repository's default branch."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
-    """Of the frozen weights in memory. auto: the checkpoint's, beside quantised weights bfloat16, but float32 on a
-    processor that only imitates bfloat16."""
+    """Precision of the frozen base weights in memory. `auto`: the checkpoint's dtype, or bfloat16 for the unquantized
+    layers of a quantized model, but float32 on a CPU that only emulates bfloat16."""
     quantization: Literal["none", "8bit", "4bit"] = "none"
-    """Of the frozen weights in memory, through bitsandbytes: pip install "raflora[quantized]"."""
+    """Quantize the frozen base weights with bitsandbytes to save memory: `4bit` is QLoRA (NF4), `8bit` is LLM.int8.
+    Requires `pip install "raflora[quantized]"`."""
     gradient_checkpointing: bool = False
-    """Less memory for activations, about a third more time for a step."""
+    """Use gradient checkpointing: activations are recomputed in the backward pass, which saves memory and makes a
+    step about a third slower."""
     keep_frozen: bool = False
-    """Run the layers below the first adapted one once for each record, and keep the results in memory: several times as
-    fast where only the last layers are adapted."""
+    """Cache activations of the frozen layers: run the layers below the first adapted layer once per record and keep
+    their outputs in memory. Training is several times faster if only the last layers are adapted."""
     device: Device = "auto"
-    """"cpu", "cuda", "cuda:1"; auto takes a GPU if there is one."""
+    """Training device: `cpu`, `cuda`, or a specific GPU such as `cuda:1`. `auto`: a GPU if one is available,
+    otherwise the CPU."""
     offline: bool = False
-    """Touch no network when loading the model or the data."""
+    """Offline mode: load the base model and the data without network access."""
 
 
 class DataConfig(Section):
-    """This site's data; it never leaves."""
+    """This site's training and test data. The data never leaves the site."""
 
     train: str = ""
-    """A csv, tsv, json, jsonl or parquet file, or a hub data set's id; an evaluator needs none."""
+    """Training data: a CSV, TSV, JSON, JSONL or Parquet file, or a Hub dataset id. Required unless the worker is an
+    evaluator or runs a custom training script."""
     test: str | None = None
-    """The same for evaluation; unset: a part of the training data is held out. An evaluator needs it."""
+    """Test split used for evaluation: a file or a Hub dataset id. Required for an evaluator. Unset: the fraction
+    `holdout` of the training data is held out as the test split."""
     holdout: Probability = 0.1
-    """The share that is held out."""
+    """Fraction of the training data that is held out as the test split when `test` is unset."""
     group_column: str | None = None
-    """Whose a record is (a patient, a speaker): all of one are held out together, or not at all."""
+    """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
+    in the same split. Unset: no grouping by column."""
     subset: str | None = None
-    """A hub data set's configuration name."""
+    """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"
-    """Of a hub data set."""
+    """Name of the split to train on, if `train` is a Hub dataset."""
     test_split: str = "test"
-    """Of a hub data set, if `test` names one."""
+    """Name of the split to evaluate on, if `test` is a Hub dataset."""
     text_column: str = "text"
-    """For sequence classification."""
+    """Column with the input text, for sequence classification, NER with spans and plain-text language modeling."""
     text_pair_column: str | None = None
-    """A second sentence, if the task has one."""
+    """Column with the second text, for sentence-pair classification. Unset: each record has a single text."""
     image_column: str = "image"
-    """For image classification: a PNG, JPEG or TIFF (bytes, or a path beside the file), or rows of grey values."""
+    """Column with the image, for image classification: a PNG, JPEG or TIFF (as bytes, or as a path relative to the
+    data file), or rows of grayscale values."""
     image_range: tuple[float, float] | None = None
-    """Black and white where pictures have more than 8 bits, [0, 4095] say; unset: as they need."""
+    """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. Unset: the
+    range is derived from the site's images."""
     image_size: int | None = Field(default=None, ge=8, le=4096)
-    """The side in pixels that the model gets, where it takes several sizes; unset: as its own files say."""
+    """Side length in pixels to which images are resized, for models that accept several input sizes. Unset: the size
+    in the model's own configuration."""
     feature_column: str = "features"
-    """For feature classification: a list of numbers, or for token features a list of such lists."""
+    """Column with precomputed features, for feature classification: a list of numbers, or one such list per token."""
     label_column: str = "label"
-    """A class's name or, where no name is a number itself, its number."""
+    """Column with the class label: the class name or, if no class name is itself a number, the class index."""
     tokens_column: str = "tokens"
-    """For token classification: a list of words; a .conll file has them by this name."""
+    """Column with the list of words, for token classification (NER). A .conll file provides its words under this
+    name."""
     tags_column: str = "tags"
-    """For token classification: a tag for each word (B-DRUG, I-DRUG, O; IOB1, IOBES and BILOU are read too)."""
+    """Column with one tag per word, for token classification (NER): B-DRUG, I-DRUG, O. The IOB1, IOBES and BILOU
+    schemes are also accepted."""
     spans_column: str = "spans"
-    """For token classification of whole texts (text_column): a list of [begin, end, kind], counted in characters."""
+    """Column with entity spans, for token classification (NER) of untokenized text in `text_column`: a list of
+    [start, end, label] with character offsets."""
     format: Literal["auto", "prompt-response", "messages", "text"] = "auto"
-    """For language models: which columns a record has; auto looks at the first record."""
+    """Dataset format for language models: prompt and response columns, chat messages, or plain text. `auto`: detected
+    from the first record."""
     prompt_column: str = "prompt"
-    """For language models: what the model is given; no loss on it."""
+    """Column with the prompt, for language models. Prompt tokens are excluded from the loss."""
     context_column: str | None = None
-    """For language models: a text that the prompt is about; it follows the prompt."""
+    """Column with a text that the prompt refers to, for language models; it is appended to the prompt. Unset: no
+    context."""
     response_column: str = "response"
-    """For language models: what it should answer; loss on this alone."""
+    """Column with the target response (completion), for language models. The loss is computed on the response only."""
     messages_column: str = "messages"
-    """For language models: a list of {"role", "content"}; loss on the assistant's turns alone."""
+    """Column with a chat conversation, for language models: a list of {"role", "content"}. The loss is computed on
+    the assistant's turns only."""
     prompt_template: str = "{prompt}"
-    """For prompt and response without a chat template: {prompt} stands for the column's text."""
+    """Prompt template for prompt-response data without a chat template. `{prompt}` is replaced by the text in
+    `prompt_column`."""
     chat: bool = False
-    """Prompt and response as two turns through the tokenizer's chat template."""
+    """Apply the tokenizer's chat template to prompt-response data, as one user turn and one assistant turn."""
     choices_column: str = "choices"
-    """For evaluation by choice: a list of possible answers, or of which `answer_column` names the right one."""
+    """Column with the list of candidate answers, for multiple-choice evaluation. `answer_column` identifies the
+    correct one."""
     answer_column: str = "answer"
-    """For evaluation by choice: the right one's number, letter (A, B, ...) or text."""
+    """Column with the correct answer, for multiple-choice evaluation: its index, letter (A, B, ...) or text."""
     packing: bool = False
-    """For language models: several examples in one sequence of max_length."""
+    """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     max_length: int = Field(default=256, ge=8, le=131_072)
-    """Tokens a text is cut to; an example whose whole answer would be cut away is left out."""
+    """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
+    response is dropped."""
     max_examples: int | None = Field(default=None, ge=1)
-    """Use no more than so many."""
+    """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 
     @model_validator(mode="after")
     def _white_is_above_black(self) -> "DataConfig":
         if self.image_range is not None and not -math.inf < self.image_range[0] < self.image_range[1] < math.inf:
-            raise ValueError(f"image_range {list(self.image_range)}: black, then white, which is more, is expected")
+            raise ValueError(f"image_range {list(self.image_range)}: expected [black, white] with black < white")
         return self
 
 
 class PrivacyPolicy(Section):
-    """Differential privacy of every single training record, for all that this worker ever trains."""
+    """Record-level differential privacy with DP-SGD. The privacy budget covers everything this worker ever trains.
+
+    Without this section, training is not differentially private.
+    """
 
     epsilon: float = Field(gt=0, le=100)
-    """The budget: the smaller, the less anybody can tell whether a record was trained on. 1 to 8 are usual."""
+    """Total privacy budget (epsilon) for DP-SGD; the noise multiplier is derived from it. The smaller it is, the
+    harder it is to tell whether a record was trained on. Typical values are 1 to 8."""
     delta: float | None = Field(default=None, ge=1e-9, lt=1)
-    """The chance that the promise fails; unset: a tenth of 1 / (number of training records)."""
+    """Delta of the (epsilon, delta) guarantee: the probability that the guarantee fails. Unset: 1 / (10 x number of
+    training records)."""
     rounds: int | None = Field(default=None, ge=1, le=100_000)
-    """All rounds that the budget is spread over; unset: as many as the coordinator announces."""
+    """Total number of rounds over which the privacy budget is spread. Unset: the number that the coordinator
+    announces."""
     clip: float = Field(default=1.0, gt=0)
-    """The norm that a record's gradient is cut to; the noise grows with it."""
+    """Clipping norm for per-sample gradients in DP-SGD. The standard deviation of the noise is this norm times the
+    noise multiplier."""
     metrics: Literal["withheld", "rounded", "exact"] = "withheld"
-    """Whether losses and accuracies leave, which the budget does not cover."""
+    """How losses and accuracies, which the privacy budget does not cover, are reported to the coordinator: not at
+    all, rounded to two significant digits, or exactly."""
     num_examples: Literal["rounded", "exact"] = "rounded"
-    """How the number of records is told, which the budget does not cover; rounded: down to two digits."""
+    """How the number of records, which the privacy budget does not cover, is reported to the coordinator: rounded
+    down to two significant digits, or exactly."""
 
 
 class SitePolicy(Section):
-    """The site's last word: what is outside is refused, whatever the coordinator asks. Lists: unset any, [] none."""
+    """Limits that the site enforces. The worker refuses anything outside them, whatever the coordinator requests.
+
+    For every `allowed_*` list, unset allows any value and `[]` allows none.
+    """
 
     allowed_federations: tuple[str, ...] | None = None
-    """Names of federations."""
+    """Names of the federations that this worker may join. Unset: any."""
     allowed_manifests: tuple[Digest, ...] | None = None
-    """Digests of whole manifests, as `raflora status` shows them: pins model, layers, method and rounds."""
+    """Digests of the allowed manifests, as shown by `raflora status`. A manifest digest pins the model, the adapted
+    layers, the aggregation method and the rounds. Unset: any."""
     allowed_base_models: tuple[Digest, ...] | None = None
-    """Digests of the weights, whatever the models are called."""
+    """Digests of the weights of the allowed base models; model names are ignored. Unset: any."""
     allowed_tasks: tuple[TaskName, ...] | None = None
-    """Kinds of task."""
+    """Allowed task types, such as `sequence-classification` or `causal-lm`. Unset: any."""
     allowed_target_modules: tuple[LayerName, ...] | None = None
-    """Layers that LoRA may go on: a name or the end of one; "query" allows "attention.query" too, not "all-linear"."""
+    """Layers that LoRA may adapt, by full name or suffix: `query` also allows `attention.query`, but not
+    `all-linear`. Unset: any."""
     allowed_modules_to_save: tuple[LayerName, ...] | None = None
-    """Layers that may be trained, and sent, whole: likewise."""
+    """Layers that may be fully trained and sent (PEFT's `modules_to_save`), by full name or suffix. Unset: any."""
     max_rank: int = Field(default=4096, ge=1)
-    """The largest LoRA rank; a core may hold as many numbers as LoRA factors of this rank."""
+    """Maximum LoRA rank. A core matrix may have as many parameters as LoRA factors of this rank."""
     max_update_bytes: int = Field(default=1 << 30, ge=1)
-    """The largest update that leaves, and the largest adapter that comes in."""
+    """Maximum size in bytes of an uploaded update and of a downloaded adapter. The default is 1 GiB."""
     max_local_steps: int = Field(default=100_000, ge=1)
-    """Optimizer steps of one task."""
+    """Maximum number of optimizer steps in one training task."""
     max_learning_rate: float = Field(default=1.0, gt=0)
-    """The largest learning rate of a task."""
+    """Maximum learning rate that a training task may request."""
     max_task_seconds: float = Field(default=86_400.0, gt=0)
-    """A task whose training, download or upload runs longer is stopped and given back."""
+    """Time limit for each of a task's training, download and upload. A task that exceeds it is stopped and reported
+    as failed. The default is one day."""
     max_tasks_per_day: int | None = Field(default=None, ge=0)
-    """Updates and evaluations within any 24 hours, as egress.jsonl counts them."""
+    """Maximum number of updates plus evaluations sent in any 24 hours, counted from egress.jsonl. Unset: no limit."""
     max_updates: int | None = Field(default=None, ge=0)
-    """Updates in all, likewise."""
+    """Maximum total number of updates that this worker sends, counted from egress.jsonl. Unset: no limit."""
     max_evaluations: int | None = Field(default=None, ge=0)
-    """Evaluations in all, likewise."""
+    """Maximum total number of evaluations that this worker sends, counted from egress.jsonl. Unset: no limit."""
     min_examples: int = Field(default=1, ge=1)
-    """A site with fewer training examples (an evaluator: test examples) does not join; fewer are not evaluated."""
+    """Minimum number of examples. A worker with fewer training examples (an evaluator: test examples) does not join,
+    and an evaluation on fewer test examples is refused."""
     max_new_tokens: int = Field(default=4096, ge=0)
-    """Tokens that one generated answer of an evaluation may take; 0: nothing is generated."""
+    """Maximum number of tokens generated per answer in an evaluation. 0: evaluation by generation is refused."""
     may_send_metrics: bool = True
-    """Whether losses and accuracies leave. If not, this site evaluates for nobody."""
+    """Whether losses and accuracies may leave the site. If false, the worker also refuses all evaluation tasks."""
     may_send_gain: bool | None = None
-    """Whether the coordinator is told what the federation gained this site; needs may_send_metrics, too. Unset: no."""
+    """Whether to report this site's personalization result, the gain over local-only training, to the coordinator.
+    Also requires `may_send_metrics`. Unset: not reported."""
     require_offline: bool = False
-    """Refuse to start unless model.offline is set."""
+    """Refuse to start unless `model.offline` is true."""
     privacy: PrivacyPolicy | None = None
-    """Unset: no differential privacy."""
+    """Differential privacy with DP-SGD. Unset: training is not differentially private."""
     require_masked: bool = False
-    """Take part only where the coordinator learns sums of updates, and never this site's own."""
+    """Require secure aggregation: join only federations in which the coordinator learns sums of updates and never
+    this site's individual update."""
     min_organisations: int = Field(default=MIN_ORGANISATIONS, ge=MIN_ORGANISATIONS)
-    """The fewest organisations in such a sum."""
+    """Minimum number of organizations in each secure aggregation sum. A value above the default implies
+    `require_masked`."""
     allowed_organisations: tuple[str, ...] | None = None
-    """With whom this site sums its updates; itself included."""
+    """Organizations that may take part in a secure aggregation sum with this site; include your own. Setting it
+    implies `require_masked`. Unset: any."""
     allowed_keys: tuple[Digest, ...] | None = None
-    """Digests of the keys of their certificates: then nobody, the operator included, can pretend to be one of them."""
+    """Digests of the certificate keys of the allowed secure aggregation partners. With pinned keys nobody, including
+    the operator, can impersonate a partner. Setting it implies `require_masked`. Unset: any."""
 
     @property
     def hides_num_examples(self) -> bool:
-        """Whether nothing that leaves may tell the number of records more exactly than to two digits."""
+        """Whether outgoing data may reveal the number of records to at most two significant digits."""
         return self.privacy is not None and self.privacy.num_examples != "exact"
 
     @property
     def demands_masks(self) -> bool:
-        """Whether this site's update may be seen by nobody: also where only the partners of a sum are named."""
+        """Whether secure aggregation is required, explicitly or by a restriction on the partners in a sum."""
         names_partners = self.allowed_organisations is not None or self.allowed_keys is not None
         return self.require_masked or names_partners or self.min_organisations > MIN_ORGANISATIONS
 
 
 class LaunchConfig(Section):
-    """Several GPUs, of this machine or of several, for one worker (docs/several-gpus.md)."""
+    """Multi-GPU and multi-node training for one worker. See `raflora docs multi-gpu`."""
 
     processes: int = Field(default=1, ge=1, le=1024)
-    """Training processes on this machine, a GPU each (torchrun); 1: no group."""
+    """Number of data-parallel training processes on this machine, one per GPU, started with torchrun. 1: a single
+    process."""
     accelerate_config: Path | None = None
-    """A file of `accelerate config` for multi-GPU, FSDP or DeepSpeed; it says how many processes there are, too."""
+    """File written by `accelerate config`, for multi-GPU, FSDP or DeepSpeed training. It also sets the number of
+    processes. Unset: accelerate's launcher is not used."""
     command: tuple[str, ...] = ()
-    """A launcher of your own (srun, mpirun, ...): what stands before `python -m raflora.worker.trainer`."""
+    """Custom launcher (Slurm's srun, mpirun, ...): the command and arguments that are put in front of
+    `python -m raflora.worker.trainer`. Empty: no custom launcher."""
     shard_base: bool = False
-    """Each process keeps a part of the frozen base, for one that does not fit one GPU (FSDP); slower. Not quantised."""
+    """Shard the frozen base model across the processes with FSDP, for a model that does not fit on one GPU. Slower
+    than a full copy per process, and incompatible with quantization."""
 
     @property
     def is_group(self) -> bool:
-        """Whether there is more than one process."""
+        """Whether training runs in a process group."""
         return self.processes > 1 or self.accelerate_config is not None or bool(self.command)
 
 
 class ScriptConfig(Section):
-    """Training code of your own, for a federation whose model.task is "custom" (docs/python.md)."""
+    """A custom training script, for a federation whose `model.task` is "custom". See `raflora docs python`."""
 
     script: str = ""
-    """A Python file that calls raflora.join or raflora.federate; the worker starts it. It brings model and data."""
+    """Custom training script: a Python file that loads its own model and data and calls `raflora.join` or
+    `raflora.federate`. The worker starts it. Empty: the built-in trainer is used."""
     arguments: tuple[str, ...] = ()
-    """What the script finds in sys.argv."""
+    """Command-line arguments passed to the custom training script (`sys.argv`)."""
 
 
 class TurnsConfig(Section):
-    """Workers of one machine that share a GPU have it for a task at a time each (docs/several-federations.md)."""
+    """GPU time-sharing: workers on one machine use a shared GPU one task at a time. See `raflora docs gpu-sharing`."""
 
     wait: Literal["gpu", "always", "never"] = "gpu"
-    """gpu: take turns on a GPU; always: on a CPU, too; never: all that train at once must fit into the memory."""
+    """When to wait for exclusive use of the device. `gpu`: time-share GPUs only. `always`: time-share the CPU too.
+    `never`: do not wait; all workers that train at the same time must fit in memory together."""
     folder: Path | None = None
-    """Where they meet, the same for all; unset: ~/.cache/raflora/turns of the user who runs them."""
+    """Folder for the lock files of GPU time-sharing. It must be the same for all workers that share a device. Unset:
+    ~/.cache/raflora/turns of the user who runs the worker."""
 
 
 class WorkerConfig(Section):
-    """One worker of one site."""
+    """Settings of one worker at one site."""
 
     name: str = Field(default="", pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,99})?$")
-    """The client id; unset: the host's name."""
+    """This worker's name (client id) in the federation. Empty: the host name."""
     rank: int = Field(default=0, ge=0, le=4096)
-    """The largest LoRA rank that this machine can train; 0: what `raflora probe` proposed here. A core needs none."""
+    """Maximum LoRA rank that this machine can train. 0: the rank that `raflora probe` proposed on this machine. Not
+    needed in a core-only federation."""
     evaluator: bool = False
-    """Train nothing, but evaluate every adapter on this site's test data. Rank 0 then means the global rank."""
+    """Run as an evaluation-only worker: never train, and evaluate every adapter on this site's test split. For an
+    evaluator, `rank = 0` means the global rank."""
     state_dir: Path = Path("worker-state")
-    """The worker's identity, what it has sent and spent, and its own adapter: keep it."""
+    """Folder for the worker's persistent state: its identity, the egress log, the privacy ledger and the personalized
+    adapter. Do not delete it."""
     home: Literal["auto", "meanwhile", "afterwards", "off"] = "auto"
-    """When to train this site's own adapter and compare it with training alone: while the GPU would wait for others, or
-    afterwards. auto: afterwards on a CPU and with [launch], and never with training code of your own."""
+    """Personalization: when to train this site's personalized adapter and compare it with a local-only baseline.
+    `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.
+    `auto`: `meanwhile` on a single GPU, `afterwards` on a CPU or with `[launch]`, and not automatically with a custom
+    training script."""
     threads: int = Field(default=0, ge=0)
-    """CPU threads for training; 0: as many as there are cores."""
+    """Number of CPU threads for training. 0: one per CPU core."""
     batch_size: int | None = Field(default=None, ge=1)
-    """Examples that fit into memory at once; the rest of a batch is accumulated. Unset: the whole batch."""
+    """Micro-batch size: the number of examples that fit in memory at once. Gradient accumulation makes up the
+    federation's full batch size. Unset: the full batch at once, or the micro-batch size that `raflora probe`
+    proposed."""
     log_format: LogFormat = "text"
-    """For people, or for programs."""
+    """Log format: `text` for people, `json` for log collectors and other programs."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
-    """The least that is worth a line."""
+    """Minimum severity of the messages that are logged."""
     coordinator: CoordinatorAddress = CoordinatorAddress()
     model: ModelConfig
     data: DataConfig
@@ -311,7 +370,8 @@ class WorkerConfig(Section):
     metrics: MetricsConfig = MetricsConfig()
     policy: SitePolicy = SitePolicy()
     policy_file: Path | None = None
-    """The same keys as [policy] in a file of its own, for whoever answers for the data; the stricter of both holds."""
+    """Separate site policy file with the same keys as `[policy]`, for the person responsible for the data. If both
+    set a key, the stricter value applies. Unset: only `[policy]` applies."""
 
     @model_validator(mode="before")
     @classmethod
@@ -326,8 +386,8 @@ class WorkerConfig(Section):
     def _rank_is_within_policy(self) -> "WorkerConfig":
         if self.rank > self.policy.max_rank:
             raise ValueError(
-                f"rank {self.rank} is above the site policy's max_rank {self.policy.max_rank}; lower the one or raise "
-                "the other"
+                f"rank {self.rank} is above the site policy's max_rank {self.policy.max_rank}; lower rank or raise "
+                "max_rank"
             )
         return self
 
@@ -335,8 +395,8 @@ class WorkerConfig(Section):
     def _base_can_be_sharded(self) -> "WorkerConfig":
         if self.launch.shard_base and self.model.quantization != "none":
             raise ValueError(
-                f'launch.shard_base and model.quantization = "{self.model.quantization}": quantised weights cannot be '
-                "sharded; leave one of the two out"
+                f'launch.shard_base and model.quantization = "{self.model.quantization}": quantized weights cannot be '
+                "sharded; remove one of the two settings"
             )
         return self
 
@@ -345,20 +405,20 @@ class WorkerConfig(Section):
         if self.trainer.script:
             return self
         if self.evaluator and not self.data.test:
-            raise ValueError("an evaluator needs data.test: a file, or a hub data set's id, to evaluate adapters on")
+            raise ValueError("an evaluator needs data.test: a file or a hub dataset id to evaluate adapters on")
         if not self.evaluator and not self.data.train:
-            raise ValueError("data.train is needed: a file or a hub data set's id to train on; or set evaluator = true")
+            raise ValueError("data.train is needed: a file or a hub dataset id to train on; or set evaluator = true")
         return self
 
     def rank_in(self, global_rank: int) -> int:
-        """The largest rank to offer a federation of that global rank; an evaluator without its own offers it all."""
+        """Return the maximum rank to offer a federation; an evaluator without a rank offers up to the global rank."""
         if self.evaluator and not self.rank:
             return min(self.policy.max_rank, global_rank)
         return self.rank
 
 
 def nothing_at(name: str) -> str:
-    """Where a path of this name was looked for on this machine, and how the hub's ids differ from paths."""
+    """Return the hint for a model or dataset that was not found: the path that was tried, and the form of a hub id."""
     path = Path(name).expanduser()
     where = str(path) if path.is_absolute() else f"{path} in {Path.cwd()}"
     return f"there is no {where}, and {HUB_IDS}"

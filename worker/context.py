@@ -1,4 +1,4 @@
-"""On what a worker has joined: the layers, the files' form and the numbers that every later task is held against."""
+"""State shared by a worker's tasks: the terms fixed when it joined, and its connections and services."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ from raflora.worker.transport.retry import Clock, Contact
 
 @dataclass(frozen=True)
 class JoinTerms:
-    """On what this client has joined."""
+    """The adapter layers, wire format and limits that were fixed at join time. Every task is checked against them."""
 
     spec: AdapterSpec
     manifest_digest: str
@@ -31,18 +31,18 @@ class JoinTerms:
     num_examples: int
     num_test_examples: int
     heartbeat_seconds: float
-    global_rank: int = 0  # 0: nobody hands out more than slices
-    data_stamp: str = ""  # of what is trained on; empty: it cannot be told from other data
-    min_organisations: int = 0  # in every sum that the coordinator learns; 0: it gets each update as it is
-    trains_core: bool = False  # of the global rank, in the place of LoRA factors
-    core_beside: int = 0  # the rank of the core that is trained beside slices; 0: none
+    global_rank: int = 0  # 0: only rank slices are distributed
+    data_stamp: str = ""  # fingerprint of the training data; empty: the data cannot be identified
+    min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
+    trains_core: bool = False  # train core matrices of the global rank instead of LoRA factors
+    core_beside: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
 
     def layout(self, rank: int) -> Layout:
-        """How slices of this rank lie in their files."""
+        """Return the file layout of a slice of this rank."""
         return Layout(core_spec(self.spec, rank) if self.trains_core else self.spec, rank, self.wire_dtype)
 
     def update_layout(self, rank: int) -> Layout:
-        """How updates do."""
+        """Return the file layout of an update of this rank."""
         if not self.core_beside:
             return self.layout(rank)
         return Layout(taught_spec(self.spec, self.core_beside), rank, self.wire_dtype)
@@ -50,7 +50,7 @@ class JoinTerms:
 
 @dataclass(frozen=True)
 class WorkerContext:
-    """What a worker works with."""
+    """The settings, connections and services that a worker's tasks use."""
 
     config: WorkerConfig
     client: CoordinatorClient
@@ -62,27 +62,27 @@ class WorkerContext:
 
     @property
     def slices(self) -> Slices:
-        """The slices on disk."""
+        """The on-disk cache of rank slices."""
         return Slices(self.config.state_dir / SLICES, self.transfers, self.contact)
 
     @property
     def remainders(self) -> Slices:
-        """What goes with them, where the federation hands out the whole adapter."""
+        """The on-disk cache of remainders, used when the federation distributes the full adapter."""
         return Slices(self.config.state_dir / REMAINDERS, self.transfers, self.contact, "remainder")
 
     @cached_property
     def transfers(self) -> Transfers:
-        """Of their bytes, and of updates."""
+        """The transport for slices, remainders and updates."""
         return Transfers(self.client, self.config.coordinator.store)
 
 
 async def record_departure(means: WorkerContext, departure: egress.Departure) -> None:
-    """Writes down, durably, what is about to leave."""
+    """Durably record in the egress log what is about to leave the site."""
     time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
     await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time)
 
 
 async def record_refusal(means: WorkerContext, refusal: egress.Refusal) -> None:
-    """Writes down, durably, what is not done."""
+    """Durably record a refused request in the refusal log."""
     time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
     await asyncio.to_thread(egress.record_refusal, means.config.state_dir, refusal, time=time)

@@ -1,4 +1,4 @@
-"""A lease that a heartbeat keeps while somebody works: whichever ends first ends the other."""
+"""Task leases, renewed by heartbeats. Losing the lease cancels the work; finishing the work stops the heartbeats."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -17,13 +17,13 @@ Result = TypeVar("Result")
 
 
 class LeaseLost(RafloraError):
-    """The coordinator took the task back; nothing is owed any more."""
+    """The coordinator revoked the task and no longer expects a result."""
 
     reason = "lease_lost"
 
 
 class Lease:
-    """The lease of one task, and where the work on it stands."""
+    """The lease and the current progress of one task."""
 
     def __init__(
         self, task: Task, client: CoordinatorClient, contact: Contact, clock: Clock, *, heartbeat_seconds: float
@@ -34,21 +34,21 @@ class Lease:
         self._contact = contact
         self._clock = clock
         self._heartbeat_seconds = heartbeat_seconds
-        self._has_turned = asyncio.Event()  # to another activity since the last heartbeat
+        self._has_turned = asyncio.Event()  # set if the activity changed since the last heartbeat
         self._ends_at = clock.now() + task.deadline_seconds if task.deadline_seconds else 0.0
 
     def turn_to(self, progress: Progress) -> None:
-        """Another activity begins, and is told at once."""
+        """Start a new activity and report it with an immediate heartbeat."""
         self.progress = progress
         self._has_turned.set()
 
     @property
     def seconds_left(self) -> float:
-        """Until the task's deadline, and at least one; 0: it has none."""
+        """Seconds until the task's deadline, at least 1; 0 if the task has no deadline."""
         return max(1.0, self._ends_at - self._clock.now()) if self._ends_at else 0.0
 
     def wait_for(self, device: str, seconds: float) -> None:
-        """Nothing can be done before this worker has its turn on a device; it has waited so long."""
+        """Report that the task has been waiting for a time-shared device for `seconds`."""
         progress = Progress(f"waiting for the {device}", waiting_seconds=seconds)
         if progress.activity == self.progress.activity:
             self.progress = progress
@@ -56,7 +56,7 @@ class Lease:
             self.turn_to(progress)
 
     async def hold(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """The work's result. Raises LeaseLost, with the work dropped, when the coordinator wants it no more."""
+        """Run `work` while renewing the lease. Cancels the work and raises LeaseLost if the task is revoked."""
         working = asyncio.create_task(work)
         beating = asyncio.create_task(self._beat())
         try:
@@ -64,16 +64,16 @@ class Lease:
             if working.done():
                 return working.result()
             beating.result()
-            raise LeaseLost(f"round {self._task.round}: the coordinator took the task back")
+            raise LeaseLost(f"round {self._task.round}: the coordinator revoked the task")
         finally:
             working.cancel()
             beating.cancel()
             await asyncio.gather(working, beating, return_exceptions=True)
 
     async def _beat(self) -> None:
-        """Beats at once, at every new activity and between by interval; returns when the coordinator says stop.
+        """Send heartbeats until the coordinator says to stop: immediately, on each new activity, and periodically.
 
-        While it is out of reach the work goes on.
+        The work continues while the coordinator is unreachable.
         """
         while True:
             self._has_turned.clear()
@@ -106,6 +106,6 @@ class Lease:
 
 
 def heartbeat_pause_seconds(heartbeat_seconds: float, chance: float) -> float:
-    """The pause before the next heartbeat: spread out, so that a thousand workers do not beat as one."""
+    """Return the delay before the next heartbeat, with jitter so that many workers do not synchronize."""
     within = min(max(heartbeat_seconds, _SHORTEST_HEARTBEAT_SECONDS), _LONGEST_HEARTBEAT_SECONDS)
     return within * (1 + HEARTBEAT_JITTER * (2 * chance - 1))

@@ -1,6 +1,6 @@
-"""What worker and coordinator tell each other, as values. Nothing here knows protobuf or gRPC.
+"""The messages between worker and coordinator as plain dataclasses, independent of protobuf and gRPC.
 
-Text that the coordinator sends is cleaned as it comes in, so that no log line and no terminal ever obeys it.
+Text from the coordinator is sanitized on arrival, so that it cannot inject control sequences into logs or terminals.
 """
 
 from collections.abc import Mapping
@@ -13,27 +13,27 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
 
-MAX_TEXT_CHARACTERS = 1000  # of anything that the coordinator says and a person may read
-_MOST_WARNINGS = 8  # of one answer
+MAX_TEXT_CHARACTERS = 1000  # limit for any human-readable text from the coordinator
+_MOST_WARNINGS = 8  # per response
 
 
 def printable(text: str, longest: int = MAX_TEXT_CHARACTERS) -> str:
-    """As raflora.common.text.formatting has it, of what the coordinator says."""
+    """Sanitize and truncate text from the coordinator with `raflora.common.text.formatting.plain`."""
     return plain(text, longest)
 
 
 class TaskKind(Enum):
-    """What a task asks for."""
+    """The type of a task."""
 
     TRAIN = "train"
     EVALUATE = "evaluate"
 
 
 class Outcome(Enum):
-    """What became of a submission; all of these are normal life."""
+    """The outcome of a submission. None of these is an error."""
 
     ACCEPTED = "accepted"
-    DUPLICATE = "duplicate"  # the same again after a lost answer; it counts once
+    DUPLICATE = "duplicate"  # a retry after a lost response; the submission counts once
     STALE = "stale"
     SUPERSEDED = "superseded"  # a newer lease of the task exists
     ROUND_CLOSED = "round_closed"
@@ -41,10 +41,10 @@ class Outcome(Enum):
 
 @dataclass(frozen=True)
 class ModelRequest:
-    """What the federation trains."""
+    """The model and adapter configuration that the federation trains."""
 
     base_model: str
-    base_model_digest: str  # empty until it is fixed
+    base_model_digest: str  # empty until the federation has pinned its base model
     task: str
     labels: tuple[str, ...]
     target_modules: tuple[str, ...]
@@ -53,25 +53,25 @@ class ModelRequest:
     seed: int
 
     def __post_init__(self) -> None:
-        # A name for people: what is loaded, the site's own settings say.
+        # The name is for display only. The site's own settings decide which model is loaded.
         object.__setattr__(self, "base_model", printable(self.base_model))
 
 
 @dataclass(frozen=True)
 class Welcome:
-    """The answer to the handshake."""
+    """The coordinator's response to the handshake."""
 
     protocol: int
     federation: str
     model: ModelRequest
-    batch_size: int = 0  # of the rounds to come, for whoever measures before; 0: not told
+    batch_size: int = 0  # of the upcoming rounds, for profiling before the join; 0: not reported
     lora_dropout: float = 0.0
-    rank_levels: tuple[int, ...] = ()  # that ranks are granted from; empty: the operator's policy has none
-    memory_share: float = 0.0  # of a device's memory that a training step may take; 0: not told
-    trains_core: bool = False  # all clients train cores of the global rank, and no LoRA factors of their own
-    has_core_beside: bool = False  # all clients train a core of the global rank beside their slices
-    gives_whole_adapter: bool = False  # clients get the frozen rest of the global adapter, too
-    min_organisations: int = 0  # in every sum that the coordinator learns; 0: it gets each update as it is
+    rank_levels: tuple[int, ...] = ()  # ranks that may be granted; empty: the rank policy has no levels
+    memory_share: float = 0.0  # fraction of device memory that a training step may use; 0: not reported
+    trains_core: bool = False  # all clients train core matrices of the global rank instead of LoRA factors
+    has_core_beside: bool = False  # all clients train a core matrix of the global rank in addition to their slices
+    gives_whole_adapter: bool = False  # clients also receive the frozen remainder of the global adapter
+    min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
     software_version: str = ""  # the coordinator's
 
     def __post_init__(self) -> None:
@@ -79,11 +79,11 @@ class Welcome:
 
     @property
     def core_beside(self) -> int:
-        """The rank of the core that is trained beside slices; 0: none is."""
+        """The rank of the core matrix trained in addition to the slice; 0 if there is none."""
         return self.model.global_rank if self.has_core_beside else 0
 
     def order_for(self, rank: int) -> ModelOrder:
-        """What a trainer loads for a worker of this rank."""
+        """Return the model description that the trainer loads for a worker of this rank."""
         model = self.model
         return ModelOrder(
             task=model.task,
@@ -99,7 +99,7 @@ class Welcome:
 
 @dataclass(frozen=True)
 class MemoryMeasurement:
-    """What a dry training step took here: a straight line over the rank (raflora.v1.MemoryMeasurement)."""
+    """Peak memory of a dry-run training step, as a linear function of the rank (raflora.v1.MemoryMeasurement)."""
 
     base_bytes: int
     bytes_per_rank: int
@@ -109,7 +109,7 @@ class MemoryMeasurement:
 
 @dataclass(frozen=True)
 class PrivacyClaim:
-    """What this site says of its differential privacy (raflora.v1.PrivacyClaim)."""
+    """The differential privacy parameters that this site reports (raflora.v1.PrivacyClaim)."""
 
     epsilon: float
     delta: float
@@ -117,41 +117,41 @@ class PrivacyClaim:
 
 @dataclass(frozen=True)
 class RankProfile:
-    """What this client can afford and holds."""
+    """This client's training capacity and data size."""
 
     max_rank: int
     device: str
     memory_bytes: int
-    num_examples: int  # of training; of an evaluator, of its test data
+    num_examples: int  # training examples; for an evaluator, test examples
     examples_per_second: float = 0.0  # 0: not measured
     measured: MemoryMeasurement | None = None
     evaluates_only: bool = False
-    num_eval_examples: int = 0  # 0: not told
+    num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
 
 
 @dataclass(frozen=True)
 class Enrolment:
-    """What a client shows to get a place."""
+    """The contents of a join request."""
 
     protocol: int
     profile: RankProfile
     base_model_digest: str
     spec: AdapterSpec
-    reading: Mapping[str, str] = field(default_factory=dict)  # digests of what the tokenizer or the like does
+    reading: Mapping[str, str] = field(default_factory=dict)  # digests of preprocessing behavior (tokenizer etc.)
 
 
 @dataclass(frozen=True)
 class Place:
-    """A place in the federation."""
+    """The coordinator's response to a join request."""
 
     lora_rank: int
     manifest_digest: str
     heartbeat_seconds: float
     wire_dtype: str
     status_sentence: str
-    rank_reason: str = ""  # why this rank
-    warnings: tuple[str, ...] = ()  # what the site should look at
+    rank_reason: str = ""  # why this rank was granted
+    warnings: tuple[str, ...] = ()  # problems that the site should check
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "warnings", tuple(map(printable, self.warnings[:_MOST_WARNINGS])))
@@ -161,7 +161,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Blob:
-    """Bytes by content."""
+    """A content-addressed reference to a file."""
 
     digest: str
     size_bytes: int
@@ -169,7 +169,7 @@ class Blob:
 
 @dataclass(frozen=True)
 class MaskedMember:
-    """One member of a masked sum (raflora.v1.MaskedMember)."""
+    """One participant in a secure aggregation sum (raflora.v1.MaskedMember)."""
 
     client_id: str
     lora_rank: int
@@ -180,7 +180,7 @@ class MaskedMember:
 
 @dataclass(frozen=True)
 class MaskedTask:
-    """What a masked round asks for (raflora.v1.MaskedTask)."""
+    """The secure aggregation step that a task requests (raflora.v1.MaskedTask)."""
 
     step: MaskedStep
     min_organisations: int
@@ -189,7 +189,7 @@ class MaskedTask:
 
 @dataclass(frozen=True)
 class Task:
-    """One order, held by a lease."""
+    """One unit of work from the coordinator, held under a lease."""
 
     kind: TaskKind
     round: int
@@ -202,10 +202,10 @@ class Task:
     manifest_digest: str
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)
     remainder: Blob | None = None  # the frozen directions above lora_rank
-    num_rounds: int = 0  # that the federation is to have, as announced now; 0: not told
-    masked: MaskedTask | None = None  # None: the update is sent as it is
-    max_change: float = 0.0  # times what is usual that masked changes may reach; 0: any
-    deadline_seconds: float = 0.0  # from when it was handed out; 0: it has none
+    num_rounds: int = 0  # total number of rounds, as currently announced; 0: not reported
+    masked: MaskedTask | None = None  # None: no secure aggregation
+    max_change: float = 0.0  # clipping threshold for a masked update, as a multiple of the typical change; 0: none
+    deadline_seconds: float = 0.0  # measured from the assignment; 0: no deadline
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))
@@ -213,22 +213,22 @@ class Task:
 
 @dataclass(frozen=True)
 class Result:
-    """The last adapter of a federation that is over, for this client to keep."""
+    """The final adapter of a finished federation, for this client to keep."""
 
     adapter: Blob
-    remainder: Blob | None  # as of a task
+    remainder: Blob | None  # as in Task
     lora_rank: int
     scaling: float
 
 
 @dataclass(frozen=True)
 class Polled:
-    """The answer to a poll: at most one task."""
+    """The response to a poll, with at most one task."""
 
     tasks: tuple[Task, ...]
     is_finished: bool
     status_sentence: str
-    result: Result | None = None  # for who wants it, once all is over
+    result: Result | None = None  # set if the client requested it and the federation has finished
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "status_sentence", printable(self.status_sentence))
@@ -236,18 +236,18 @@ class Polled:
 
 @dataclass(frozen=True)
 class Progress:
-    """Where the work on a task stands."""
+    """The progress of a task, as reported in heartbeats."""
 
     activity: str
     step: int = 0
     total_steps: int = 0
     train_loss: float = 0.0
-    waiting_seconds: float = 0.0  # for its turn on a device that other workers use, too
+    waiting_seconds: float = 0.0  # time spent waiting for a time-shared device
 
 
 @dataclass(frozen=True)
 class Update:
-    """What a client commits after training."""
+    """The result that a client submits after training."""
 
     task: Task
     blob: Blob
@@ -258,7 +258,7 @@ class Update:
 
 @dataclass(frozen=True)
 class Evaluation:
-    """What a client commits after evaluating."""
+    """The result that a client submits after an evaluation."""
 
     task: Task
     num_examples: int

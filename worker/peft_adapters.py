@@ -1,6 +1,6 @@
-"""PEFT adapters that somebody else trained, as numbers: folders and state dicts of any rank, scaling and precision.
+"""Reader for externally trained PEFT adapters: folders and state dicts of any rank, scaling and precision.
 
-What peft_format.py reads is what we wrote ourselves; here is what other programs write. Nothing here imports torch.
+peft_format.py reads the folders that raFLoRA wrote; this module reads those of other programs. It never imports torch.
 """
 
 import json
@@ -19,55 +19,55 @@ from raflora.common.errors import AdapterMismatch, NotFinite
 from raflora.common.lora.adapter import Array, Factors, UnevenAdapter
 from raflora.worker.peft_format import CONFIG_FILE, PREFIX, WEIGHTS_FILE, beyond_lora, start_that_changes_base
 
-_FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<factor>[AB])(?:\.[^.]+)?\.weight")  # with an adapter's name or without
-_TRAINED_WHOLE = re.compile(r"(?P<module>.+)\.modules_to_save\.[^.]+\.(?P<tensor>.+)")  # as named_parameters() has it
-_WRAPPERS = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})  # torch's, at any depth
+_FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<factor>[AB])(?:\.[^.]+)?\.weight")  # the adapter name is optional
+_TRAINED_WHOLE = re.compile(r"(?P<module>.+)\.modules_to_save\.[^.]+\.(?P<tensor>.+)")  # as in named_parameters()
+_WRAPPERS = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})  # from torch, at any depth
 _OF_DDP = f"module.{PREFIX}"
-# Whose frozen weights PEFT itself puts beside their LoRA, for the vocabulary may have grown.
+# PEFT saves the frozen weights of these layers next to their LoRA factors, because the vocabulary may have grown.
 _EMBEDDINGS = frozenset({"embed_tokens", "lm_head"})
 _DTYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": ml_dtypes.bfloat16}
 _FLOATS = frozenset(np.dtype(dtype) for dtype in _DTYPES.values())
 _PICKLED = "adapter_model.bin"
 _MAX_CONFIG_BYTES = 16 << 20
-_SHOWN = 3  # names in a message
+_SHOWN = 3  # maximum number of names in a message
 _KEPT = ("task_type", "auto_mapping", "base_model_name_or_path", "revision", "fan_in_fan_out", "modules_to_save")
 
 
 @dataclass(frozen=True)
 class PeftAdapter:
-    """One adapter with its scaling folded in."""
+    """A PEFT adapter with its scaling folded into the factors."""
 
     name: str  # for messages and reports
     factors: UnevenAdapter
-    config: Mapping[str, Any]  # PEFT's LoraConfig as adapter_config.json has it
+    config: Mapping[str, Any]  # PEFT's LoraConfig, as stored in adapter_config.json
 
     @property
     def base_model(self) -> str:
-        """As its config names it; empty if it does not."""
+        """The base model named in the config; empty if there is none."""
         return str(self.config.get("base_model_name_or_path") or "")
 
 
 def read_adapter_folder(folder: Path) -> PeftAdapter:
-    """The adapter in a folder that PEFT's `save_pretrained` wrote. Raises AdapterMismatch or NotFinite."""
+    """Read an adapter folder written by PEFT's `save_pretrained`. Raises AdapterMismatch or NotFinite."""
     config_path, weights_path = folder / CONFIG_FILE, folder / WEIGHTS_FILE
     if not weights_path.is_file() and (folder / _PICKLED).is_file():
         raise AdapterMismatch(
-            f"{folder}: holds {_PICKLED}, a pickle, which can run code and is never read; save the adapter anew "
+            f"{folder}: holds {_PICKLED}, a pickle, which can run code and is never read; save the adapter again "
             f"with model.save_pretrained(folder), which writes {WEIGHTS_FILE}"
         )
     try:
         if config_path.stat().st_size > _MAX_CONFIG_BYTES:
-            raise AdapterMismatch(f"{config_path}: more than {_MAX_CONFIG_BYTES >> 20} MiB; no adapter's settings")
+            raise AdapterMismatch(f"{config_path}: more than {_MAX_CONFIG_BYTES >> 20} MiB, too large for a LoraConfig")
         config = json.loads(config_path.read_text(encoding="utf-8"))
         entries = deserialize(weights_path.read_bytes())  # type: ignore[no-untyped-call]
     except OSError as error:
         raise AdapterMismatch(
-            f"{error.filename}: cannot be read: {error.strerror}; name a folder that PEFT's save_pretrained wrote"
+            f"{error.filename}: cannot be read: {error.strerror}; pass a folder that PEFT's save_pretrained wrote"
         ) from None
     except (ValueError, RecursionError, SafetensorError) as error:
         raise AdapterMismatch(f"{folder}: {CONFIG_FILE} or {WEIGHTS_FILE} is damaged: {error}") from None
     if not isinstance(config, dict):
-        raise AdapterMismatch(f"{config_path}: holds no JSON object; PEFT's LoraConfig is expected")
+        raise AdapterMismatch(f"{config_path}: not a JSON object; PEFT's LoraConfig is expected")
     state = {}
     for name, entry in entries:
         if entry["dtype"] not in _DTYPES:
@@ -77,32 +77,32 @@ def read_adapter_folder(folder: Path) -> PeftAdapter:
 
 
 def adapter_from_state(state: Mapping[str, Any], config: Mapping[str, Any], name: str) -> PeftAdapter:
-    """The adapter in a state dict of numpy arrays or torch tensors under PEFT's keys.
+    """Build an adapter from a state dict of NumPy arrays or torch tensors with PEFT's keys.
 
-    Raises AdapterMismatch if it is not LoRA as its config says, NotFinite for NaN or infinity.
+    Raises AdapterMismatch if it is not a LoRA adapter that matches its config, and NotFinite for NaN or infinity.
     """
     _check_config(config, name)
     named = [(_name_of(str(key)), value) for key, value in state.items()]
     if any(_is_frozen_layer(own) for own, _ in named):
         raise AdapterMismatch(
-            f"{name}: the state dict of a whole model; take peft.get_peft_model_state_dict(model), the adapter alone"
+            f"{name}: the state dict of a whole model; pass only the adapter: peft.get_peft_model_state_dict(model)"
         )
     factors: dict[str, dict[str, Array]] = {}
     tensors: dict[str, Array] = {}
     for own, value in named:
-        if ".original_module." in own:  # what a module was before it was trained whole
+        if ".original_module." in own:  # the untrained copy of a module in modules_to_save
             continue
         numbers = _single(value, f"{name}: {own}")
         found = _FACTOR.fullmatch(own)
         if found is None and any(word in own for word in ("lora_", "trainable_tokens_")):
-            raise AdapterMismatch(f"{name}: {own} belongs to no linear layer's LoRA; only linear layers can be merged")
+            raise AdapterMismatch(f"{name}: {own} is not a linear layer's LoRA; only linear layers can be merged")
         place, place_name = (
             (tensors, own) if found is None else (factors.setdefault(found["module"], {}), found["factor"])
         )
         if place_name in place:
             raise AdapterMismatch(
-                f"{name}: {own} stands there for two adapters; take one, as "
-                "peft.get_peft_model_state_dict(model, adapter_name=...) does"
+                f"{name}: {own} is present for two adapters; select one with "
+                "peft.get_peft_model_state_dict(model, adapter_name=...)"
             )
         place[place_name] = numbers
     halves = sorted(module for module, pair in factors.items() if len(pair) != 2)
@@ -113,7 +113,7 @@ def adapter_from_state(state: Mapping[str, Any], config: Mapping[str, Any], name
 
 
 def config_of_result(given: PeftAdapter, *, rank: int, lora_alpha: float, use_rslora: bool) -> dict[str, Any]:
-    """The adapter_config.json of what became of this adapter: one rank in all layers."""
+    """Return the adapter_config.json for a result derived from this adapter, with the same rank in all layers."""
     return {
         **{key: given.config.get(key) for key in _KEPT if key in given.config},
         "peft_type": "LORA",
@@ -128,14 +128,14 @@ def config_of_result(given: PeftAdapter, *, rank: int, lora_alpha: float, use_rs
 
 
 def scaling_of(*, rank: int, lora_alpha: float, use_rslora: bool) -> float:
-    """What PEFT multiplies lora_B lora_A by."""
+    """Return the factor by which PEFT scales lora_B @ lora_A."""
     return lora_alpha / (sqrt(rank) if use_rslora else rank)
 
 
 def _name_of(key: str) -> str:
-    """The model's own name for a tensor, without what PEFT, torch.compile, DDP and FSDP put around it.
+    """Return a tensor's name in the base model, without the wrappers of PEFT, torch.compile, DDP and FSDP.
 
-    PEFT's files and state dicts need less of this than what somebody collects from `model.named_parameters()`.
+    Keys collected from `model.named_parameters()` have more wrappers than those in PEFT's files and state dicts.
     """
     plain = ".".join(part for part in key.split(".") if part not in _WRAPPERS)
     own = plain.removeprefix(_OF_DDP).removeprefix(PREFIX)
@@ -154,25 +154,25 @@ def _check_config(config: Mapping[str, Any], name: str) -> None:
         raise AdapterMismatch(f"{name}: peft_type is {kind!r}; only LORA adapters can be merged")
     if start := start_that_changes_base(config):
         raise AdapterMismatch(
-            f"{name}: began with init_lora_weights={start!r}, which changes the base model too, so its factors "
-            "alone are not what was learnt; save it as ordinary LoRA, which PEFT's save_pretrained does with "
-            "path_initial_model_for_weight_conversion (of all but a trained head, which this folder alone has), or "
+            f"{name}: trained with init_lora_weights={start!r}, which also changes the base model, so the factors "
+            "are not the full update; convert it to ordinary LoRA with PEFT's save_pretrained and "
+            "path_initial_model_for_weight_conversion (this omits a trained head, which only this folder has), or "
             "train with init_lora_weights=True"
         )
     if more := beyond_lora(config):
-        raise AdapterMismatch(f"{name}: trained with {', '.join(more)}, which is more than lora_B lora_A; not merged")
+        raise AdapterMismatch(f"{name}: trained with {', '.join(more)}, which is not plain LoRA and cannot be merged")
     alphas = [config.get("lora_alpha"), *dict(config.get("alpha_pattern") or {}).values()]
     if not all(isinstance(alpha, int | float) and np.isfinite(alpha) and alpha != 0 for alpha in alphas):
         raise AdapterMismatch(
-            f"{name}: lora_alpha is {config.get('lora_alpha')!r}; without the number that it was trained with "
-            "nobody knows how large its update is"
+            f"{name}: lora_alpha is {config.get('lora_alpha')!r}; the value used in training is needed to "
+            "scale the update"
         )
 
 
 def _effective(module: str, pair: Mapping[str, Array], config: Mapping[str, Any], name: str) -> Factors:
-    """One layer's factors, lora_B multiplied by the scaling that PEFT computes for this layer."""
+    """Return one layer's factors, with lora_B multiplied by the scaling that PEFT computes for that layer."""
     if any(matrix.ndim != 2 for matrix in pair.values()) or not pair["A"].shape[0]:
-        raise AdapterMismatch(f"{name}: {module} is {pair['A'].shape}, no linear layer; only those can be merged")
+        raise AdapterMismatch(f"{name}: {module} is {pair['A'].shape}, not a linear layer; only those can be merged")
     try:
         factors = Factors(pair["A"], pair["B"])
     except AdapterMismatch as error:
@@ -186,7 +186,7 @@ def _effective(module: str, pair: Mapping[str, Array], config: Mapping[str, Any]
 
 
 def _of_layer(pattern: Mapping[str, Any] | None, module: str, default: Any) -> Any:
-    """A layer's own value, found as PEFT finds it: the first key that is the end of the layer's name."""
+    """Look up a per-layer value as PEFT does: the first key that matches the end of the layer's name wins."""
     for key, value in (pattern or {}).items():
         if re.match(rf"(.*\.)?({key})$", module):
             return value
@@ -194,8 +194,8 @@ def _of_layer(pattern: Mapping[str, Any] | None, module: str, default: Any) -> A
 
 
 def _single(value: Any, whose: str) -> Array:
-    """One tensor in float32."""
-    if hasattr(value, "detach"):  # torch's, which numpy cannot read in every precision
+    """Convert a tensor to a float32 array."""
+    if hasattr(value, "detach"):  # a torch tensor; NumPy cannot read all of torch's dtypes
         if not value.dtype.is_floating_point:
             raise AdapterMismatch(f"{whose} is {value.dtype}; floating-point numbers are expected")
         value = value.detach().float().cpu().numpy()
@@ -205,5 +205,5 @@ def _single(value: Any, whose: str) -> Array:
     with np.errstate(over="ignore", invalid="ignore"):
         single = array.astype(np.float32)
     if not np.isfinite(single).all():
-        raise NotFinite(f"{whose} holds NaN or infinity; this adapter's training diverged")
+        raise NotFinite(f"{whose} contains NaN or infinity; this adapter's training diverged")
     return single

@@ -1,6 +1,6 @@
-"""PEFT's names and files: the only place that knows how PEFT spells keys and what its folders hold.
+"""PEFT's adapter format: state dict keys and the files in an adapter folder. They are defined only here.
 
-Nothing here imports torch or PEFT, so that an adapter can be exported where neither is installed.
+This module imports neither torch nor PEFT, so an adapter can be exported where neither is installed.
 """
 
 import json
@@ -21,41 +21,41 @@ CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
 PREFIX = "base_model.model."
 _LORA_A, _LORA_B = ".lora_A.weight", ".lora_B.weight"
-# Settings of PEFT's LoraConfig under which a layer computes more, or other things, than scaling * lora_B @ lora_A.
+# LoraConfig options with which a layer computes something other than scaling * lora_B @ lora_A.
 _MORE_THAN_LORA = (
     *("use_dora", "use_qalora", "use_bdlora", "lora_bias", "layer_replication", "target_parameters"),
     *("trainable_token_indices", "alora_invocation_tokens", "arrow_config", "kasa_config", "monteclora_config"),
     *("velora_config", "megatron_config"),
 )
-# Values of its init_lora_weights that leave the base model as it is; those of later versions may not.
+# Values of init_lora_weights known to leave the base model unchanged. Values added by later PEFT versions may not.
 _STARTS_BESIDE_BASE = frozenset({"true", "false", "none", "gaussian", "eva", "orthogonal", "mica", "nora"})
-_BY_LAYER = ("rank_pattern", "alpha_pattern")  # which an adapter of ours never has
-# By which PEFT's AutoPeftModel loads the base model of a task that it has no type for.
+_BY_LAYER = ("rank_pattern", "alpha_pattern")  # never set in adapters that raFLoRA exports
+# The class with which AutoPeftModel loads the base model when the config has no task_type.
 _AUTO_CLASSES = {
     "sequence-classification": "AutoModelForSequenceClassification",
     "token-classification": "AutoModelForTokenClassification",
     "image-classification": "AutoModelForImageClassification",
 }
-_SHOWN = 3  # names in an error message
+_SHOWN = 3  # maximum number of names in an error message
 
 
 def key_of_lora_A(module: str) -> str:
-    """PEFT's key of a module's lora_A."""
+    """Return PEFT's key for a module's lora_A."""
     return f"{PREFIX}{module}{_LORA_A}"
 
 
 def key_of_lora_B(module: str) -> str:
-    """PEFT's key of a module's lora_B."""
+    """Return PEFT's key for a module's lora_B."""
     return f"{PREFIX}{module}{_LORA_B}"
 
 
 def key_of_tensor(name: str) -> str:
-    """PEFT's key of a tensor that is trained whole ("classifier.weight")."""
+    """Return PEFT's key for a fully trained tensor, such as "classifier.weight"."""
     return f"{PREFIX}{name}"
 
 
 def to_state(adapter: Adapter) -> dict[str, Array]:
-    """The adapter under PEFT's keys, as `get_peft_model_state_dict` gives it."""
+    """Convert an adapter to a state dict like that of `get_peft_model_state_dict`."""
     state = {key_of_tensor(name): tensor for name, tensor in adapter.tensors.items()}
     for name, factors in adapter.modules.items():
         state[key_of_lora_A(name)] = factors.lora_A
@@ -64,7 +64,7 @@ def to_state(adapter: Adapter) -> dict[str, Array]:
 
 
 def from_state(state: Mapping[str, Array], spec: AdapterSpec) -> Adapter:
-    """The inverse of to_state. Raises AdapterMismatch if the keys are not exactly those of the spec."""
+    """Convert a PEFT state dict to an adapter. Raises AdapterMismatch unless the keys match the spec exactly."""
     expected = {key_of_tensor(t.name) for t in spec.tensors}
     for module in spec.modules:
         expected |= {key_of_lora_A(module.name), key_of_lora_B(module.name)}
@@ -83,13 +83,13 @@ def from_state(state: Mapping[str, Array], spec: AdapterSpec) -> Adapter:
 def adapter_config(
     adapter: Adapter, *, scaling: float, base_model: str, task: str, modules_to_save: Sequence[str]
 ) -> dict[str, Any]:
-    """The adapter_config.json of a stock PEFT folder; `base_model` loses all but its last part if it is a path."""
+    """Return the adapter_config.json of a standard PEFT folder. A `base_model` path is reduced to its last part."""
     alpha, use_rslora = lora_alpha_of(scaling, adapter.rank)
     auto_class = _AUTO_CLASSES.get(task)
     return {
         "peft_type": "LORA",
-        # PEFT adds every "classifier" and "score" to modules_to_save when it is told SEQ_CLS, so only a task
-        # whose class adds nothing is named.
+        # With task_type SEQ_CLS, PEFT adds every "classifier" and "score" module to modules_to_save. So task_type is
+        # set only for the task whose PEFT class adds nothing.
         "task_type": "CAUSAL_LM" if task == "causal-lm" else None,
         "auto_mapping": auto_class and {"base_model_class": auto_class, "parent_library": "transformers"},
         "base_model_name_or_path": public_name(base_model),
@@ -108,21 +108,21 @@ def adapter_config(
 
 
 def beyond_lora(config: Mapping[str, Any]) -> list[str]:
-    """The settings of a LoraConfig for which its factors are not the whole adapter."""
+    """Return the options in a LoraConfig that make the adapter more than its LoRA factors."""
     return [key for key in _MORE_THAN_LORA if config.get(key)] + ["bias"] * (config.get("bias", "none") != "none")
 
 
 def start_that_changes_base(config: Mapping[str, Any]) -> str:
-    """The init_lora_weights of a LoraConfig if PEFT changes the base model's weights for it (PiSSA, OLoRA, ...)."""
+    """Return init_lora_weights if it makes PEFT modify the base weights (PiSSA, OLoRA, ...), otherwise ""."""
     start = str(config.get("init_lora_weights", True))
     return "" if start.lower() in _STARTS_BESIDE_BASE else start
 
 
 def lora_alpha_of(scaling: float, rank: int) -> tuple[int | float, bool]:
-    """lora_alpha and use_rslora from which PEFT computes this very scaling at this rank.
+    """Return the lora_alpha and use_rslora from which PEFT computes exactly this scaling at this rank.
 
-    PEFT divides lora_alpha by the rank, or with use_rslora by its square root. A whole lora_alpha is taken where one
-    of the two gives one; for a few odd scalings no number does, and the nearest is off by one part in 10^16.
+    PEFT divides lora_alpha by the rank, or by its square root with use_rslora. An integer lora_alpha is preferred. For
+    a few unusual scalings no float is exact, and the nearest one is off by one part in 10^16.
     """
     divisors = (False, float(rank)), (True, sqrt(rank))
     for use_rslora, divisor in divisors:
@@ -138,13 +138,16 @@ def lora_alpha_of(scaling: float, rank: int) -> tuple[int | float, bool]:
 
 
 def read_peft_folder(folder: Path) -> tuple[Adapter, float]:
-    """The adapter in a folder that write_peft_folder wrote, and its scaling. Raises AdapterMismatch for any other."""
+    """Read the adapter and its scaling from a folder written by `write_peft_folder`.
+
+    Raises AdapterMismatch for any other folder.
+    """
     try:
         config = json.loads((folder / CONFIG_FILE).read_text(encoding="utf-8"))
         state = load((folder / WEIGHTS_FILE).read_bytes())
         rank, alpha = int(config["r"]), float(config["lora_alpha"])
     except OSError as error:
-        raise AdapterMismatch(f"{error.filename}: cannot be read: {error.strerror}; name a PEFT folder") from None
+        raise AdapterMismatch(f"{error.filename}: cannot be read: {error.strerror}; pass a PEFT folder") from None
     except (ValueError, KeyError, TypeError, SafetensorError) as error:
         raise AdapterMismatch(f"{folder}: {CONFIG_FILE} or {WEIGHTS_FILE} is damaged: {error!r}") from None
     foreign = [*beyond_lora(config), *(name for name in _BY_LAYER if config.get(name))]
@@ -164,7 +167,7 @@ def read_peft_folder(folder: Path) -> tuple[Adapter, float]:
 
 
 def public_name(base_model: str) -> str:
-    """The name without the folders of this machine; a hub id stays whole."""
+    """Strip local directories from a model path. A hub id is returned unchanged."""
     path = PurePath(base_model)
     if path.is_absolute() or base_model.startswith((".", "~")):
         return path.name
@@ -180,10 +183,10 @@ def write_peft_folder(
     task: str,
     modules_to_save: Sequence[str],
 ) -> None:
-    """Writes a folder that stock `PeftModel.from_pretrained(base, folder)` loads.
+    """Write a folder that the standard `PeftModel.from_pretrained(base, folder)` loads.
 
-    `adapter` holds the factors as a client multiplies them by `scaling`; `modules_to_save` are the names of the
-    modules (not tensors) outside LoRA. Raises AdapterMismatch if they do not cover the adapter's tensors.
+    `adapter` holds the factors before multiplication by `scaling`. `modules_to_save` names the fully trained modules
+    (not their tensors). Raises AdapterMismatch if these modules do not cover all of the adapter's tensors.
     """
     orphans = [n for n in adapter.tensors if not any(n.startswith(f"{m}.") for m in modules_to_save)]
     if orphans:
@@ -195,9 +198,9 @@ def write_peft_folder(
 
 
 def write_files(folder: Path, adapter: Adapter, config: Mapping[str, Any]) -> None:
-    """The two files of a PEFT folder: the adapter's numbers as they are, and this adapter_config.json."""
+    """Write the two files of a PEFT folder: the adapter's weights, unchanged, and the given config."""
     state = {key: np.ascontiguousarray(array) for key, array in sorted(to_state(adapter).items())}
     folder.mkdir(parents=True, exist_ok=True)
-    # Each file is replaced in one step: a reader never sees half of one.
+    # Each file is replaced atomically, so a reader never sees a partial file.
     write_durably(folder / WEIGHTS_FILE, save(state, metadata={"format": "pt"}))
     write_durably(folder / CONFIG_FILE, (json.dumps(config, indent=2) + "\n").encode())

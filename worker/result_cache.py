@@ -1,7 +1,7 @@
-"""Finished training whose update is not acknowledged yet: a worker that restarts sends it, and does not train again.
+"""Cache of the last training result, so that a restarted worker can send its update without training again.
 
-The update lies in its own file; beside it stands of what it was made, and it is taken only for the very same task on
-the same data. Nothing here trains or speaks to anybody.
+The update has its own file. A JSON file next to it records the task and data that produced it, and the update is reused
+only for the same task on the same data. This module neither trains nor uses the network.
 """
 
 import hashlib
@@ -17,31 +17,31 @@ from raflora.worker.trainer_protocol import Trained
 
 _FILE = "update.json"
 _OF_PICTURES = "image-classification"
-# Settings that there were not always: unset they change no stamp, so that an upgrade has nothing trained anew.
+# Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
 _YOUNGER = frozenset({"group_column", "image_range", "image_size", "keep_frozen"})
-# Of a task: unless the plan's seed differs, it gives the same bytes whenever and however often it is handed out.
+# Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _CHANGING = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
-_MOST_FILES = 20_000  # that are looked at
+_MOST_FILES = 20_000  # data with more files gets no stamp
 
 
 @dataclass(frozen=True)
 class Finished:
-    """A training that is over."""
+    """The result of a completed training."""
 
     trained: Trained
     update: Blob
-    training: str = ""  # under a privacy budget the mark of its entry in the site's ledger
+    training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
 
 
 def stamp_of(config: WorkerConfig, task: str) -> str:
-    """What tells these training data from others: names, sizes and times of their files. Empty where that is not known.
+    """Return a fingerprint of the training data from file names, sizes and modification times; empty if unknown.
 
-    Taken when the data are read: what lies on the disk later is not what is trained on.
+    Call this when the data is read, because the files may change on disk afterwards.
     """
     data = Path(config.data.train).expanduser()
     if not config.data.train or not data.exists():
-        return ""  # a hub's data set may be another tomorrow
-    # Pictures may lie beside the table that names them.
+        return ""  # a hub dataset can change at any time
+    # Image files may be stored next to the table that lists them.
     around = data if data.is_dir() else data.parent
     files = sorted(islice(around.rglob("*"), _MOST_FILES + 1)) if data.is_dir() or task == _OF_PICTURES else [data]
     if len(files) > _MOST_FILES:
@@ -56,18 +56,18 @@ def stamp_of(config: WorkerConfig, task: str) -> str:
 
 
 def work_of(task: Task, stamp: str) -> str:
-    """What decides the bytes of an update: the order and the data."""
+    """Return a digest of everything that determines an update's bytes: the task and the data."""
     order = {name: value for name, value in asdict(task).items() if name not in _CHANGING}
     return hashlib.sha256(json.dumps([order, stamp], sort_keys=True, default=str).encode()).hexdigest()
 
 
 def keep(state_dir: Path, work: str, finished: Finished) -> None:
-    """Writes down of what the update was made."""
+    """Record a training result together with the digest of the work that produced it."""
     write_durably(state_dir / _FILE, json.dumps({"work": work, **asdict(finished)}).encode())
 
 
 def recall(state_dir: Path, work: str | None, update_path: Path) -> Finished | None:
-    """What was made of this work, if its update is still there as it was written; None: of the last one."""
+    """Return the cached result of `work` if its update file is unchanged. With `work=None`, accept any work."""
     try:
         kept = json.loads((state_dir / _FILE).read_bytes())
         if work not in (None, kept["work"]):
@@ -75,10 +75,10 @@ def recall(state_dir: Path, work: str | None, update_path: Path) -> Finished | N
         finished = Finished(Trained(**kept["trained"]), Blob(**kept["update"]), kept.get("training", ""))
         return finished if blob_of(update_path) == finished.update else None
     except (OSError, ValueError, KeyError, TypeError):
-        return None  # then it is made again
+        return None  # the caller trains again
 
 
 def blob_of(path: Path) -> Blob:
-    """A file by content."""
+    """Return the digest and size of a file."""
     with path.open("rb") as file:
         return Blob(hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size)

@@ -1,4 +1,4 @@
-"""Starts one worker from its settings and ends it in an orderly way. Never imports torch."""
+"""Startup and graceful shutdown of one worker. This module never imports torch."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
@@ -29,15 +29,15 @@ from raflora.worker.telemetry.tracking import Course, trackers_of
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 from raflora.worker.transport.retry import Clock, Contact
 
-TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # once the policy that holds is known
+TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # called once the effective site policy is known
 
 log = structlog.get_logger()
 
 
 async def run_worker(config: WorkerConfig) -> None:
-    """Runs a worker until the federation is over or SIGTERM comes.
+    """Run a worker until the federation finishes or SIGTERM arrives.
 
-    Raises the errors of raflora.common.errors that end a worker; the command line turns them into an exit status.
+    Raises the fatal errors of raflora.common.errors, which the command line maps to exit codes.
     """
     set_up_logs_of(config)
     with holding(config.state_dir):
@@ -45,7 +45,7 @@ async def run_worker(config: WorkerConfig) -> None:
 
 
 def set_up_logs_of(config: WorkerConfig) -> None:
-    """A worker with a certificate learns its name when it comes in; until then its lines have none."""
+    """Configure logging. A worker with a certificate learns its name on enrollment, so earlier lines have none."""
     has_name = config.coordinator.tls is not None or config.coordinator.insecure or not _may_come_in(config)
     named = {"client": client_id_of(config.name)} if has_name else {}
     set_up_logs(config.log_format, config.log_level, **named)
@@ -58,7 +58,7 @@ async def work(
     *,
     trainer_of: TrainerOf | None = None,
 ) -> None:
-    """The same in a state folder that is already held, with another trainer or clock."""
+    """Run a worker in a state folder that is already locked, optionally with another trainer or clock."""
     config, _ = settled(with_policy_file(config))
     check_fit(config)
     contact, where = Contact(config.state_dir, clock), config.coordinator
@@ -83,11 +83,11 @@ def _may_come_in(config: WorkerConfig) -> bool:
 
 
 class _Terminated(Exception):
-    """SIGTERM came before there was anybody to say goodbye to."""
+    """SIGTERM arrived during enrollment, when there is no federation to leave yet."""
 
 
 async def _unless_terminated(coming_in: Coroutine[Any, Any, Admission]) -> Admission:
-    """The admission. Raises _Terminated."""
+    """Await the enrollment. Raises _Terminated on SIGTERM."""
     task = asyncio.create_task(coming_in)
     try:
         with ended_by_sigterm(task.cancel):
@@ -121,11 +121,11 @@ async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerP
 
 
 async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Keeper | None) -> None:
-    """Runs the agent; when SIGTERM or a cancellation ends it, the coordinator is told."""
+    """Run the agent, and notify the coordinator if SIGTERM or a cancellation stops it."""
     working = asyncio.create_task(_beside(keeper, agent))
 
     def terminate() -> None:
-        trainer.kill()  # nothing will be trained any more, so nobody waits for its next step
+        trainer.kill()  # no more training follows, so there is no need to wait for the current step
         working.cancel()
 
     try:
@@ -143,7 +143,7 @@ async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Keepe
 
 
 async def _beside(keeper: Keeper | None, agent: Agent) -> None:
-    """Runs the agent to its end; if there are no certificates to go on with, that ends it too."""
+    """Run the agent alongside certificate upkeep. The agent also stops if no valid certificate is left."""
     tasks = [asyncio.create_task(agent.run())]
     if keeper is not None:
         tasks.append(asyncio.create_task(keeper.keep()))

@@ -1,6 +1,6 @@
-"""What the agent and its trainer process say to each other: one JSON object a line over two pipes.
+"""The protocol between the agent and its trainer process: one JSON object per line, over two pipes.
 
-Bytes of adapters go through files, never through the pipes. Nothing here imports torch or grpc.
+Adapter weights are passed in files, never through the pipes. This module imports neither torch nor grpc.
 """
 
 import json
@@ -11,63 +11,63 @@ from typing import Any, TypeAlias
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 
-LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # of an evaluation
-EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # when a generated answer is right
-SOCKET_OPTION = "--socket"  # what a process of a group is given besides: where process 0 finds the agent
-MAX_LINE_BYTES = 4 << 20  # a spec of thousands of modules fits; anything longer is not ours
+LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
+EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
+SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
+MAX_LINE_BYTES = 4 << 20  # enough for a spec with thousands of modules; a longer line is not a valid message
 
 
 @dataclass(frozen=True)
 class ModelOrder:
-    """The coordinator's half of what to load; the site's config has the other half (paths, device)."""
+    """The coordinator's part of what to load. The site's settings provide the rest (paths, device)."""
 
     task: str  # one of worker.config.KNOWN_TASKS
     labels: tuple[str, ...]
     target_modules: tuple[str, ...]
     modules_to_save: tuple[str, ...]
-    lora_rank: int  # the largest that this worker will be asked for
+    lora_rank: int  # the maximum rank that this worker will be assigned
     seed: int
-    trains_core: bool = False  # a core of this rank for each layer, in the place of LoRA factors
-    core_beside: int = 0  # the rank of the core that is trained beside them; 0: none
+    trains_core: bool = False  # train a core matrix of this rank per layer instead of LoRA factors
+    core_beside: int = 0  # rank of the core matrix trained in addition to the factors; 0: none
 
     @property
     def first_rank(self) -> int:
-        """Of the factors that PEFT makes; cores take their place at once."""
+        """The rank of the factors that PEFT creates. In core-only training they are replaced immediately."""
         return 1 if self.trains_core else self.lora_rank
 
 
 @dataclass(frozen=True)
 class Privacy:
-    """How to train under differential privacy: what the site's ledger has written down of this round."""
+    """The DP-SGD parameters of one round, as recorded in the site's privacy ledger."""
 
-    noise: float  # standard deviation, in units of `clip`
-    clip: float  # the norm that a record's gradient is cut to
-    sampling_rate: float  # with which each record is in a batch
+    noise: float  # noise multiplier: the standard deviation in units of `clip`
+    clip: float  # clipping norm for per-sample gradients
+    sampling_rate: float  # probability that a record is in a batch (Poisson sampling)
     steps: int
 
 
 @dataclass(frozen=True)
 class EvaluationPlan:
-    """How to evaluate (raflora.v1.EvaluationPlan)."""
+    """The parameters of an evaluation (raflora.v1.EvaluationPlan)."""
 
     method: str = LOSS  # one of METHODS
-    max_new_tokens: int = 0  # of one generated answer
+    max_new_tokens: int = 0  # per generated answer
     match: str = EXACT  # one of MATCHES
-    max_examples: int = 0  # the first so many of a seeded order, the same in every round; 0: all
+    max_examples: int = 0  # use the first N of a seeded order that is the same in every round; 0: all
 
 
 @dataclass(frozen=True)
 class Load:
-    """First request: load the base model and the data, inject LoRA, measure nothing yet."""
+    """First request: load the base model and the data and inject LoRA, without measuring anything."""
 
-    config_json: str  # the WorkerConfig as JSON: the trainer reads no file and no environment of its own
+    config_json: str  # the WorkerConfig as JSON; the trainer reads no settings from files or the environment
     order: ModelOrder
     federation: str = ""  # for the trainer's log
 
 
 @dataclass(frozen=True)
 class RemainderFile:
-    """What goes with a slice: the global adapter's frozen directions above its rank."""
+    """The file with a slice's remainder: the frozen directions of the global adapter above the slice's rank."""
 
     path: str
     global_rank: int
@@ -75,7 +75,7 @@ class RemainderFile:
 
 @dataclass(frozen=True)
 class Train:
-    """Train the slice in `slice_path` and write the trained factors to `update_path` in the wire dtype."""
+    """Request: train the slice in `slice_path` and write the factors to `update_path` in the wire dtype."""
 
     slice_path: str
     update_path: str
@@ -84,19 +84,20 @@ class Train:
     wire_dtype: str
     plan: TrainingPlan
     remainder: RemainderFile | None = None
-    round: int = 0  # for people
-    trains_core: bool = False  # the slice has cores of that rank, in the place of LoRA factors
-    core_beside: int = 0  # the rank of the cores that the update has besides; 0: none
-    examples: tuple[int, ...] = ()  # in a simulation: the rows of its training data that this client has
-    privacy: Privacy | None = None  # None: the site asks for none
-    decays: bool = False  # the learning rate sinks to nothing, where the coordinator does not lower it over the rounds
-    # For this site alone. Stopped at step 7, it writes what it has to `update_path`.7; not in a group, nor own code.
+    round: int = 0  # for display only
+    trains_core: bool = False  # the slice holds core matrices of this rank instead of LoRA factors
+    core_beside: int = 0  # rank of the core matrices that the update also contains; 0: none
+    examples: tuple[int, ...] = ()  # in a simulation, the rows of the training data that belong to this client
+    privacy: Privacy | None = None  # None: train without DP-SGD
+    decays: bool = False  # decay the learning rate to zero, for runs without the coordinator's schedule over rounds
+    # For personalization. When stopped at step N, the trainer saves its progress to `update_path`.N. Not supported in
+    # a process group or with a custom training script.
     keeps_steps: bool = False
 
 
 @dataclass(frozen=True)
 class Evaluate:
-    """Evaluate the slice in `slice_path` on the local test data."""
+    """Request: evaluate the slice in `slice_path` on the local test split."""
 
     slice_path: str
     lora_rank: int
@@ -104,14 +105,14 @@ class Evaluate:
     wire_dtype: str
     plan: EvaluationPlan = EvaluationPlan()
     remainder: RemainderFile | None = None
-    round: int = 0  # for people
-    by_record: bool = False  # asks for Evaluated.outcomes, whatever the plan's method
+    round: int = 0  # for display only
+    by_record: bool = False  # request Evaluated.outcomes, regardless of the plan's method
     trains_core: bool = False  # as in Train
 
 
 @dataclass(frozen=True)
 class DryRun:
-    """Measure some training steps on made-up examples; loads the base model alone, unless the last one did so."""
+    """Request: profile training steps on synthetic examples. Loads only the base model, unless already loaded."""
 
     config_json: str  # as in Load
     order: ModelOrder
@@ -119,21 +120,21 @@ class DryRun:
     micro_batch: int
     steps: int  # the first few are warm-up
     lora_dropout: float = 0.0
-    frozen_ranks: int = 0  # above lora_rank, that are computed with and not trained
+    frozen_ranks: int = 0  # ranks above lora_rank that take part in the computation but are not trained
 
 
 @dataclass(frozen=True)
 class Stop:
-    """Drop the task that is being worked on; its answer, Failed("stopped") or the real one, is the only answer."""
+    """Request: abort the current task. There is exactly one answer: Failed("stopped") or the task's real result."""
 
 
 @dataclass(frozen=True)
 class End:
-    """To a site's own script: nothing more will come, and there is no answer to it."""
+    """Notice to a custom training script that no more requests will follow. It has no answer."""
 
-    reason: str = ""  # of an error of ours; empty: the federation is over, or needs this site no more
+    reason: str = ""  # a RafloraError reason; empty: the federation has finished or no longer needs this site
     message: str = ""
-    result: Evaluate | None = None  # where the last adapter lies
+    result: Evaluate | None = None  # location of the final adapter
 
 
 @dataclass(frozen=True)
@@ -146,31 +147,31 @@ class Loaded:
     num_examples: int
     device: str
     memory_bytes: int
-    num_test_examples: int = 0  # the policy counts them; of an evaluator the same as num_examples
-    reading: Mapping[str, str] = field(default_factory=dict)  # digests of what the tokenizer or the like does
-    base_model: str = ""  # where a site's own code says that it has it from
+    num_test_examples: int = 0  # checked by the site policy; equal to num_examples for an evaluator
+    reading: Mapping[str, str] = field(default_factory=dict)  # digests of preprocessing behavior (tokenizer etc.)
+    base_model: str = ""  # the source of the base model, as reported by a custom training script
 
 
 @dataclass(frozen=True)
 class ProgressMade:
-    """While it works; may come any number of times."""
+    """A progress report. The trainer may send any number of them before its answer."""
 
     activity: str
     step: int
     total_steps: int
     train_loss: float
-    gpu_memory_bytes: int = 0  # that torch has reserved
+    gpu_memory_bytes: int = 0  # reserved by torch
 
 
 @dataclass(frozen=True)
 class Trained:
-    """Answer to Train; the update lies in its file."""
+    """Answer to Train. The update is in the file `Train.update_path`."""
 
     num_examples: int
     seconds: float
     metrics: Mapping[str, float] = field(default_factory=dict)
-    is_private: bool = False  # it was trained as Train.privacy says
-    steps: int = 0  # of the optimizer; 0: not told
+    is_private: bool = False  # trained with DP-SGD as specified by Train.privacy
+    steps: int = 0  # optimizer steps; 0: not reported
 
 
 @dataclass(frozen=True)
@@ -179,29 +180,27 @@ class Evaluated:
 
     num_examples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
-    outcomes: tuple[float, ...] = ()  # how right each record was, from 0 to 1; for this site alone
-    num_classes: int | None = None  # that occur among these records; None: there are no classes
+    outcomes: tuple[float, ...] = ()  # per-record scores from 0 to 1; they never leave the site
+    num_classes: int | None = None  # distinct classes among these records; None: the task has no classes
 
 
 @dataclass(frozen=True)
 class DryRunDone:
     """Answer to DryRun."""
 
-    peak_bytes: int  # the most memory at one time
+    peak_bytes: int  # peak memory use
     seconds_per_step: float
     base_model_digest: str
-    largest_rank: int  # that the adapted layers are wide enough for
+    largest_rank: int  # the maximum rank that the dimensions of the adapted layers allow
     device: str
-    memory_bytes: int  # of the device
+    memory_bytes: int  # total memory of the device
 
 
 @dataclass(frozen=True)
 class Failed:
-    """Answer to anything that could not be done; the trainer lives on unless it says `fatal`."""
+    """Answer to any request that failed. The trainer keeps running unless `fatal` is set."""
 
-    reason: (
-        str  # one word: "out_of_memory", "data_error", "model_error", "diverged", "adapter_mismatch", "stopped", ...
-    )
+    reason: str  # "out_of_memory", "data_error", "model_error", "diverged", "adapter_mismatch", "stopped", ...
     message: str
     fatal: bool = False
 
@@ -211,26 +210,26 @@ Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | DryRunDone | F
 
 
 def to_line(message: Request | Answer) -> bytes:
-    """One message as one line."""
+    """Serialize a message as one line of JSON."""
     return json.dumps({"kind": type(message).__name__, **asdict(message)}, allow_nan=False).encode() + b"\n"
 
 
 def request_from_line(line: bytes) -> Request:
-    """The agent's message. Raises InvalidRequest if it is none."""
+    """Parse a message from the agent. Raises InvalidRequest if the line is not a valid request."""
     content = _content_of(line)
     try:
         return _request(content.pop("kind"), content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidRequest(f"trainer: a request with other fields than expected: {error}") from None
+        raise InvalidRequest(f"trainer: a request with unexpected or missing fields: {error}") from None
 
 
 def answer_from_line(line: bytes) -> Answer:
-    """The trainer's message. Raises InvalidRequest if it is none."""
+    """Parse a message from the trainer. Raises InvalidRequest if the line is not a valid answer."""
     content = _content_of(line)
     try:
         return _answer(content.pop("kind"), content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidRequest(f"trainer: an answer with other fields than expected: {error}") from None
+        raise InvalidRequest(f"trainer: an answer with unexpected or missing fields: {error}") from None
 
 
 def _content_of(line: bytes) -> dict[str, Any]:
@@ -241,7 +240,7 @@ def _content_of(line: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError):
         raise InvalidRequest("trainer: a line that is not JSON") from None
     if not isinstance(content, dict) or "kind" not in content:
-        raise InvalidRequest("trainer: a line that is no message")
+        raise InvalidRequest("trainer: a line that is not a protocol message")
     return content
 
 
