@@ -1,6 +1,6 @@
-"""This worker's identity: the join token that brings it in, and the certificate in state_dir/identity that keeps it.
+"""The worker's credentials on disk: the join token used to enroll, and the key and certificate in state_dir/identity.
 
-The key is made here and never leaves. Nothing here opens a connection; worker/auth/enrollment.py does.
+The private key is generated here and never leaves the site. Network calls are in worker/auth/enrollment.py.
 """
 
 import ssl
@@ -32,23 +32,23 @@ _MAX_TOKEN_BYTES = 65_536
 
 @dataclass(frozen=True)
 class Issued:
-    """What an authority has answered."""
+    """A certificate issued by the certificate authority (CA), with the CA's own certificate."""
 
     certificate: bytes  # PEM
     authority: bytes  # PEM
 
 
 def identity_in(state_dir: Path) -> IdentityFolder:
-    """Where a worker keeps who it is."""
+    """Return the folder that holds the worker's key and certificates."""
     return IdentityFolder(state_dir / "identity")
 
 
 def join_token_of(where: CoordinatorAddress) -> JoinToken | None:
-    """The configured token; None if there is none. Raises ConfigError, BadJoinToken."""
+    """Return the configured join token, or None. Raises ConfigError or BadJoinToken."""
     if where.join_token_file is None:
         return parse_join_token(where.join_token) if where.join_token else None
     if where.join_token:
-        raise ConfigError("coordinator.join_token and coordinator.join_token_file say the same; leave one out")
+        raise ConfigError("coordinator.join_token and coordinator.join_token_file are both set; remove one")
     path = where.join_token_file
     try:
         with path.open("rb") as file:
@@ -65,17 +65,18 @@ def join_token_of(where: CoordinatorAddress) -> JoinToken | None:
 
 
 def pem_of(token: JoinToken) -> Pem:
-    """What the token shows, for one thing only: the first certificate."""
+    """Return the token's TLS credentials, which are valid only for requesting the first certificate."""
     return Pem(token.authority.encode(), token.certificate.encode(), token.key.encode())
 
 
 def key_in(folder: IdentityFolder) -> bytes:
-    """This worker's key, PEM; made and made durable at the first call. Raises ConfigError for a file that is none."""
+    """Return the worker's private key as PEM, creating it on first use. Raises ConfigError if the file is invalid."""
     path = folder.path / KEY_FILE
     try:
         key = path.read_bytes()
     except FileNotFoundError:
-        # Durable before anybody signs it: after a lost answer the same key asks again, and the token is not used twice.
+        # Persist the key before it is signed. A retry after a lost response then presents the same key, so it does
+        # not count as a second use of the token.
         reach("identity.making_key")
         key = new_key()
         folder.write(KEY_FILE, key)
@@ -90,7 +91,7 @@ def key_in(folder: IdentityFolder) -> bytes:
 
 
 def another_key_in(folder: IdentityFolder) -> bytes:
-    """A new key in place of one that will be let in no more, durable; the certificate of the old one goes first."""
+    """Replace a revoked key with a new one. The old key's certificate is deleted first."""
     (folder.path / CERTIFICATE_FILE).unlink(missing_ok=True)
     key = new_key()
     folder.write(KEY_FILE, key)
@@ -98,36 +99,36 @@ def another_key_in(folder: IdentityFolder) -> bytes:
 
 
 def request_for(key: bytes, name: str) -> bytes:
-    """A signing request, PEM; the coordinator decides on the subject."""
+    """Return a certificate signing request as PEM. The coordinator decides the final subject."""
     return signing_request(key, Subject(Role.WORKER, name, name))
 
 
 def keep(folder: IdentityFolder, issued: Issued, key: bytes, trusted: bytes) -> Certificate:
-    """Makes a new certificate durable, once it is known to be ours; `trusted` is the authority that was spoken to.
+    """Verify a newly issued certificate and store it durably. `trusted` is the CA that verified the connection.
 
-    Raises NotAuthenticated for a certificate of another key, another role or another authority.
+    Raises NotAuthenticated if the certificate is for a different key or role, or comes from a different CA.
     """
     certificate = read_certificate(issued.certificate)
     if certificate.key_digest != digest_of_key(private_key(key).public_key()):
-        raise NotAuthenticated("the coordinator issued a certificate for another key than this worker's")
+        raise NotAuthenticated("the coordinator issued a certificate for a key that is not this worker's")
     if certificate.subject.role is not Role.WORKER:
         raise NotAuthenticated(f"the coordinator issued a certificate for {certificate.subject}, not for a worker")
     if authority_of(issued.authority) != authority_of(trusted):
-        raise NotAuthenticated("the coordinator answered with another authority than the one that it proved to be of")
+        raise NotAuthenticated("the coordinator returned a CA other than the one that it authenticated with")
     folder.write(AUTHORITY_FILE, issued.authority)
     reach("identity.certificate_writing")
-    folder.write(CERTIFICATE_FILE, issued.certificate)  # the last: with it the identity is complete
+    folder.write(CERTIFICATE_FILE, issued.certificate)  # written last: it marks the identity as complete
     reach("identity.certificate_written")
     return certificate
 
 
 def keep_address(folder: IdentityFolder, address: str) -> None:
-    """So that a later start needs no token."""
+    """Store the coordinator's address, so that later starts need no join token."""
     folder.write(ADDRESS_FILE, f"{address}\n".encode())
 
 
 def certificate_in(folder: IdentityFolder) -> Certificate:
-    """The certificate that is there. Raises ConfigError for what cannot be read, or does not fit its key."""
+    """Read the stored certificate. Raises ConfigError if it is unreadable or does not match the key."""
     path = folder.path / CERTIFICATE_FILE
     folder.check()
     check_files(folder.tls)
@@ -140,7 +141,7 @@ def certificate_in(folder: IdentityFolder) -> Certificate:
 
 
 def check_files(tls: Tls) -> None:
-    """Raises ConfigError unless certificate and key can be read and belong together, and the authority is one."""
+    """Raise ConfigError unless the CA file is valid and the certificate and key are readable and match."""
     tls.read()
     context = ssl.create_default_context()
     try:
@@ -159,15 +160,15 @@ def check_files(tls: Tls) -> None:
 
 
 def authority_of(pem: bytes) -> str:
-    """The digest of an authority's key: the same for every certificate of that authority. Raises ConfigError."""
+    """Return the digest of a CA's key, which is the same for all of the CA's own certificates. Raises ConfigError."""
     try:
         return digest_of_key(x509.load_pem_x509_certificate(pem).public_key())
     except ValueError:
-        raise ConfigError("this is no authority's certificate in PEM form") from None
+        raise ConfigError("this is not a CA certificate in PEM form") from None
 
 
 def expired(certificate: Certificate, folder: IdentityFolder, now: float) -> NotAuthenticated:
-    """What to say when it is too late to renew."""
+    """Return the error for a certificate that has expired and can no longer be renewed."""
     site = certificate.subject.organisation
     return NotAuthenticated(
         f"the certificate of {certificate.subject} expired on {moment(certificate.not_after)} (this machine's clock: "

@@ -1,6 +1,6 @@
-"""How a worker comes in, and stays in: its first certificate from a join token, the next ones by itself.
+"""Enrollment and renewal: the worker obtains its first certificate with a join token and renews it automatically.
 
-Whatever is asked twice gives the same answer: the key is durable before the first question.
+Requests are idempotent, because the key is stored durably before the first request.
 """
 
 import asyncio
@@ -32,10 +32,10 @@ from raflora.worker.config import CoordinatorAddress, TlsConfig, WorkerConfig
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 from raflora.worker.transport.retry import Clock, Contact, pause_seconds
 
-LONGEST_SLEEP_SECONDS = 3600.0  # a machine that was suspended must notice how late it is
-WATCH_SECONDS = 30.0  # between two looks at certificate files of the site's own
-_SPREAD = 0.1  # of a third of the life: a thousand workers that joined together renew one after the other
-# What no further attempt mends; after a failed fsync least of all.
+LONGEST_SLEEP_SECONDS = 3600.0  # wake up regularly, so that a machine that was suspended notices the elapsed time
+WATCH_SECONDS = 30.0  # interval between checks of the site's own certificate files
+_SPREAD = 0.1  # jitter, as a fraction of the renewal window, so that workers enrolled together do not renew together
+# Errors that a retry cannot fix. Retrying after a failed fsync is especially unsafe.
 _FINAL = (Revoked, NotAuthenticated, NotAllowed, BadJoinToken, StorageFailed)
 
 log = structlog.get_logger()
@@ -43,32 +43,32 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Admission:
-    """Where this worker's coordinator is, and who it is there."""
+    """The coordinator connection to use, and this worker's identity on it."""
 
     where: CoordinatorAddress
     client_id: str
-    identity: IdentityFolder | None = None  # None: in the clear, or with certificates of the site's own
+    identity: IdentityFolder | None = None  # None: no TLS, or certificates from the site's own CA
 
 
 class Keeper(Protocol):
-    """Keeps a connection's certificates good while the worker works."""
+    """A background task that keeps the connection's certificates valid."""
 
     async def keep(self) -> None:
-        """Goes on for ever. Raises Revoked or NotAuthenticated when there is nothing left to keep."""
+        """Run forever. Raises Revoked or NotAuthenticated when no valid certificate can be obtained."""
 
 
 async def admit(config: WorkerConfig, contact: Contact, clock: Clock, *, anew: bool = False) -> Admission:
-    """Who this worker is; with a join token and no certificate it comes in first, however long that takes.
+    """Return this worker's identity. With a join token and no certificate, enroll first, retrying indefinitely.
 
-    A certificate that is there is used and the token left alone, unless it has expired or, with `anew`, was refused.
-    Raises ConfigError for settings that contradict each other, BadJoinToken, Revoked, NotAuthenticated.
+    An existing certificate takes precedence over the token, unless it has expired or `anew` says that it was rejected.
+    Raises ConfigError for contradictory settings, BadJoinToken, Revoked or NotAuthenticated.
     """
     where = config.coordinator
     has_token = bool(where.join_token) or where.join_token_file is not None
     if where.tls is not None or where.insecure:
         if has_token:
             other = "[coordinator.tls]" if where.tls is not None else "insecure = true"
-            raise ConfigError(f"coordinator: a join token and {other} contradict each other; leave one out")
+            raise ConfigError(f"coordinator: a join token and {other} contradict each other; remove one")
         return Admission(where, client_id_of(config.name))
     folder = certificates.identity_in(config.state_dir)
     folder.sweep()
@@ -93,7 +93,7 @@ async def admit(config: WorkerConfig, contact: Contact, clock: Clock, *, anew: b
 
 
 def keeper_of(admission: Admission, client: CoordinatorClient, contact: Contact, clock: Clock) -> Keeper | None:
-    """What runs beside the worker; None if there is nothing to keep."""
+    """Return the background task that maintains the certificates, or None if there are none."""
     if admission.identity is not None:
         return Renewal(admission.identity, client, contact, clock)
     tls = admission.where.tls
@@ -103,7 +103,7 @@ def keeper_of(admission: Admission, client: CoordinatorClient, contact: Contact,
 
 
 class Renewal:
-    """Renews a certificate of the federation's own authority when a third of its life is left."""
+    """Renewal of a certificate from the federation's CA when a third of its lifetime is left."""
 
     def __init__(self, folder: IdentityFolder, client: CoordinatorClient, contact: Contact, clock: Clock) -> None:
         self._folder = folder
@@ -112,7 +112,7 @@ class Renewal:
         self._clock = clock
 
     async def keep(self) -> None:
-        """See Keeper."""
+        """Renew the certificate whenever it is due."""
         certificate = certificates.certificate_in(self._folder)
         failures, spread = 0, _SPREAD * self._clock.chance()
         while True:
@@ -122,7 +122,7 @@ class Renewal:
                 continue
             renewed = await self._renewed(certificate)
             if renewed is None or _due_at(renewed, spread) <= self._clock.wall_time():
-                # No answer, or a certificate that is due already: either way not at once again.
+                # The renewal failed, or the new certificate is already due. Back off in both cases.
                 failures += 1
                 await self._clock.sleep(pause_seconds(failures, self._clock.chance()))
             else:
@@ -130,7 +130,7 @@ class Renewal:
             certificate = renewed or certificate
 
     async def _renewed(self, certificate: Certificate) -> Certificate | None:
-        """The next certificate, in use from now on; None if it has to be asked for again."""
+        """Request a new certificate and start using it. Return None if the request must be retried."""
         try:
             key = await asyncio.to_thread(certificates.key_in, self._folder)
             issued = await self._client.renew(certificates.request_for(key, certificate.subject.name))
@@ -155,7 +155,7 @@ class Renewal:
 
 
 class Watch:
-    """Notices when certificate files of the site's own change, and connects anew with them."""
+    """A watcher that reconnects when the site's own certificate files change."""
 
     def __init__(self, tls: Tls, client: CoordinatorClient, clock: Clock) -> None:
         self._tls = tls
@@ -164,7 +164,7 @@ class Watch:
         self._seen = _marks(tls)
 
     async def keep(self) -> None:
-        """See Keeper."""
+        """Poll the certificate files and reconnect after a change."""
         while True:
             await self._clock.sleep(WATCH_SECONDS)
             found = _marks(self._tls)
@@ -174,7 +174,7 @@ class Watch:
                 await asyncio.to_thread(certificates.check_files, self._tls)
                 await self._client.reconnect()
             except ConfigError as error:
-                # One file may be written before the other: what was read before goes on, and the next look tells.
+                # The files may be replaced one at a time. Keep the previous certificates until the next check.
                 log.warning("the certificate files have changed, and are not used", why=str(error))
             else:
                 self._seen = found
@@ -184,7 +184,7 @@ class Watch:
 async def _come_in(config: WorkerConfig, folder: IdentityFolder, contact: Contact, clock: Clock) -> Admission:
     token = certificates.join_token_of(config.coordinator)
     if token is None:
-        raise ConfigError("coordinator: a join token is needed to come in")
+        raise ConfigError("coordinator: a join token is needed to enroll")
     _check_token(token, clock.wall_time())
     address = _address_of(config.coordinator, token.address)
     key = await asyncio.to_thread(certificates.key_in, folder)
@@ -199,7 +199,7 @@ async def _come_in(config: WorkerConfig, folder: IdentityFolder, contact: Contac
         try:
             issued = await contact.insist(lambda: client.enrol(request, name))
         except Revoked:
-            # A key that went with its site does not return, and the token may be of a site that was let in again.
+            # A key that was revoked with its site stays revoked, but the token may be for a re-admitted site.
             key = await asyncio.to_thread(certificates.another_key_in, folder)
             another = certificates.request_for(key, name)
             issued = await contact.insist(lambda: client.enrol(another, name))
@@ -224,7 +224,7 @@ def _admission(config: WorkerConfig, folder: IdentityFolder, certificate: Certif
 
 
 def _address_of(where: CoordinatorAddress, known: str) -> str:
-    """The settings' if they name one, else what the token or the folder knows."""
+    """Return the address from the settings if it is set, otherwise the one from the token or the identity folder."""
     return where.address if "address" in where.model_fields_set or not known else known
 
 
@@ -242,11 +242,11 @@ def _check_token(token: JoinToken, now: float) -> None:
 
 
 def _check_same_authority(where: CoordinatorAddress, folder: IdentityFolder) -> None:
-    """Raises ConfigError if a token that can be read is of another federation than the identity that is there."""
+    """Raise ConfigError if a readable join token belongs to a different federation than the stored identity."""
     try:
         token = certificates.join_token_of(where)
     except (ConfigError, BadJoinToken) as error:
-        # It has done its work; a file that was taken away, as it should be, is no reason to stop.
+        # The token has been used. Deleting its file is recommended, and must not stop the worker.
         log.debug("the join token is not looked at", why=str(error))
         return
     if token is None:
@@ -254,8 +254,8 @@ def _check_same_authority(where: CoordinatorAddress, folder: IdentityFolder) -> 
     mine = folder.tls.read().authority or b""
     if certificates.authority_of(token.authority.encode()) != certificates.authority_of(mine):
         raise ConfigError(
-            f"{folder.path} holds an identity of another federation than the join token's; give this worker a "
-            f"state_dir of its own for the new federation, or delete {folder.path} if the old one is over"
+            f"{folder.path} holds an identity from a different federation than the join token; use a separate "
+            f"state_dir for the new federation, or delete {folder.path} if the old one has finished"
         )
 
 

@@ -1,8 +1,8 @@
-"""Who this worker is, and whether it lives: three small files in its state folder.
+"""Worker identity and liveness, kept in three small files in the state folder.
 
-enrol-key   made once; tells two workers of one name apart
-lock        held while a worker runs, so that two never share a folder
-alive       touched after every answer of the coordinator
+enrol-key   created once; distinguishes two workers with the same name
+lock        held while a worker runs, so that two workers never share a folder
+alive       touched after every response from the coordinator
 """
 
 import fcntl
@@ -25,18 +25,18 @@ _KEY_FORM = re.compile(r"[0-9a-f-]{36}")
 
 
 def client_id_of(name: str) -> str:
-    """The configured name, or the host's."""
+    """Return the configured name, or the host name if it is empty."""
     return name or socket.gethostname()
 
 
 def enrol_key_of(state_dir: Path) -> str:
-    """The key that this state folder enrols with; made and made durable at the first call.
+    """Return this state folder's enrollment key, creating it durably on first use.
 
-    Raises ConfigError if the file holds something else.
+    Raises ConfigError if the file does not contain a valid key.
     """
     path = state_dir / _ENROL_KEY
     if not path.exists():
-        # The umask only ever takes rights away, so the file is never readable by others, not even for a moment.
+        # With this umask the file is never readable by other users, not even briefly.
         previous = os.umask(0o077)
         try:
             write_durably(path, f"{uuid.uuid4()}\n".encode())
@@ -45,13 +45,13 @@ def enrol_key_of(state_dir: Path) -> str:
         reach("key.made")
     key = path.read_text(encoding="utf-8").strip()
     if not _KEY_FORM.fullmatch(key):
-        raise ConfigError(f"{path}: not an enrolment key; delete it to enrol anew under another name")
+        raise ConfigError(f"{path}: not an enrollment key; delete it to enroll again under another name")
     return key
 
 
 @contextmanager
 def holding(state_dir: Path) -> Iterator[None]:
-    """Keeps every other worker out of this state folder. Raises ConfigError if one is inside or it cannot be used."""
+    """Lock the state folder. Raises ConfigError if another worker holds the lock or the folder is unusable."""
     try:
         state_dir.mkdir(parents=True, exist_ok=True)
         reach("site.made")
@@ -73,7 +73,7 @@ def holding(state_dir: Path) -> Iterator[None]:
 
 
 def is_held(state_dir: Path) -> bool:
-    """Whether a worker runs in this state folder."""
+    """Return whether a worker is running in this state folder."""
     try:
         with (state_dir / _LOCK).open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -85,7 +85,7 @@ def is_held(state_dir: Path) -> bool:
 
 
 def touch_alive(state_dir: Path, now: float) -> None:
-    """Notes that the coordinator has just answered; `now` in seconds since the epoch, by this machine's clock."""
+    """Record that the coordinator has just responded. `now` is this machine's time in seconds since the epoch."""
     path = state_dir / _ALIVE
     path.touch()
     reach("alive.touched")
@@ -93,7 +93,7 @@ def touch_alive(state_dir: Path, now: float) -> None:
 
 
 def is_alive(state_dir: Path, max_age_seconds: float, now: float) -> bool:
-    """Whether the coordinator answered this worker within the last `max_age_seconds`, for a health check."""
+    """Return whether the coordinator responded within the last `max_age_seconds`, for health checks."""
     try:
         return now - (state_dir / _ALIVE).stat().st_mtime <= max_age_seconds
     except FileNotFoundError:

@@ -1,1 +1,1 @@
-"""Several processes that train as one client: how they are launched, and what they share."""
+"""Multi-GPU training as one client: launching the process group and configuring how it shards the base model."""

@@ -1,7 +1,8 @@
-"""What a file of `accelerate config` asks of a group, told in our own words before anything is started.
+"""Parser for `accelerate config` files, which are validated before any process starts.
 
-accelerate itself only starts the processes. What its file says of the model (FSDP, DeepSpeed, mixed precision) is read
-here and done by the trainer; what would be another training than the file's or the federation's is refused.
+accelerate is used only to start the processes. The file's model options (FSDP, DeepSpeed, mixed precision) are read
+here and applied by the trainer. An option is rejected if training would differ from what the file or the federation
+specifies.
 """
 
 import json
@@ -52,7 +53,7 @@ def _names(value: object) -> tuple[str, ...]:
 
 
 class _File(Said):
-    """Of its two large sections the one of its kind speaks; accelerate leaves the other behind."""
+    """An accelerate config file. Only the section for `distributed_type` applies; the other may be a leftover."""
 
     distributed_type: Annotated[Literal["MULTI_GPU", "FSDP", "DEEPSPEED"] | None, BeforeValidator(_kind)] = None
     mixed_precision: Annotated[
@@ -70,14 +71,14 @@ class _File(Said):
         sizes = {key: value for key, value in self.parallelism_config.others.items() if key.endswith("_size")}
         if said := [key for key, value in sizes.items() if "dp_shard" not in key and str(value) not in ("1", "None")]:
             raise ValueError(
-                f"parallelism_config says {', '.join(said)}; only fsdp_config's ways to divide a model are done here "
-                "(for a whole base on each machine fsdp_sharding_strategy HYBRID_SHARD)"
+                f"parallelism_config sets {', '.join(said)}; only the sharding strategies of fsdp_config are supported "
+                "(for a full base model on each machine, set fsdp_sharding_strategy to HYBRID_SHARD)"
             )
         return self
 
 
 class _Fsdp(Said):
-    """Version 1 names a strategy; version 2 says whether weights are let go after the forward pass."""
+    """The fsdp_config section. FSDP 1 names a strategy; FSDP 2 says whether to reshard after the forward pass."""
 
     model_config = ConfigDict(alias_generator=lambda name: f"fsdp_{name}", validate_by_name=True)
 
@@ -85,7 +86,7 @@ class _Fsdp(Said):
     reshard_after_forward: Annotated[_Strategy | None, BeforeValidator(_strategy)] = None
     auto_wrap_policy: Annotated[Literal["TRANSFORMER_BASED_WRAP", "SIZE_BASED_WRAP", "NO_WRAP", ""], _Upper] = ""
     transformer_layer_cls_to_wrap: Annotated[tuple[str, ...], BeforeValidator(_names)] = ()
-    min_num_params: float = Field(default=0, allow_inf_nan=False)  # people write 1e8
+    min_num_params: float = Field(default=0, allow_inf_nan=False)  # a float, because users write 1e8
     offload_params: bool = False
     activation_checkpointing: bool = False
     activation_checkpointing_offload: bool = False
@@ -96,23 +97,23 @@ class _Fsdp(Said):
         one, other = self.reshard_after_forward, self.sharding_strategy
         if one and other and one != other:
             both = f"fsdp_reshard_after_forward ({one}) and fsdp_sharding_strategy ({other})"
-            raise ValueError(f"{both} contradict each other; leave one out")
+            raise ValueError(f"{both} contradict each other; remove one")
         if self.strategy == "NO_SHARD" and self.offload_params:
-            raise ValueError("fsdp_offload_params is true, but NO_SHARD keeps the base whole; choose FULL_SHARD")
+            raise ValueError("fsdp_offload_params is true, but NO_SHARD does not shard the model; choose FULL_SHARD")
         if self.activation_checkpointing_offload:
-            raise ValueError("fsdp_activation_checkpointing_offload is true, which is not done here; set it to false")
+            raise ValueError("fsdp_activation_checkpointing_offload is true, which is not supported; set it to false")
         if self.auto_wrap_policy == "SIZE_BASED_WRAP" and self.min_num_params < 1:
-            raise ValueError("SIZE_BASED_WRAP needs fsdp_min_num_params: at least how many weights to gather at once")
+            raise ValueError("SIZE_BASED_WRAP needs fsdp_min_num_params: the minimum number of parameters per unit")
         return self
 
     @property
     def strategy(self) -> _Strategy:
-        """Of either version."""
+        """The sharding strategy, for either FSDP version."""
         return self.reshard_after_forward or self.sharding_strategy or "FULL_SHARD"
 
 
 def asked_of(launch: LaunchConfig) -> Asked:
-    """What the settings and the file that they name ask. Raises ConfigError that says what to change."""
+    """Return the options from `[launch]` and its accelerate file. Raises ConfigError with advice on what to change."""
     path = launch.accelerate_config
     if path is None:
         return Asked(FullyShard() if launch.shard_base else None, launch.processes)
@@ -120,7 +121,7 @@ def asked_of(launch: LaunchConfig) -> Asked:
     if file.distributed_type is None:
         _refuse(
             path,
-            "asks for one process (distributed_type NO); take launch.accelerate_config out of worker.toml, or answer "
+            "asks for one process (distributed_type NO); remove launch.accelerate_config from worker.toml, or choose "
             "multi-GPU in `accelerate config`",
         )
     asked = Asked()
@@ -130,37 +131,37 @@ def asked_of(launch: LaunchConfig) -> Asked:
         asked = _of_fsdp(path, file)
     if launch.shard_base and asked.sharding is None:
         if file.distributed_type == "FSDP":
-            _refuse(path, "NO_SHARD keeps the base whole, but launch.shard_base = true divides it; leave one out")
+            _refuse(path, "NO_SHARD does not shard the base model, but launch.shard_base = true does; remove one")
         asked = replace(asked, sharding=FullyShard())
     dtype = _DTYPES[file.mixed_precision]
     if dtype and asked.dtype not in ("", dtype):
         both = f"mixed_precision is {file.mixed_precision}, but its DeepSpeed settings ask for {asked.dtype}"
-        _refuse(path, f"{both}; let them be the same")
+        _refuse(path, f"{both}; make them match")
     unused = (*asked.unused, "dynamo_config") if file.dynamo_config else asked.unused
     return replace(asked, processes=file.num_processes or 1, dtype=dtype or asked.dtype, unused=unused)
 
 
 def settled(config: WorkerConfig) -> tuple[WorkerConfig, Asked]:
-    """The settings together with what the launch file asks: it fills what is left open, and nothing else is set.
+    """Fill unset worker settings from the launch file, without changing any others.
 
-    Once, before anything is measured or loaded. Raises ConfigError if the file contradicts what worker.toml says.
+    Call this once, before profiling or loading. Raises ConfigError if the file contradicts worker.toml.
     """
     asked = asked_of(config.launch)
     model, batch_size = config.model, config.batch_size
     if asked.dtype and model.dtype not in ("auto", asked.dtype):
         raise ConfigError(
-            f'model.dtype is "{model.dtype}", but {config.launch.accelerate_config} asks for {asked.dtype}; leave one '
-            'of the two out (dtype = "auto", mixed_precision: "no"), or let them be the same'
+            f'model.dtype is "{model.dtype}", but {config.launch.accelerate_config} asks for {asked.dtype}; unset one '
+            'of the two (dtype = "auto", mixed_precision: "no"), or make them match'
         )
     if asked.sharding is not None and model.quantization != "none":
         raise ConfigError(
-            f'model.quantization = "{model.quantization}": quantised weights cannot be sharded, which '
-            f"{config.launch.accelerate_config or 'launch.shard_base'} asks for; leave one of the two out"
+            f'model.quantization = "{model.quantization}": quantized weights cannot be sharded, which '
+            f"{config.launch.accelerate_config or 'launch.shard_base'} asks for; remove one of the two settings"
         )
     if asked.batch_size and batch_size not in (None, asked.batch_size):
         raise ConfigError(
             f"batch_size is {batch_size}, but {config.launch.accelerate_config} has train_micro_batch_size_per_gpu "
-            f'{asked.batch_size}; leave one of the two out ("auto" takes worker.toml\'s)'
+            f'{asked.batch_size}; unset one of the two ("auto" uses the value in worker.toml)'
         )
     found = {"dtype": asked.dtype, "gradient_checkpointing": asked.gradient_checkpointing}
     model = model.model_copy(update={key: value for key, value in found.items() if value})
@@ -173,7 +174,7 @@ def _of_deepspeed(path: Path, file: _File) -> Asked:
     if file.num_machines > 1 and launcher.lower() != "standard":
         _refuse(
             path,
-            f"deepspeed_multinode_launcher is {launcher}; choose standard, and start the worker's group on all "
+            f"deepspeed_multinode_launcher is {launcher}; choose standard, and start the process group on all "
             "machines through launch.command",
         )
     named = block.get("deepspeed_config_file")
@@ -189,14 +190,14 @@ def _of_fsdp(path: Path, file: _File) -> Asked:
     machines = file.num_machines if fsdp.strategy.startswith("HYBRID") else 1
     if (file.num_processes or machines) % machines:
         both = f"num_processes {file.num_processes} on num_machines {machines}"
-        _refuse(path, f"{both}: HYBRID_SHARD needs as many on each")
+        _refuse(path, f"{both}: HYBRID_SHARD needs the same number of processes on each machine")
     policy = _WRAPS[fsdp.auto_wrap_policy]
     classes = fsdp.transformer_layer_cls_to_wrap if policy == "classes" else ()
     sharding = FullyShard(
         wrap=Wrap(policy, classes, int(fsdp.min_num_params) if policy == "size" else 0),
         reshards=fsdp.strategy in ("FULL_SHARD", "HYBRID_SHARD"),
         offloads=fsdp.offload_params,
-        machines=machines,  # each of which keeps the whole base among its own processes
+        machines=machines,  # each machine shards a full copy of the base model across its own processes
         kept_whole=fsdp.ignored_modules,
     )
     unused = {key for key in fsdp.others if key.removeprefix("fsdp_") in _WITHOUT_EFFECT}
@@ -213,7 +214,7 @@ def _refuse(path: Path, why: str) -> NoReturn:
 
 
 def _yaml(text: str) -> Any:
-    import yaml  # type: ignore[import-untyped] # noqa: PLC0415 # comes with accelerate; a worker without a group does not need it
+    import yaml  # type: ignore[import-untyped] # noqa: PLC0415 # installed with accelerate; needed only for multi-GPU
 
     try:
         return yaml.safe_load(text)
@@ -225,10 +226,10 @@ def _read(path: Path, parse: Callable[[str], Any], whose: str) -> dict[str, Any]
     try:
         content = parse(read_text(path.expanduser()))
     except FileNotFoundError:
-        advice = f"; `accelerate config --config_file {path}` makes one" if whose == "accelerate" else ""
+        advice = f"; `accelerate config --config_file {path}` creates one" if whose == "accelerate" else ""
         raise ConfigError(f"launch.accelerate_config: {path.absolute()}: there is no such file{advice}") from None
     except (OSError, ValueError) as error:
         _refuse(path, f"cannot be read: {error}")
     if not isinstance(content, dict):
-        _refuse(path, f"holds no settings of {whose}")
+        _refuse(path, f"contains no {whose} settings")
     return content

@@ -1,7 +1,7 @@
-"""What DeepSpeed's own settings mean here: sections of its JSON file, or the block in a file of `accelerate config`.
+"""Parser for DeepSpeed settings, from a DeepSpeed JSON file or the deepspeed_config block of an accelerate file.
 
-Three decide. The federation: what is computed (the batch, clipping, optimizer, schedule), whatever the file says of it.
-The site: precision, and whether and how the base is divided. DeepSpeed: how it does stage 3.
+The federation decides what is computed (batch size, clipping, optimizer, schedule), regardless of the file. The site
+decides the precision and whether and how the base model is sharded. DeepSpeed decides how ZeRO stage 3 is carried out.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -16,7 +16,7 @@ from raflora.worker.distributed.sharing import Asked, Said, Zero3
 BLOCK = "deepspeed_config"
 AUTO = "auto"
 _FEDERATIONS = ("train_batch_size", "gradient_accumulation_steps", "gradient_clipping", "optimizer", "scheduler")
-_OURS = ("AdamW", "WarmupLR")  # a constant rate after a warm-up
+_OURS = ("AdamW", "WarmupLR")  # the trainer's optimizer and schedule: a constant learning rate after a warm-up
 _WITHOUT_EFFECT = frozenset(
     {"steps_per_print", "wall_clock_breakdown", "memory_breakdown", "dump_state", "flops_profiler", "comms_logger"}
     | {"tensorboard", "wandb", "comet", "csv_monitor", "checkpoint", "activation_checkpointing", "disable_allgather"}
@@ -28,13 +28,13 @@ _ANOTHER_TRAINING = frozenset(
     | {"hybrid_engine", "pipeline", "progressive_layer_drop", "quantize_training", "sparse_attention"}
     | {"tensor_parallel", "torch_autocast", "compile"}
 )
-_SLIP = 0.8  # how alike two keys are that are meant to be one; DeepSpeed has no two of its own that are
+_SLIP = 0.8  # similarity at which an unknown key counts as a typo; no two DeepSpeed keys are this similar
 _NOT_OF_THE_BASE = frozenset(
     {"stage", "offload_optimizer", "stage3_gather_16bit_weights_on_model_save"}
     | {"stage3_gather_fp16_weights_on_model_save"}
 )
-_OTHER_ENGINES = ("mics_shard_size", "zenflow")  # sharding by other classes of DeepSpeed than stage 3's own
-# Of accelerate's block alone: for its launcher, and in the place of sections that a file of DeepSpeed has.
+_OTHER_ENGINES = ("mics_shard_size", "zenflow")  # options that use DeepSpeed classes other than plain stage 3
+# Keys found only in accelerate's block: launcher options, and flat equivalents of sections in a DeepSpeed file.
 _LAUNCHERS = frozenset(
     {"deepspeed_config_file", "zero3_init_flag", "zero3_save_16bit_model", "deepspeed_moe_layer_cls_names"}
     | {"deepspeed_multinode_launcher", "deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_exclusion_filter"}
@@ -61,10 +61,10 @@ class _Zero(Said):
     @model_validator(mode="after")
     def _is_done_here(self) -> Self:
         if self.stage < 3 and self.offload_param.device != "none":
-            raise ValueError(f"offload_param with stage {self.stage}: only stage 3 keeps weights elsewhere; say none")
+            raise ValueError(f"offload_param with stage {self.stage}: only stage 3 offloads parameters; set it to none")
         for key in _OTHER_ENGINES:
             if self.others.get(key) and self.others[key] != -1:
-                raise ValueError(f"{key}: of DeepSpeed's ways to divide a model only stage 3 itself is used; drop it")
+                raise ValueError(f"{key}: only plain ZeRO stage 3 sharding is supported; remove this key")
         return self
 
 
@@ -85,9 +85,9 @@ class _Sections(Said):
             raise ValueError(slip)
         for key in sorted(_ANOTHER_TRAINING & self.others.keys()):
             if not isinstance(self.others[key], dict) or self.others[key].get("enabled", True):
-                raise ValueError(f"{key}: this would be another training than the federation's; take the section out")
+                raise ValueError(f"{key}: training would differ from what the federation specifies; remove the section")
         if self.bf16.enabled and self.fp16.enabled:
-            raise ValueError("bf16 and fp16 are both enabled; one of them can be trained with")
+            raise ValueError("bf16 and fp16 are both enabled; enable only one")
         return self
 
 
@@ -95,12 +95,12 @@ _KNOWN = _WITHOUT_EFFECT | _ANOTHER_TRAINING | {*_FEDERATIONS, *_Sections.model_
 
 
 def sections_of(block: Mapping[str, Any], own: Mapping[str, Any], refuse: Refuse) -> Mapping[str, Any]:
-    """The sections as a file of DeepSpeed has them: `own`, if accelerate's block names one, or made from the block."""
+    """Return the settings in DeepSpeed's file layout: `own` if the block names a file, else built from the block."""
     if slip := _slip_in(block, _KNOWN | _LAUNCHERS | {"zero_stage", *_OFFLOADS}):
         refuse(slip)
     said = {key: value for key, value in block.items() if key not in _LAUNCHERS and value is not None}
     if own and said:
-        refuse(f"{BLOCK} names a file of DeepSpeed and says {', '.join(sorted(said))} besides; leave these out")
+        refuse(f"{BLOCK} names a DeepSpeed file and also sets {', '.join(sorted(said))}; remove these keys")
     zero: dict[str, Any] = {"stage": said.pop("zero_stage", 2)}
     for key, (section, name) in _OFFLOADS.items():
         if str(value := said.pop(key, "none")).lower() != "none":
@@ -109,13 +109,13 @@ def sections_of(block: Mapping[str, Any], own: Mapping[str, Any], refuse: Refuse
 
 
 def asked_of_deepspeed(sections: Mapping[str, Any], file: str, refuse: Refuse) -> Asked:
-    """What the sections of this file ask; `refuse` raises an error with a reason."""
+    """Return the launch options in these DeepSpeed sections. `refuse` raises an error with the given reason."""
     try:
         said = _Sections.model_validate(sections)
     except ValidationError as error:
         refuse(explained(error, "", _Sections))
     zero, others = said.zero_optimization, said.others
-    # How stages 1 and 2 would be done has no effect; stage 3 is given all that is said of it.
+    # Tuning options for stages 1 and 2 have no effect. All options for stage 3 are passed on to DeepSpeed.
     idle = set() if zero.stage == 3 else zero.others.keys() - _NOT_OF_THE_BASE - {*_OTHER_ENGINES}
     kept = zero.model_dump(exclude_defaults=True, exclude={*_NOT_OF_THE_BASE})
     return Asked(
@@ -131,7 +131,7 @@ def asked_of_deepspeed(sections: Mapping[str, Any], file: str, refuse: Refuse) -
 
 
 def _slip_in(keys: Iterable[str], known: Collection[str]) -> str:
-    """What to say of a key that is nearly a known one: it would do nothing, and DeepSpeed passes over it in silence."""
+    """Return an error message for a key that looks like a typo, which DeepSpeed would silently ignore; else ""."""
     for key in sorted({*keys} - {*known}):
         if meant := get_close_matches(key, sorted(known), n=1, cutoff=_SLIP):
             return f"{key}: there is no such key; did you mean {meant[0]}?"
@@ -139,7 +139,7 @@ def _slip_in(keys: Iterable[str], known: Collection[str]) -> str:
 
 
 def _is_said(value: object) -> bool:
-    """Whether it is more than "auto", or what is done anyway."""
+    """Return whether a value differs from both "auto" and what the trainer does anyway."""
     if isinstance(value, dict):
         return value.get("type") not in _OURS or any(_is_said(inner) for inner in value.get("params", {}).values())
     return bool(value != AUTO)

@@ -1,8 +1,8 @@
-"""How a group of training processes is started, and where its first process finds the agent.
+"""Launching a group of training processes, and the socket at which its first process connects to the agent.
 
-The agent starts one launcher (torchrun, accelerate, or the site's own), which starts the processes. Standard input and
-output of such processes are the launcher's business and differ between launchers, so the group's process 0 connects to
-a socket in a folder that only this user can enter. Nothing here imports torch, and nothing listens on a network.
+The agent starts one launcher (torchrun, accelerate or a custom command), which starts the processes. Launchers differ
+in how they handle standard input and output, so process 0 connects to a Unix socket in a folder that only this user
+can access. This module never imports torch and never listens on the network.
 """
 
 import asyncio
@@ -21,35 +21,35 @@ from raflora.worker.distributed.accelerate_file import asked_of
 from raflora.worker.distributed.sharing import Zero3
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, SOCKET_OPTION
 
-_LONGEST_SOCKET_PATH = 107  # bytes; what Linux takes
+_LONGEST_SOCKET_PATH = 107  # bytes; the Linux limit
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Meeting:
-    """Takes the one connection that process 0 of a group makes."""
+    """A Unix socket server that accepts the single connection from process 0 of a process group."""
 
     def __init__(self) -> None:
-        self._folder = Path(tempfile.mkdtemp(prefix="raflora-"))  # for this user alone
+        self._folder = Path(tempfile.mkdtemp(prefix="raflora-"))  # accessible to this user only
         self.path = self._folder / "agent"
         self._connected: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
-        """Listens. Raises ConfigError if the folder for temporary files has too long a name."""
+        """Start listening. Raises ConfigError if the path of the temporary folder is too long."""
         if len(bytes(self.path)) > _LONGEST_SOCKET_PATH:
             raise ConfigError(
-                f"launch: the socket {self.path} has a longer name than the {_LONGEST_SOCKET_PATH} bytes that Linux "
-                "takes; set TMPDIR to a folder with a shorter one"
+                f"launch: the socket path {self.path} exceeds the Linux limit of {_LONGEST_SOCKET_PATH} bytes; "
+                "set TMPDIR to a folder with a shorter path"
             )
         self._server = await asyncio.start_unix_server(self._take, self.path, limit=MAX_LINE_BYTES)
 
     async def connection(self) -> Connection:
-        """The connection, as soon as it is there; the caller sets the limit."""
+        """Wait for the connection. The caller sets the timeout."""
         return await asyncio.shield(self._connected)
 
     def close(self) -> None:
-        """Listens no more; the connection that was taken lives on."""
+        """Stop listening. An accepted connection stays open."""
         if self._server is not None:
             self._server.close()
         shutil.rmtree(self._folder, ignore_errors=True)
@@ -62,17 +62,17 @@ class Meeting:
 
 
 def group_command(launch: LaunchConfig, trainer: Sequence[str], socket: Path) -> tuple[str, ...]:
-    """What starts the group. Raises ConfigError if the launch cannot be meant."""
+    """Return the command that starts the trainer's process group. Raises ConfigError if `launch` is invalid."""
     return launched(launch, (*trainer, SOCKET_OPTION, str(socket)))
 
 
 def launched(launch: LaunchConfig, member: Sequence[str]) -> tuple[str, ...]:
-    """What starts every member of a group with this command. Raises ConfigError likewise."""
+    """Return the launcher command that runs `member` in every process. Raises ConfigError if `launch` is invalid."""
     check_launch(launch)
     if launch.command:
         return (*launch.command, *member)
     if launch.accelerate_config is not None:
-        # Whatever the file says of the model is done by the trainer; accelerate only starts processes.
+        # The trainer applies the file's model options; accelerate only starts the processes.
         only = ("--multi_gpu", "--no_python")
         file = str(launch.accelerate_config.expanduser())
         program = ("-P", "-m", "accelerate.commands.launch", "--config_file", file, *only)
@@ -82,16 +82,16 @@ def launched(launch: LaunchConfig, member: Sequence[str]) -> tuple[str, ...]:
 
 
 def group_environment(launch: LaunchConfig) -> dict[str, str]:
-    """The launcher's environment: our settings stay here, and on one machine the processes meet on loopback only."""
+    """Return the launcher's environment, without raFLoRA's settings. A single-machine group uses loopback only."""
     if launch.command:
-        return environment_with()  # srun and mpirun need what the scheduler has set
+        return environment_with()  # srun and mpirun need the scheduler's variables
     if launch.accelerate_config is not None:
         return environment_alone()
     return environment_alone(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
 
 
 def check_launch(launch: LaunchConfig) -> None:
-    """Raises ConfigError that says what to change; looks at the accelerate file, if one is named."""
+    """Validate `[launch]` and its accelerate file, if any. Raises ConfigError with advice on what to change."""
     ways = {
         "launch.processes": launch.processes > 1,
         "launch.accelerate_config": launch.accelerate_config is not None,
@@ -99,15 +99,15 @@ def check_launch(launch: LaunchConfig) -> None:
     }
     chosen = [name for name, is_set in ways.items() if is_set]
     if len(chosen) > 1:
-        raise ConfigError(f"{' and '.join(chosen)} are both set; one of them says how the group is launched")
+        raise ConfigError(f"{' and '.join(chosen)} are both set; keep only one way to launch the process group")
     if launch.shard_base and not chosen:
         raise ConfigError(
-            "launch.shard_base: there is one process, and nobody to share the base with; set launch.processes to the "
+            "launch.shard_base: sharding the base model needs more than one process; set launch.processes to the "
             "number of this machine's GPUs"
         )
     if isinstance(asked_of(launch).sharding, Zero3) and find_spec("deepspeed") is None:
         raise ConfigError(
-            f"launch.accelerate_config: {launch.accelerate_config} asks for stage 3, which DeepSpeed itself does; "
+            f"launch.accelerate_config: {launch.accelerate_config} asks for stage 3, which requires DeepSpeed; "
             'it is not installed: pip install "raflora[deepspeed]" (in a clone: ".[deepspeed]")'
         )
     if launch.command and shutil.which(launch.command[0]) is None:
@@ -115,7 +115,7 @@ def check_launch(launch: LaunchConfig) -> None:
 
 
 async def first_of(meeting: Meeting, ended: "asyncio.Task[int]", seconds: float) -> Connection | None:
-    """The group's connection; None if the launcher ended first. Raises TimeoutError."""
+    """Wait for the process group to connect. Return None if the launcher exits first. Raises TimeoutError."""
     coming = asyncio.create_task(meeting.connection())
     try:
         async with asyncio.timeout(seconds):

@@ -1,4 +1,4 @@
-"""How a group of processes shares one frozen base model, and what else a launch file settles: data only."""
+"""Data types for sharding the frozen base model across a process group, and for the other options in a launch file."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -9,51 +9,51 @@ from pydantic import BaseModel, ConfigDict, model_validator
 
 @dataclass(frozen=True)
 class Wrap:
-    """Which modules of the base are gathered at once; what is in none of them is gathered for the whole pass."""
+    """The FSDP wrap policy: which modules are gathered as a unit. All others stay gathered for the whole pass."""
 
-    policy: Literal["layers", "classes", "size", "whole"] = "layers"  # layers: members of the lists with adapted layers
-    classes: tuple[str, ...] = ()  # of modules; none: those that the model itself says must not be split
-    min_num_params: int = 0  # for size: what a module must hold that no smaller unit inside it does
+    policy: Literal["layers", "classes", "size", "whole"] = "layers"  # layers: items of the lists with adapted layers
+    classes: tuple[str, ...] = ()  # module class names; empty: the classes that the model declares must not be split
+    min_num_params: int = 0  # for "size": minimum parameters of a unit, excluding those in nested units
 
 
 @dataclass(frozen=True)
 class FullyShard:
-    """The base divided by PyTorch's `fully_shard`."""
+    """Sharding of the base model with PyTorch's `fully_shard` (FSDP)."""
 
     wrap: Wrap = Wrap()
-    reshards: bool = True  # after the forward pass; if not, weights stay gathered until the backward pass is over
-    offloads: bool = False  # parts lie in main memory
-    machines: int = 1  # each keeps the whole base among its own processes
-    kept_whole: str = ""  # a pattern of modules' names that are not divided
+    reshards: bool = True  # reshard after the forward pass; otherwise weights stay gathered through the backward pass
+    offloads: bool = False  # offload the shards to CPU memory
+    machines: int = 1  # each machine shards a full copy of the base model across its own processes
+    kept_whole: str = ""  # pattern for the names of modules that are not sharded
 
 
 @dataclass(frozen=True)
 class Zero3:
-    """The base divided by DeepSpeed: sections of its own file, handed on as they are but for "auto"."""
+    """Sharding of the base model with DeepSpeed ZeRO-3. The sections are passed on unchanged, except for "auto"."""
 
     zero_optimization: Mapping[str, Any] = field(default_factory=dict)
     aio: Mapping[str, Any] = field(default_factory=dict)
-    file: str = field(default="", compare=False)  # where they stand, for what DeepSpeed may say of them
+    file: str = field(default="", compare=False)  # the source file, for DeepSpeed's error messages
 
 
 @dataclass(frozen=True)
 class Asked:
-    """What a site's launch file asks of a group."""
+    """The process group options that a site's launch file specifies."""
 
-    sharding: FullyShard | Zero3 | None = None  # None: the whole base in each process
-    processes: int = 1  # that share a batch; 1 also where only the launcher knows
-    zero_stage: int = 0  # of DeepSpeed; 1 and 2 divide what belongs to the optimizer
+    sharding: FullyShard | Zero3 | None = None  # None: each process holds the full base model
+    processes: int = 1  # data-parallel processes; also 1 if only the launcher knows the number
+    zero_stage: int = 0  # DeepSpeed ZeRO stage; stages 1 and 2 shard only the optimizer's data
     offloads_optimizer: bool = False
-    dtype: str = ""  # of model.dtype's words; empty: not said
+    dtype: str = ""  # a value of model.dtype; empty: not specified
     gradient_checkpointing: bool = False
-    batch_size: int | None = None  # what fits one process at once
-    federations: Mapping[str, Any] = field(default_factory=dict)  # what the file says and the federation decides
-    unused: tuple[str, ...] = ()  # keys without an effect here
+    batch_size: int | None = None  # micro-batch size per process
+    federations: Mapping[str, Any] = field(default_factory=dict)  # settings in the file that the federation overrides
+    unused: tuple[str, ...] = ()  # known keys that have no effect here
     unknown: tuple[str, ...] = ()
 
 
 class Said(BaseModel):
-    """What is null is not said, and keys without a field are kept, to be told."""
+    """A section of another tool's settings file. Null counts as unset, and unknown keys are kept for reporting."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
 
@@ -65,5 +65,5 @@ class Said(BaseModel):
 
     @property
     def others(self) -> dict[str, Any]:
-        """The keys without a field."""
+        """The keys that have no declared field."""
         return self.model_extra or {}

@@ -1,1 +1,1 @@
-"""Several workers on one device: each has it for one task at a time, in a fair order."""
+"""GPU time-sharing: several workers use one device, one task at a time and in a fair order."""

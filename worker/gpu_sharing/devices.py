@@ -1,6 +1,6 @@
-"""Which devices a worker takes turns on, and in which folders those who share one meet.
+"""Discovery of the devices that a worker time-shares, and of the folders that hold their queues.
 
-Nothing here imports torch: a GPU's own name is asked of a process that ends at once.
+This module never imports torch. A short-lived subprocess queries the GPU ids and names.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.gpu_sharing.queue import Queue
 from raflora.worker.profiling.measurement import shows_gpu
 
-ASK_SECONDS = 120.0  # importing torch from a cold disk takes its time
+ASK_SECONDS = 120.0  # importing torch with a cold disk cache is slow
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _ODD = re.compile(r"[^A-Za-z0-9._-]")
 
@@ -31,14 +31,14 @@ class Device:
     """A device on which one worker at a time trains."""
 
     kind: str  # GPU or CPU
-    name: str  # for people
+    name: str  # for display
     queue: Queue
 
 
 async def devices_of(config: WorkerConfig) -> tuple[Device, ...]:
-    """In the order in which everybody takes them, so that two groups never wait for each other."""
+    """Return the devices to time-share, in the order in which all workers lock them, which prevents deadlocks."""
     wanted = config.turns.wait
-    # A script of the site's own keeps what it has learnt in its memory, so nobody else may end it.
+    # A custom training script keeps its training state in memory, so it cannot be stopped to free the device.
     if wanted == "never" or config.trainer.script:
         return ()
     may_have_gpu = config.model.device.startswith("cuda") or (config.model.device == "auto" and shows_gpu())
@@ -52,7 +52,7 @@ async def devices_of(config: WorkerConfig) -> tuple[Device, ...]:
 
 
 async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
-    """Those that the trainer, or the group of them, will use: id and name."""
+    """Return the id and name of each GPU that the trainer or its process group will use."""
     launch = config.launch
     number = 0 if launch.command or launch.accelerate_config else launch.processes
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.devices", config.model.device, str(number))
@@ -73,7 +73,7 @@ async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
 
 
 def _meeting_place(config: WorkerConfig) -> Path:
-    """A folder for this run of this machine: a home may be shared by several, and their clocks are not compared."""
+    """Return a queue folder for the current boot. Machines may share a home folder, but their clocks differ."""
     boot = _BOOT.read_text(encoding="ascii").strip() if _BOOT.exists() else "this-machine"
     return _folder(config) / boot
 
@@ -81,9 +81,9 @@ def _meeting_place(config: WorkerConfig) -> Path:
 def _folder(config: WorkerConfig) -> Path:
     if config.turns.folder is not None:
         return config.turns.folder.expanduser().absolute()
-    # By the system's list of users and not by HOME, which a service and a terminal may have set differently.
+    # Use the password database rather than HOME, which may differ between a service and a terminal.
     try:
         home = Path(pwd.getpwuid(os.getuid()).pw_dir)
-    except KeyError:  # a container's user without a name
+    except KeyError:  # a container user without a password database entry
         home = Path("/nonexistent")
     return home / ".cache" / "raflora" / "turns"

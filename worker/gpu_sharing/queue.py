@@ -1,7 +1,7 @@
-"""The queue for one device: a folder in which those who wait have a file each, and who has the device holds a lock.
+"""The queue for one device: a folder with one file per waiting worker, and a lock held by the device's current user.
 
-Whoever dies is out of the queue and lets go of the device, because the system takes its locks away. The trainer
-inherits the lock: if only its agent is killed, the device is free when the trainer has ended, too.
+The operating system releases the locks of a process that dies, which removes it from the queue and frees the device.
+The trainer inherits the lock, so if only the agent is killed, the device becomes free once the trainer has also exited.
 """
 
 import fcntl
@@ -13,30 +13,31 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-UNKNOWN_SECONDS = 600.0  # how long a task takes of which nobody knows yet, for those who would wait behind it
-LONGEST_OVERTAKEN_SECONDS = 3600.0  # nobody is passed over for longer, whatever the others' deadlines
+UNKNOWN_SECONDS = 600.0  # assumed duration of a task without an earlier measurement
+LONGEST_OVERTAKEN_SECONDS = 3600.0  # no worker is passed over for longer, regardless of other deadlines
 _HOLDER = "holder"
 _WAITING = "waiting-"
-_NEW = ".new-"  # not in the queue yet: nobody may take it for one whose writer died
-_MOST_BYTES = 64 << 10  # of a claim
+_NEW = ".new-"  # prefix of a file that is not in the queue yet, so it is not mistaken for that of a dead worker
+_MOST_BYTES = 64 << 10  # maximum size of a claim
 
 
 @dataclass(frozen=True)
 class Claim:
-    """What a worker says while it waits for a device or has it; times are this machine's, since its start."""
+    """A worker's entry while it waits for or holds a device. Times are in seconds since this machine booted."""
 
-    worker: str  # its state folder, which no other worker has
+    worker: str  # the worker's state folder, which is unique
     federation: str
     pid: int
     since: float
-    deadline_at: float = 0.0  # of the task; 0: none
-    needs_seconds: float = 0.0  # as its last task of that kind took; 0: there was none
+    deadline_at: float = 0.0  # the task's deadline; 0: none
+    needs_seconds: float = 0.0  # duration of the worker's last task of this kind; 0: unknown
 
 
 def first_of(waiting: Sequence[Claim], now: float) -> Claim:
-    """Who gets the device next, of at least one.
+    """Return the claim that gets the device next. `waiting` must not be empty.
 
-    Who has waited longest; but where somebody would miss a deadline so, and can still make it, the nearest such one.
+    The order is first come, first served. If that order would miss a deadline that can still be met, the earliest
+    feasible deadline goes first.
     """
     in_order = sorted(waiting, key=lambda claim: (claim.since, claim.worker))
     ends_at, is_in_danger = now, False
@@ -54,16 +55,16 @@ def _can_make_it(claim: Claim, now: float) -> bool:
 
 @dataclass(frozen=True)
 class Queue:
-    """Who has a device, and who waits for it, as anybody with the folder can see."""
+    """A read-only view of a device's holder and waiting workers, for anyone with access to the folder."""
 
     folder: Path
 
     def holder(self) -> Claim | None:
-        """Who has the device now."""
+        """Return the claim that holds the device, if any."""
         return _claim_in(self.folder / _HOLDER)
 
     def waiting(self) -> list[Claim]:
-        """Who waits for it, longest first."""
+        """Return the waiting claims, oldest first."""
         with suppress(FileNotFoundError):
             found = [_claim_in(path) for path in self.folder.iterdir() if path.name.startswith(_WAITING)]
             return sorted((claim for claim in found if claim is not None), key=lambda claim: claim.since)
@@ -71,10 +72,10 @@ class Queue:
 
 
 class Ticket:
-    """One worker's place in the queue, and then the device. Give it back in any case."""
+    """One worker's entry in the queue, and later its lock on the device. Always release it with `give_back`."""
 
     def __init__(self, queue: Queue, claim: Claim) -> None:
-        """Joins the queue. Raises OSError if the folder cannot be used."""
+        """Join the queue. Raises OSError if the folder cannot be used."""
         self._queue = queue
         self._claim = claim
         self._device: int | None = None
@@ -85,12 +86,12 @@ class Ticket:
             fcntl.flock(self._place, fcntl.LOCK_EX)
             _write(self._place, claim)
             self._path = self._path.rename(queue.folder / (_WAITING + self._path.name.removeprefix(_NEW)))
-        except OSError:  # a full disk, or one without locks
+        except OSError:  # a full disk, or a file system without locks
             self._leave_queue()
             raise
 
     def is_called(self, now: float) -> bool:
-        """Whether the device is this worker's from now on. Raises OSError."""
+        """Lock the device if this worker is next, and return whether that succeeded. Raises OSError."""
         if first_of(self._queue.waiting() or [self._claim], now) != self._claim:
             return False
         device = os.open(self._queue.folder / _HOLDER, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -106,11 +107,11 @@ class Ticket:
 
     @property
     def descriptor(self) -> int | None:
-        """Of the lock, for the process that uses the device; None while waiting."""
+        """The lock's file descriptor, for the process that uses the device; None while waiting."""
         return self._device
 
     def give_back(self) -> None:
-        """Leaves the queue, or the device, also if other processes still have the descriptor."""
+        """Leave the queue or release the device, even if other processes still have the descriptor."""
         self._leave_queue()
         device, self._device = self._device, None
         if device is not None:
@@ -131,7 +132,7 @@ def _write(file: int, claim: Claim) -> None:
 
 
 def _claim_in(path: Path) -> Claim | None:
-    """What stands in a file whose writer lives; of a dead one the file is taken out of the queue."""
+    """Read the claim in a file whose writer is alive. A dead writer's file is removed from the queue."""
     with suppress(FileNotFoundError, PermissionError), path.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,4 +1,7 @@
-"""A worker's turns: it waits for the device, has it while it works, and keeps it until somebody else wants it."""
+"""A worker's side of GPU time-sharing, and its Prometheus metrics.
+
+The worker waits for the device, holds it while it works, and keeps it afterwards until another worker needs it.
+"""
 
 import asyncio
 import os
@@ -15,50 +18,50 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.gpu_sharing.devices import Device, devices_of
 from raflora.worker.gpu_sharing.queue import Claim, Ticket
 
-LOOK_SECONDS = 0.25  # between two looks at the queue
-JOIN_SECONDS = 1.0  # after a model was loaded: the first task often comes at once, and needs it
+LOOK_SECONDS = 0.25  # interval between polls of the queue
+JOIN_SECONDS = 1.0  # grace period after loading a model, because the first task often follows immediately
 _LONGEST_NAME = 100
 
-LOAD = "load"  # the kind of work that is done before anybody can have a task
-OnWait = Callable[[str, float], None]  # what is waited for, and for how many seconds already
+LOAD = "load"  # the kind of work that precedes all tasks: loading the model
+OnWait = Callable[[str, float], None]  # called with the device kind and the seconds waited so far
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class DeviceRequest:
-    """What a device is wanted for."""
+    """A request to use the devices for one piece of work."""
 
-    kind: str  # of work: how long the last one took says how long the next one will
+    kind: str  # the kind of work; the last duration of each kind is the estimate for the next
     federation: str = ""
-    seconds_left: float = 0.0  # until its deadline; 0: it has none
+    seconds_left: float = 0.0  # until the deadline; 0: no deadline
 
 
 class Turns:
-    """The devices of one worker, which others may want, too. Without any (a CPU, mostly) nobody ever waits."""
+    """Exclusive access to a worker's time-shared devices. With none (usually on a CPU), the worker never waits."""
 
     def __init__(self, config: WorkerConfig | None = None) -> None:
         self._config = config
-        self._devices: tuple[Device, ...] | None = None if config else ()  # None: not asked for yet
+        self._devices: tuple[Device, ...] | None = None if config else ()  # None: not discovered yet
         self._tickets: list[Ticket] = []
-        self.has_turn = False  # for a piece of work that is under way
+        self.has_turn = False  # true while a piece of work holds the devices
         self._working = asyncio.Lock()
         self._giving_way: asyncio.Task[None] | None = None
-        self._took: dict[str, float] = {}  # seconds, by kind of work
+        self._took: dict[str, float] = {}  # last duration in seconds, by kind of work
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """Of the devices' locks, which a trainer inherits."""
+        """The file descriptors of the device locks, which a trainer inherits."""
         return tuple(ticket.descriptor for ticket in self._tickets if ticket.descriptor is not None)
 
     @property
     def is_at_work(self) -> bool:
-        """Whether the devices are used, or waited for, now."""
+        """Whether this worker is currently using or waiting for the devices."""
         return self._working.locked()
 
     @property
     def is_free(self) -> bool:
-        """Whether nobody else has or wants the devices: this worker may use them for what no one waits for."""
+        """Whether no other worker holds or waits for the devices, so that background work may use them."""
         if self._tickets:
             return not self._are_wanted()
         queues = [device.queue for device in self._devices or ()]
@@ -68,9 +71,9 @@ class Turns:
     async def acquire(
         self, wish: DeviceRequest, on_wait: OnWait, free: Callable[[], Awaitable[None]]
     ) -> AsyncIterator[None]:
-        """The devices for one piece of work, as soon as it is this worker's turn.
+        """Wait for the devices and hold them for one piece of work.
 
-        `free` empties their memory. It is called at the end of the work, or later, as soon as somebody else waits.
+        `free` releases their memory. It is called once another worker is waiting: at the end of the work, or later.
         """
         async with self._working:
             await self._take(wish, on_wait)
@@ -88,11 +91,11 @@ class Turns:
     one = acquire  # the name in release 0.3.0
 
     def read(self) -> list[Reading]:
-        """Who has the devices, for the site's own Prometheus; asked from another thread."""
+        """Return the time-sharing metrics for the site's Prometheus. Called from another thread."""
         return readings_of(self._devices, _name_of(self._config)) if self._devices and self._config else []
 
     def give_back(self) -> None:
-        """Ends the turn, if there is one; the memory is free by now."""
+        """Release the devices, if held. Their memory must already be free."""
         if self.descriptors:
             log.info(f"gives the {self._devices[0].kind if self._devices else 'device'} back")
         for ticket in self._tickets:
@@ -129,7 +132,7 @@ class Turns:
             raise
 
     async def _give_way(self, free: Callable[[], Awaitable[None]]) -> None:
-        """While there is nothing to do."""
+        """While idle, release the devices as soon as another worker waits for them."""
         await asyncio.sleep(JOIN_SECONDS)
         while True:
             await asyncio.sleep(LOOK_SECONDS)
@@ -164,7 +167,7 @@ async def _until_called(device: Device, ticket: Ticket, on_wait: OnWait) -> None
 
 
 def readings_of(devices: Sequence[Device], worker: str) -> list[Reading]:
-    """As it stands; `worker` is the one that tells it, by its state folder."""
+    """Return the current queue metrics. `worker` is the state folder of the reporting worker."""
     now, waiting_seconds = monotonic(), 0.0
     held: dict[tuple[str, ...], float] = {}
     queues: dict[tuple[str, ...], float] = {}
@@ -177,10 +180,14 @@ def readings_of(devices: Sequence[Device], worker: str) -> list[Reading]:
     return [
         Reading(
             "raflora_device_held_seconds",
-            "For how long this federation's worker has had the device.",
+            "Seconds for which this federation's worker has held the device.",
             held,
             ("device", "federation"),
         ),
-        Reading("raflora_device_waiting", "Workers that wait for their turn on the device.", queues, ("device",)),
-        gauge("raflora_worker_waiting_seconds", "Of this worker, for its turn; 0: it does not wait.", waiting_seconds),
+        Reading("raflora_device_waiting", "Number of workers waiting for the device.", queues, ("device",)),
+        gauge(
+            "raflora_worker_waiting_seconds",
+            "Seconds for which this worker has been waiting for a device; 0 if it is not waiting.",
+            waiting_seconds,
+        ),
     ]

@@ -1,1 +1,1 @@
-"""What a site lets happen, what it takes for well-formed, and the list of what left."""
+"""The site's safeguards: policy checks, validation of coordinator messages, and the egress log."""

@@ -1,10 +1,10 @@
-"""The egress report: one line for everything that leaves this site about its model and data, before it leaves.
+"""The egress log: one line for everything about the model or data that leaves this site, written before it is sent.
 
-Listed are every enrolment, every result and every failure that is told. Not listed is what keeps the line open: the
-handshake and the polls (this worker's name, key and software version), and the heartbeats of a task, which hold its
-activity in a word, the step, the number of steps, the training loss of that step and how long it waits for a device.
+The log lists every join, result and reported failure. It omits connection upkeep: handshakes and polls (the worker's
+name, key and software version) and task heartbeats (the activity, the step, the number of steps, that step's training
+loss and the time spent waiting for a device).
 
-Beside it lies the list of what was refused, and from the report itself is counted what has left so far.
+This module also writes the refusal log, and counts from the egress log how many results have been sent.
 """
 
 import json
@@ -20,8 +20,8 @@ from raflora.common.system.failpoints import reach
 
 REPORT = "egress.jsonl"
 REFUSALS = "refusals.jsonl"
-PRIVATE = "trained under differential privacy"  # of an update, whose training stands in the site's ledger
-MASKED = "masked: of use in a sum with others alone"  # of an update
+PRIVATE = "trained under differential privacy"  # marks an update whose training is in the privacy ledger
+MASKED = "masked: of use in a sum with others alone"  # marks an update sent with secure aggregation
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 _PRIVATE_ONES = (PRIVATE, MASKED_PRIVATE)
 _RESULTS = ("update", "evaluation")
@@ -30,27 +30,27 @@ _DAY = timedelta(days=1)
 
 @dataclass(frozen=True)
 class Departure:
-    """What leaves at one time. Only an update holds factors; of everything else the bytes are 0."""
+    """One entry in the egress log. Only updates contain LoRA factors."""
 
-    kind: str  # "join", "update", "evaluation", "gain", "failure"; "masking": what a sum needs beside its update
+    kind: str  # "join", "update", "evaluation", "gain", "failure", or "masking" (other secure aggregation messages)
     round: int = 0
     attempt: int = 0
-    digest: str = ""  # of a join: the base model's
+    digest: str = ""  # for a join, the base model's digest
     size_bytes: int = 0
-    num_tensors: int = 0  # of a join: how many shapes are told
+    num_tensors: int = 0  # for a join, the number of shapes reported
     dtype: str = ""
-    lora_rank: int = 0  # of a join: the largest that is offered
+    lora_rank: int = 0  # for a join, the maximum rank offered
     num_examples: int = 0
     metrics: Mapping[str, float] = field(default_factory=dict)
-    words: str = (
-        ""  # of a failure: the reason and what is told of it; of a join: the device; or PRIVATE, MASKED, MASKED_PRIVATE
-    )
-    training: str = ""  # of a private update: the mark of its entry in the site's privacy ledger
+    # For a failure, the reason and the message sent. For a join, the device. For an update, PRIVATE, MASKED or
+    # MASKED_PRIVATE, if one applies.
+    words: str = ""
+    training: str = ""  # for a DP-SGD update, the digest of its entry in the privacy ledger
 
 
 @dataclass(frozen=True)
 class Refusal:
-    """What this worker was asked for and did not do."""
+    """One entry in the refusal log: a request that this worker rejected."""
 
     reason: str  # "policy_refused", "invalid_request", ...
     words: str
@@ -60,25 +60,25 @@ class Refusal:
 
 @dataclass(frozen=True)
 class SentSoFar:
-    """How many results have left this site."""
+    """The number of results that have left this site."""
 
     updates: int = 0
     evaluations: int = 0
-    last_day: int = 0  # of both, within 24 hours
+    last_day: int = 0  # updates plus evaluations in the last 24 hours
 
 
 def record(state_dir: Path, departure: Departure, *, time: str) -> None:
-    """Appends one line and makes it durable; `time` is the site's own, ISO 8601."""
+    """Durably append one entry to the egress log. `time` is the site's own time in ISO 8601."""
     _append(state_dir / REPORT, {"time": time, **asdict(departure)})
 
 
 def record_refusal(state_dir: Path, refusal: Refusal, *, time: str) -> None:
-    """The same for what was refused. Nothing leaves because of it."""
+    """Durably append one entry to the refusal log. This sends nothing."""
     _append(state_dir / REFUSALS, {"time": time, **asdict(refusal)})
 
 
 def departures_in(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
-    """All lines of the report as they stand there, and how many a crash tore: what those would have said never left."""
+    """Return all entries of the egress log, and the number of lines torn by a crash (their data was never sent)."""
     path = state_dir / REPORT
     entries: list[Mapping[str, Any]] = []
     unreadable = 0
@@ -94,12 +94,12 @@ def departures_in(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
 
 
 def is_private(entry: Mapping[str, Any]) -> bool:
-    """Whether a line is that of an update which was trained under differential privacy, masked or not."""
+    """Return whether an entry is an update trained with differential privacy, with or without secure aggregation."""
     return entry["kind"] == "update" and entry["words"] in _PRIVATE_ONES
 
 
 class EgressCount:
-    """Counts what has left from the report, reading only what was added since the last time."""
+    """An incremental counter of the results in the egress log. Each call reads only the newly added lines."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / REPORT
@@ -108,9 +108,9 @@ class EgressCount:
         self._times: deque[datetime] = deque()
 
     def spent(self, now_seconds: float) -> SentSoFar:
-        """What has left until now, in seconds since the epoch.
+        """Return the counts as of `now_seconds` (seconds since the epoch).
 
-        A line that a crash tore counts as a result of either kind, of today: it may have been one.
+        A line torn by a crash may have been a result, so it counts as both an update and an evaluation sent now.
         """
         now = datetime.fromtimestamp(now_seconds, UTC)
         if self._path.exists():
@@ -136,7 +136,7 @@ class EgressCount:
 
 
 def has_sent_results(state_dir: Path) -> bool:
-    """Whether this site has taken part in a round."""
+    """Return whether this site has taken part in a round."""
     spent = EgressCount(state_dir).spent(0.0)
     return spent.updates + spent.evaluations > 0
 

@@ -1,6 +1,6 @@
-"""What a coordinator can say at all, whatever the site allows: closed forms and named bounds, as pure checks.
+"""Validation of coordinator messages against fixed formats and limits, as pure functions independent of site policy.
 
-Everything that it sends is looked at here before it reaches a file name, the trainer or PEFT.
+Everything that the coordinator sends is validated here before it reaches a file name, the trainer or PEFT.
 """
 
 import math
@@ -16,29 +16,29 @@ from raflora.worker.config import KNOWN_TASKS, LAYER_NAME, LAYER_PATTERN
 from raflora.worker.messages import ModelRequest, Place, Result, Task, TaskKind, Welcome, printable
 from raflora.worker.trainer_protocol import GENERATION, MATCHES, METHODS, EvaluationPlan
 
-MAX_NAME_CHARACTERS = 100  # of a federation
+MAX_NAME_CHARACTERS = 100  # of a federation name
 MAX_LABELS = 32_768  # ImageNet has 21,841
 MAX_LABEL_CHARACTERS = 200
-MAX_LABELS_CHARACTERS = 1 << 20  # of all labels: they must fit into one line to the trainer
+MAX_LABELS_CHARACTERS = 1 << 20  # all labels together; they must fit in one line of the trainer protocol
 MAX_RANK_LEVELS = 64
 MAX_RANK = 4096
 MAX_LAYERS = 1024
 MAX_LAYER_CHARACTERS = 200
-MAX_LAYER_PATTERNS = 64  # each is tried on every layer of the model
+MAX_LAYER_PATTERNS = 64  # each pattern is matched against every layer of the model
 MAX_SCALING = 1e4  # lora_alpha / rank of any published recipe is below 1e3
 MAX_BATCH_SIZE = 1 << 16
 MAX_WARMUP_STEPS = 1_000_000
 MAX_HEARTBEAT_SECONDS = 3600.0
-MAX_NEW_TOKENS = 32_768  # of one generated answer
-MAX_EVALUATED_EXAMPLES = 1 << 32  # as many as one client may have
+MAX_NEW_TOKENS = 32_768  # per generated answer
+MAX_EVALUATED_EXAMPLES = 1 << 32  # the maximum number of examples per client
 _NAME = re.compile(r"[A-Za-z0-9._-]+")
 _LAYER = re.compile(LAYER_NAME)
 _PATTERN = re.compile(LAYER_PATTERN)
-_SHOWN = 80  # characters of what was found, in a message
+_SHOWN = 80  # maximum characters of an invalid value in a message
 
 
 def check_welcome(welcome: Welcome) -> None:
-    """Raises InvalidRequest, or ProtocolTooOld, unless the answer to the handshake can be meant."""
+    """Raise InvalidRequest or ProtocolTooOld unless the handshake response is valid."""
     if not PROTOCOL_OLDEST <= welcome.protocol <= PROTOCOL:
         raise ProtocolTooOld(
             f"handshake: protocol {welcome.protocol}, but this worker speaks {PROTOCOL_OLDEST} to {PROTOCOL}"
@@ -52,26 +52,26 @@ def check_welcome(welcome: Welcome) -> None:
     if welcome.trains_core and welcome.model.global_rank > MAX_RANK:
         raise _invalid("handshake: a core of rank", welcome.model.global_rank, f"up to {MAX_RANK}")
     if len(welcome.rank_levels) > MAX_RANK_LEVELS:
-        raise InvalidRequest(f"handshake: {len(welcome.rank_levels)} rank levels; at most {MAX_RANK_LEVELS} are taken")
+        raise InvalidRequest(f"handshake: {len(welcome.rank_levels)} rank levels; the limit is {MAX_RANK_LEVELS}")
     for level in welcome.rank_levels:
         if not 1 <= level <= MAX_RANK:
             raise _invalid("handshake: rank level", level, f"1 to {MAX_RANK}")
     if not 0 <= welcome.memory_share <= 1:
-        raise _invalid("handshake: memory_share", welcome.memory_share, "above 0 and up to 1, or 0: not told")
+        raise _invalid("handshake: memory_share", welcome.memory_share, "above 0 and up to 1, or 0 for unset")
     _check_model(welcome.model)
 
 
 def check_place(place: Place) -> None:
-    """Raises InvalidRequest unless the answer to a join can be meant."""
+    """Raise InvalidRequest unless the join response is valid."""
     check_digest(place.manifest_digest, "join: manifest")
-    if not 0 < place.heartbeat_seconds <= MAX_HEARTBEAT_SECONDS:  # NaN is not in there either
+    if not 0 < place.heartbeat_seconds <= MAX_HEARTBEAT_SECONDS:  # also rejects NaN
         raise _invalid("join: heartbeat_seconds", place.heartbeat_seconds, f"up to {MAX_HEARTBEAT_SECONDS:g}, above 0")
     if place.wire_dtype not in list(WireDtype):
         raise _invalid("join: wire dtype", place.wire_dtype, ", ".join(WireDtype))
 
 
 def check_task(task: Task) -> None:
-    """Raises InvalidRequest unless the task can be meant; its numbers then survive the way to the trainer."""
+    """Raise InvalidRequest unless the task is valid, which ensures that its values can be passed to the trainer."""
     check_digest(task.adapter.digest, f"round {task.round}: slice")
     if task.remainder is not None:
         check_digest(task.remainder.digest, f"round {task.round}: remainder")
@@ -86,7 +86,7 @@ def check_task(task: Task) -> None:
 
 
 def check_result(result: Result) -> None:
-    """Raises InvalidRequest unless an adapter to keep can be meant."""
+    """Raise InvalidRequest unless the description of the final adapter is valid."""
     check_digest(result.adapter.digest, "result: slice")
     if result.remainder is not None:
         check_digest(result.remainder.digest, "result: remainder")
@@ -132,22 +132,22 @@ def _check_model(model: ModelRequest) -> None:
     if model.global_rank < 1:
         raise InvalidRequest(f"handshake: global rank {model.global_rank}, expected at least 1")
     if len(model.labels) > MAX_LABELS or sum(map(len, model.labels)) > MAX_LABELS_CHARACTERS:
-        raise InvalidRequest(f"handshake: {len(model.labels)} labels; at most {MAX_LABELS} short ones are taken")
+        raise InvalidRequest(f"handshake: {len(model.labels)} labels; the limit is {MAX_LABELS} short labels")
     if len(set(model.labels)) != len(model.labels):
-        raise InvalidRequest("handshake: a label stands twice")
+        raise InvalidRequest("handshake: a label appears twice")
     for label in model.labels:
         if not label.isprintable() or not 0 < len(label) <= MAX_LABEL_CHARACTERS:
             raise _invalid("handshake: label", label, f"1 to {MAX_LABEL_CHARACTERS} printable characters")
     patterns = [name for name in model.target_modules if not _LAYER.fullmatch(name)]
     if len(patterns) > MAX_LAYER_PATTERNS:
-        raise InvalidRequest(f"handshake: {len(patterns)} patterns; at most {MAX_LAYER_PATTERNS} are taken")
-    _check_layers("target_modules", model.target_modules, _PATTERN, "a layer's name or its end; * and ? are allowed")
-    _check_layers("modules_to_save", model.modules_to_save, _LAYER, "a layer's name, or the end of one; no pattern")
+        raise InvalidRequest(f"handshake: {len(patterns)} patterns; the limit is {MAX_LAYER_PATTERNS}")
+    _check_layers("target_modules", model.target_modules, _PATTERN, "a layer name or suffix; * and ? are allowed")
+    _check_layers("modules_to_save", model.modules_to_save, _LAYER, "a layer name or suffix; no pattern")
 
 
 def _check_layers(what: str, names: Sequence[str], form: re.Pattern[str], expected: str) -> None:
     if len(names) > MAX_LAYERS:
-        raise InvalidRequest(f"handshake: {len(names)} {what}; at most {MAX_LAYERS} are taken")
+        raise InvalidRequest(f"handshake: {len(names)} {what}; the limit is {MAX_LAYERS}")
     for name in names:
         if len(name) > MAX_LAYER_CHARACTERS or not form.fullmatch(name):
             raise _invalid(f"handshake: {what}", name, expected)

@@ -1,7 +1,7 @@
-"""The site's last word, as pure checks: what is outside the policy is refused and said so.
+"""Site policy checks, as pure functions that raise PolicyRefused for any request outside the policy.
 
-Nothing here is relaxed by anything that the coordinator sends. Whether what it sends can be meant at all, whatever
-the site allows, is checked in forms.py.
+Nothing that the coordinator sends can relax these checks. validation.py checks that its messages are well-formed,
+independently of the policy.
 """
 
 import math
@@ -18,22 +18,22 @@ from raflora.worker.guard.egress import SentSoFar
 from raflora.worker.messages import Task, TaskKind, Welcome
 from raflora.worker.trainer_protocol import GENERATION
 
-_SHOWN = 8  # entries of a list in a message
+_SHOWN = 8  # maximum number of list entries in a message
 
-_TOO_SHORT = "out of a sum of so short trainings single updates can be read"
+_TOO_SHORT = "with so little training, individual updates can be recovered from the sum"
 Names = tuple[str, ...]
 Number = TypeVar("Number", int, float)
 
 
 class PolicyRefused(RafloraError):
-    """The coordinator asked for something that this site does not allow."""
+    """The coordinator requested something that the site policy does not allow."""
 
     code = "FAILED_PRECONDITION"
     reason = "policy_refused"
 
 
 def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
-    """What both policies allow; the order does not matter."""
+    """Return the policy that allows only what both policies allow. The argument order does not matter."""
     return SitePolicy(
         allowed_federations=_in_both(one.allowed_federations, other.allowed_federations),
         allowed_manifests=_in_both(one.allowed_manifests, other.allowed_manifests),
@@ -63,7 +63,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
 
 
 def check_welcome(policy: SitePolicy, welcome: Welcome) -> None:
-    """Raises PolicyRefused unless the federation may be joined and its model trained; before anything is loaded."""
+    """Raise PolicyRefused unless the federation and its model are allowed. Runs before anything is loaded."""
     model = welcome.model
     _check_listed("federation", welcome.federation, policy.allowed_federations, "allowed_federations")
     if model.base_model_digest:
@@ -76,28 +76,28 @@ def check_welcome(policy: SitePolicy, welcome: Welcome) -> None:
 
 
 def check_sums(policy: SitePolicy, welcome: Welcome) -> None:
-    """Raises PolicyRefused unless updates are hidden in sums as large as this site asks for."""
+    """Raise PolicyRefused unless the federation's secure aggregation meets this site's requirements."""
     if policy.demands_masks and not welcome.min_organisations:
         raise PolicyRefused(
-            "site policy: updates leave in masked sums alone, but the coordinator of this federation sees every "
-            "site's; its operator can set aggregation.masked when a federation is founded"
+            "site policy: secure aggregation is required, but this federation's coordinator sees every site's "
+            "update; the operator can set aggregation.masked when initializing a federation"
         )
     if 0 < welcome.min_organisations < policy.min_organisations:
         raise PolicyRefused(
-            f"site policy: sums of {welcome.min_organisations} organisations are opened here, and this site's "
-            f"min_organisations is {policy.min_organisations}; the operator can found a federation with "
+            f"site policy: this federation reveals sums of {welcome.min_organisations} organizations, but this site's "
+            f"min_organisations is {policy.min_organisations}; the operator can initialize a federation with "
             f"aggregation.min_organisations = {policy.min_organisations}"
         )
 
 
 def check_partner(policy: SitePolicy, organisation: str, key_digest: str) -> None:
-    """Raises PolicyRefused unless this site sums its updates with that member's."""
-    _check_listed("a sum with organisation", organisation, policy.allowed_organisations, "allowed_organisations")
+    """Raise PolicyRefused unless this member is an allowed secure aggregation partner."""
+    _check_listed("a sum with organization", organisation, policy.allowed_organisations, "allowed_organisations")
     _check_listed(f"a sum with {organisation}, whose key is", key_digest, policy.allowed_keys, "allowed_keys")
 
 
 def check_base_model(policy: SitePolicy, digest: str, whose: str) -> None:
-    """Raises PolicyRefused unless the base model is allowed; `whose` says who named it."""
+    """Raise PolicyRefused unless the base model is allowed. `whose` names the digest's source in the message."""
     allowed = policy.allowed_base_models
     if allowed is not None and digest not in allowed:
         raise PolicyRefused(
@@ -107,7 +107,7 @@ def check_base_model(policy: SitePolicy, digest: str, whose: str) -> None:
 
 
 def check_examples(policy: SitePolicy, num_examples: int, what: str = "training") -> None:
-    """Raises PolicyRefused if this site has too few examples to hide one of them among; an evaluator's are `test`."""
+    """Raise PolicyRefused if the site has too few examples to hide an individual one. `what` names the split."""
     if num_examples < policy.min_examples:
         raise PolicyRefused(
             f"site policy: {num_examples} {what} examples, but min_examples is {policy.min_examples}; not joined"
@@ -115,15 +115,15 @@ def check_examples(policy: SitePolicy, num_examples: int, what: str = "training"
 
 
 def check_manifest(policy: SitePolicy, digest: str) -> None:
-    """Raises PolicyRefused unless this very manifest is allowed."""
+    """Raise PolicyRefused unless this manifest is allowed."""
     _check_listed("manifest", digest, policy.allowed_manifests, "allowed_manifests")
 
 
 def check_core(policy: SitePolicy, spec: AdapterSpec, rank: int) -> None:
-    """Raises PolicyRefused if cores of this rank hold more numbers than LoRA factors of the largest rank allowed."""
+    """Raise PolicyRefused if core matrices of this rank have more parameters than LoRA factors of `max_rank`."""
     if (alike := lora_rank_like(spec, rank)) > policy.max_rank:
         raise PolicyRefused(
-            f"site policy: all sites of this federation train cores of rank {rank}, which hold as many numbers as LoRA "
+            f"site policy: this federation trains core matrices of rank {rank}, which have as many parameters as LoRA "
             f"factors of rank {alike}; max_rank is {policy.max_rank}"
         )
 
@@ -138,12 +138,11 @@ def check_task(
     evaluates_only: bool = False,
     core_rank: int = 0,
 ) -> None:
-    """Raises PolicyRefused unless the task is within the site's bounds; `max_rank` is what this worker offered.
+    """Raise PolicyRefused unless the task is within the site's limits.
 
-    `core_rank` is that of the cores on which it has joined; 0: LoRA factors are trained.
-
-    `num_examples` are there to train on, `num_test_examples` to evaluate on. A worker that `evaluates_only` trains
-    nothing, whatever is asked.
+    `max_rank` is the rank that this worker offered. `core_rank` is the rank of the core matrices fixed at join time, or
+    0 if LoRA factors are trained. `num_examples` and `num_test_examples` are the sizes of the training and test splits.
+    With `evaluates_only`, every training task is refused.
     """
     fewest, most = (core_rank, core_rank) if core_rank else (1, min(policy.max_rank, max_rank))
     if not fewest <= task.lora_rank <= most:
@@ -157,8 +156,8 @@ def check_task(
         raise _refusal(task, "learning rate", task.plan.learning_rate, f"at most {policy.max_learning_rate}")
     steps = steps_of(task.plan, num_examples)
     if not 0 < steps <= policy.max_local_steps:
-        if policy.hides_num_examples and not task.plan.local_steps:  # the coordinator reads this, and knows the rest
-            allowed = f"what takes 1 to {policy.max_local_steps} optimizer steps"
+        if policy.hides_num_examples and not task.plan.local_steps:  # the step count would reveal the record count
+            allowed = f"the equivalent of 1 to {policy.max_local_steps} optimizer steps"
             raise _refusal(task, "local epochs", task.plan.local_epochs, allowed)
         raise _refusal(task, "optimizer steps", steps, f"1 to {policy.max_local_steps}")
 
@@ -169,71 +168,71 @@ def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) ->
     asked, allowed = task.evaluation.max_new_tokens, policy.max_new_tokens
     if task.evaluation.method == GENERATION and asked > allowed:
         raise _refusal(task, "new tokens", asked, f"at most {allowed}")
-    # The metrics of a few records are those records'.
+    # Metrics over only a few records reveal those records.
     most, fewest = task.evaluation.max_examples, policy.min_examples
     if 0 < most < fewest:
-        raise _refusal(task, "an evaluation on at most so many examples:", most, f"at least {fewest} (min_examples)")
+        raise _refusal(task, "an evaluation with max_examples", most, f"at least {fewest} (min_examples)")
     if num_test_examples < fewest:
         found = "too few" if policy.hides_num_examples else num_test_examples
         raise PolicyRefused(
             f"site policy: round {task.round} asks for an evaluation, but there are {found} test examples "
-            f"here and min_examples is {fewest}; no metrics of fewer leave this site"
+            f"here and min_examples is {fewest}; metrics over fewer examples do not leave this site"
         )
 
 
 def check_masks(task: Task, min_organisations: int, num_examples: int) -> None:
-    """Raises PolicyRefused for a task that would show more of this site than a sum of so many organisations."""
+    """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations."""
     found = 0 if task.masked is None else task.masked.min_organisations
     if task.kind is TaskKind.TRAIN and found < min_organisations:
-        asked = f"a sum of {found} organisations" if found else "an update that is not masked"
+        asked = f"a sum of {found} organizations" if found else "an update that is not masked"
         raise PolicyRefused(
-            f"site policy: round {task.round} asks for {asked}; this federation was joined for sums of "
+            f"site policy: round {task.round} asks for {asked}; this worker joined for secure aggregation with sums of "
             f"{min_organisations} or more"
         )
     if task.kind is TaskKind.TRAIN and task.masked is not None:
         check_batches(num_examples, task.plan.batch_size)
         if (steps := steps_of(task.plan, num_examples)) < MIN_BATCHES:
             raise PolicyRefused(
-                f"masked sums: round {task.round} trains for {steps:g} of the {MIN_BATCHES} steps that are needed; "
-                f"{_TOO_SHORT}"
+                f"secure aggregation: round {task.round} trains for {steps:g} of the {MIN_BATCHES} steps that are "
+                f"needed; {_TOO_SHORT}"
             )
 
 
 def check_batches(num_examples: int, batch_size: int) -> None:
-    """Raises PolicyRefused if a masked sum would not hide what this site trains."""
+    """Raise PolicyRefused if the site has too few batches for secure aggregation to hide its update."""
     if (batches := math.ceil(num_examples / max(1, batch_size))) < MIN_BATCHES:
         raise PolicyRefused(
-            f"masked sums: this site's records fill {batches} of the {MIN_BATCHES} batches of {batch_size} that are "
-            f"needed; {_TOO_SHORT}. More records help, or a federation founded with a smaller training.batch_size"
+            f"secure aggregation: this site's records fill {batches} of the {MIN_BATCHES} batches of {batch_size} that "
+            f"are needed; {_TOO_SHORT}. Add records, or initialize a federation with a smaller training.batch_size"
         )
 
 
 def check_size(policy: SitePolicy, task: Task, size_bytes: int) -> None:
-    """Raises PolicyRefused if a slice or update of the task's rank is larger than the site lets through."""
+    """Raise PolicyRefused if the task's download or update exceeds `max_update_bytes`."""
     if size_bytes > policy.max_update_bytes:
         raise _refusal(task, "bytes", size_bytes, f"at most {policy.max_update_bytes}")
 
 
 def check_budget(policy: SitePolicy, task: Task, spent: SentSoFar) -> None:
-    """Raises PolicyRefused if as much has left as the site lets leave."""
+    """Raise PolicyRefused if the site has reached its limit on the number of results sent."""
     is_evaluation = task.kind is TaskKind.EVALUATE
     in_all = spent.evaluations if is_evaluation else spent.updates
     limit = policy.max_evaluations if is_evaluation else policy.max_updates
     if limit is not None and in_all >= limit:
-        raise PolicyRefused(f"site policy: {in_all} {task.kind.value} results have left; {limit} are allowed in all")
+        raise PolicyRefused(f"site policy: {in_all} {task.kind.value} results were sent; {limit} are allowed in total")
     if policy.max_tasks_per_day is not None and spent.last_day >= policy.max_tasks_per_day:
         raise PolicyRefused(
-            f"site policy: {spent.last_day} results have left within a day; {policy.max_tasks_per_day} are allowed"
+            f"site policy: {spent.last_day} results were sent within a day; {policy.max_tasks_per_day} are allowed"
         )
 
 
 def has_budget(policy: SitePolicy) -> bool:
-    """Whether anything needs counting."""
+    """Return whether the policy limits the number of results sent."""
     return any(limit is not None for limit in (policy.max_tasks_per_day, policy.max_updates, policy.max_evaluations))
 
 
 def steps_of(plan: TrainingPlan, num_examples: int) -> float:
-    """The optimizer steps that a plan asks of so many examples; infinite if it cannot be told."""
+    """Return the number of optimizer steps that a plan takes on `num_examples`, or infinity if it is undefined."""
     if plan.local_steps:
         return plan.local_steps
     if plan.batch_size < 1 or not math.isfinite(plan.local_epochs):
@@ -262,9 +261,9 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def _is_within(name: str, allowed: str) -> bool:
-    """Whether every layer that `name` stands for is one that `allowed` stands for: names match by their ends.
+    """Return whether every layer matched by `name` is also matched by `allowed`. Names match by suffix.
 
-    Of a pattern too, whatever it begins with: what it stands for ends as it ends, and `allowed` holds no * and no ?.
+    This also holds if `name` is a pattern: `allowed` has no wildcards, so every match of the pattern shares the suffix.
     """
     return name == allowed or name.endswith(f".{allowed}")
 
@@ -296,7 +295,7 @@ def _layers_in_both(one: Names | None, other: Names | None) -> Names | None:
 
 
 def _if_both(one: bool | None, other: bool | None) -> bool | None:
-    """Unset leaves it to the other."""
+    """Combine two optional permissions with AND. An unset value defers to the other."""
     return other if one is None else one and other is not False
 
 

@@ -1,6 +1,6 @@
-"""The policy that holds for a worker: what its settings say and what the site's own policy file says, the stricter.
+"""The effective site policy: the stricter of `[policy]` in the worker's settings and the site's policy file.
 
-The file is read once, at start; nothing overrides it, neither the environment nor the command line.
+The file is read once, at startup. Neither environment variables nor the command line can override it.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ log = structlog.get_logger()
 
 
 def with_policy_file(config: WorkerConfig) -> WorkerConfig:
-    """The settings with the policy that holds. Raises ConfigError if the file or these settings cannot be used."""
+    """Return the settings with the effective policy. Raises ConfigError if the file or the settings are unusable."""
     policy = config.policy if config.policy_file is None else stricter(config.policy, _read(config.policy_file))
     _check_settings(config, policy)
     if policy.privacy is not None and policy.privacy.metrics == "withheld":
@@ -28,7 +28,7 @@ def with_policy_file(config: WorkerConfig) -> WorkerConfig:
 
 def _read(path: Path) -> SitePolicy:
     policy = load_settings(SitePolicy, path, environ={})
-    if path.stat().st_size == 0:  # what a copy onto a full disk leaves; comments alone are somebody's decision
+    if path.stat().st_size == 0:  # typical of a copy to a full disk; a file with only comments is deliberate
         raise ConfigError(f"{path}: is empty, so it would forbid nothing; write it again or unset policy_file")
     log.info(
         "policy file",
@@ -43,14 +43,14 @@ def _check_settings(config: WorkerConfig, policy: SitePolicy) -> None:
     if config.rank > policy.max_rank:
         raise ConfigError(f"site policy: rank = {config.rank}, but max_rank is {policy.max_rank}; lower rank")
     if policy.require_offline and not config.model.offline:
-        raise ConfigError("site policy: require_offline is set; set model.offline = true and name local folders")
+        raise ConfigError("site policy: require_offline is set; set model.offline = true and use local folders")
     if policy.privacy is not None and config.data.packing:
         raise ConfigError(
-            "site policy: privacy is set, and data.packing puts several records into one example, which no noise can "
-            "cover; set data.packing = false"
+            "site policy: privacy is set, but data.packing puts several records into one example, which DP-SGD cannot "
+            "protect; set data.packing = false"
         )
     if policy.privacy is not None and config.launch.is_group:
         raise ConfigError(
-            "site policy: privacy is set, and [launch] trains with several processes, each of which would draw its own "
-            "noise; private training takes one GPU: leave [launch] out"
+            "site policy: privacy is set, but [launch] trains with several processes, each of which would draw its own "
+            "noise; DP-SGD runs on one GPU: remove [launch]"
         )

@@ -1,1 +1,1 @@
-"""Differential privacy for this site's records: what a round costs, how much noise it needs, what is spent already."""
+"""Differential privacy for this site's records: privacy accounting, noise calibration and the privacy ledger."""

@@ -1,10 +1,11 @@
-"""What private training costs: the epsilon of steps with noise on sampled batches, and the noise that a budget needs.
+"""Privacy accounting for DP-SGD with privacy loss distributions (PLD): epsilon from noise, and noise from epsilon.
 
-Pure numbers, no torch. Two data sets are neighbours if one has a record that the other has not. Each step of DP-SGD is
-then a Gaussian on a Poisson sample, whose privacy loss is a known distribution. Losses of many steps add up, so their
-distributions are convolved (Koskela et al., "Computing tight differential privacy guarantees using FFT"). Every loss is
-moved onto a grid without ever making the sum look smaller ("connect the dots", Doroshenko et al. 2022): what is told
-is never below the truth. The library dp-accounting would bring scipy, dm-tree and an attrs below 24 to every site.
+Two datasets are neighbors if one has a record that the other lacks. Each DP-SGD step is then a Poisson-subsampled
+Gaussian mechanism, whose privacy loss has a known distribution. Losses add up over steps, so their distributions are
+convolved (Koskela et al., "Computing tight differential privacy guarantees using FFT"). Each distribution is
+discretized pessimistically ("connect the dots", Doroshenko et al. 2022), so the reported epsilon is an upper bound.
+
+The module needs only NumPy. The dp-accounting library would add scipy, dm-tree and attrs<24 to every site.
 """
 
 import math
@@ -17,47 +18,47 @@ import numpy as np
 
 from raflora.common.errors import InvalidRequest
 
-LEAST_NOISE = 0.3  # below, a single step of a whole batch costs an epsilon of more than ten
-MOST_NOISE = 1000.0  # above, nothing is learnt
-LEAST_DELTA = 1e-10  # what floating-point convolutions can tell from zero
-_RUNGS = 2048  # from the least noise to the most; a chosen one is at most 1.004 times the smallest that would do
-_TAIL = 9.5  # standard deviations beyond which a Gaussian has less than 1e-20
-_FINENESS = 0.05  # of the grid, in standard deviations of a step's loss, on the average
-_MOST_POINTS = 1 << 19  # of the grid; a coarser one tells more than the truth, never less
-_NEGLIGIBLE = 1e-4  # of delta, for what lies outside the grid; it is counted as lost
-_LARGEST_EXPONENT = 300.0  # far from what a float cannot hold
-_NEAR = 100  # points of the grid on either side of 0 that are all taken; beyond, each is so much of its loss further
+LEAST_NOISE = 0.3  # below this noise multiplier, a single full-batch step costs an epsilon above 10
+MOST_NOISE = 1000.0  # above this noise multiplier, the model learns nothing
+LEAST_DELTA = 1e-10  # the smallest delta that floating-point convolutions can distinguish from zero
+_RUNGS = 2048  # geometric steps between the two noise limits; the result is at most 1.004 times the optimum
+_TAIL = 9.5  # standard deviations beyond which a Gaussian has less than 1e-20 of its mass
+_FINENESS = 0.05  # grid spacing, in standard deviations of an average step's loss
+_MOST_POINTS = 1 << 19  # maximum grid size; a coarser grid overestimates epsilon and never underestimates it
+_NEGLIGIBLE = 1e-4  # fraction of delta reserved for mass outside the grid, which counts as infinite loss
+_LARGEST_EXPONENT = 300.0  # well below floating-point overflow
+_NEAR = 100  # the grid is dense for this many points on each side of 0; beyond, the spacing is loss / _NEAR
 
 Array: TypeAlias = np.ndarray[Any, np.dtype[np.float64]]
 Places: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
 Spectrum: TypeAlias = np.ndarray[Any, np.dtype[np.complex128]]
-_POWERS: Array = np.geomspace(1e-2, 1e3, 21)  # of the losses, whose means bound how large a sum is
+_POWERS: Array = np.geomspace(1e-2, 1e3, 21)  # orders of the exponential moments used in the Chernoff bound
 
 
 @dataclass(frozen=True)
 class Steps:
-    """Optimizer steps under the same noise."""
+    """A number of DP-SGD steps with the same noise multiplier and sampling rate."""
 
-    noise: float  # standard deviation, in units of the norm that a record's gradient is clipped to
-    sampling_rate: float  # with which each record is in a batch, by itself
+    noise: float  # noise multiplier: the standard deviation in units of the clipping norm
+    sampling_rate: float  # independent probability that a record is in a batch (Poisson sampling)
     count: int
 
     def __post_init__(self) -> None:
         if not (self.noise > 0 and 0 < self.sampling_rate <= 1 and self.count >= 1):
-            raise InvalidRequest(f"privacy: {self}; noise above 0, a rate above 0 and up to 1, and a step are expected")
+            raise InvalidRequest(f"privacy: {self}; expected noise > 0, 0 < sampling_rate <= 1 and count >= 1")
 
 
 def compute_epsilon(steps: Sequence[Steps], delta: float) -> float:
-    """The epsilon of all these steps together, at this delta; 0 for none."""
+    """Return the epsilon of the composition of these steps at `delta`; 0 if there are no steps."""
     if not LEAST_DELTA <= delta < 1:
         raise InvalidRequest(f"privacy: delta {delta:g}; {LEAST_DELTA:g} up to 1 is expected")
     return _cost_of((), _merged(steps), delta)
 
 
 def noise_for(epsilon: float, delta: float, *, spent: Sequence[Steps], planned: Sequence[tuple[float, int]]) -> float:
-    """The least noise under which the planned steps (sampling rate, count) fit into what is left of epsilon.
+    """Return the smallest noise multiplier with which the planned steps fit in the remaining privacy budget.
 
-    Infinite if none up to MOST_NOISE does.
+    `planned` holds (sampling rate, count) pairs. Returns infinity if no value up to MAX_NOISE is enough.
     """
     before = _merged(spent)
 
@@ -78,7 +79,7 @@ def _noise_at(rung: int) -> float:
 
 
 def _cost_of(before: tuple[Steps, ...], steps: tuple[Steps, ...], delta: float) -> float:
-    """Epsilon of both together; what is reckoned of the former is kept for the next call."""
+    """Return the epsilon of `before` and `steps` together. The work for `before` is cached across calls."""
     if not (before or steps):
         return 0.0
     return max(_epsilon(before, steps, delta, has_more=has_more) for has_more in (True, False))
@@ -94,11 +95,11 @@ def _merged(steps: Sequence[Steps]) -> tuple[Steps, ...]:
 
 @dataclass(frozen=True)
 class _Losses:
-    """The privacy loss of one step, on points of the grid."""
+    """The privacy loss distribution of one step, discretized on the grid."""
 
-    places: Places  # the points' numbers
+    places: Places  # grid indices
     probabilities: Array
-    infinite: float  # probability of a loss without bound
+    infinite: float  # probability of an infinite loss
     moments: Array  # [2, powers]; logarithms of the means of exp(-power * loss) and exp(power * loss)
 
 
@@ -106,7 +107,7 @@ def _epsilon(before: tuple[Steps, ...], new: tuple[Steps, ...], delta: float, *,
     steps = (*before, *new)
     squares = sum(each.count * (each.sampling_rate / each.noise) ** 2 for each in steps)
     width = _FINENESS * math.sqrt(squares / sum(each.count for each in steps))
-    width = 2 ** (math.floor(2 * math.log2(width)) / 2)  # of few, so that what is known of a step serves again
+    width = 2 ** (math.floor(2 * math.log2(width)) / 2)  # round to a few values, so that cached results are reused
     while True:
         if max(np.ptp(_bounds(each, has_more=has_more)) for each in steps) / width <= _MOST_POINTS:
             losses = [_losses(each.noise, each.sampling_rate, width, has_more=has_more) for each in steps]
@@ -124,9 +125,9 @@ def _epsilon(before: tuple[Steps, ...], new: tuple[Steps, ...], delta: float, *,
     return _epsilon_at(delta - infinite, np.arange(first, first + size, dtype=np.float64) * width, sums)
 
 
-@lru_cache(maxsize=4)  # in either direction of what is spent, and of what is tried beside it
+@lru_cache(maxsize=4)  # the spent steps and the candidate steps, each in both directions
 def _spectrum(steps: tuple[Steps, ...], width: float, size: int, *, has_more: bool) -> Spectrum:
-    """Fourier's transform of the distribution of the steps' losses together."""
+    """Return the Fourier transform of the distribution of the steps' total loss."""
     found = np.ones(size // 2 + 1, dtype=np.complex128)
     for each in steps:
         loss = _losses(each.noise, each.sampling_rate, width, has_more=has_more)
@@ -135,7 +136,7 @@ def _spectrum(steps: tuple[Steps, ...], width: float, size: int, *, has_more: bo
 
 
 def _power(base: Spectrum, count: int) -> Spectrum:
-    """By squaring; numpy's own takes fifty times as long for more than a hundred."""
+    """Exponentiate by squaring. NumPy's power is fifty times slower for exponents above 100."""
     if count == 1:
         return base
     half = _power(base, count // 2)
@@ -143,13 +144,13 @@ def _power(base: Spectrum, count: int) -> Spectrum:
 
 
 def _epsilon_at(delta: float, losses: Array, probabilities: Array) -> float:
-    """Where the mean of (1 - exp(epsilon - loss)), as far as it is positive, falls to delta."""
+    """Return the epsilon at which the mean of max(0, 1 - exp(epsilon - loss)) falls to delta."""
     positive = losses > 0
     losses, probabilities = losses[positive], probabilities[positive]
     above = np.cumsum(probabilities[::-1])[::-1]
     if not len(above) or above[0] <= delta:
         return 0.0
-    # For an epsilon between two losses the mean is above - exp(epsilon - most) * scaled, each from the next loss on.
+    # For epsilon between two losses, the mean is above - exp(epsilon - most) * scaled, both taken at the larger loss.
     most = losses[np.flatnonzero(above > delta)[-1]]
     scaled = np.cumsum((probabilities * np.exp(np.minimum(most - losses, _LARGEST_EXPONENT)))[::-1])[::-1]
     before = np.concatenate([[0.0], losses[:-1]])
@@ -161,20 +162,20 @@ def _epsilon_at(delta: float, losses: Array, probabilities: Array) -> float:
 
 
 def _bounds(steps: Steps, *, has_more: bool) -> tuple[float, float]:
-    """Of the loss, as far as it is probable at all."""
+    """Return the range of one step's loss, ignoring the negligible tails."""
     ends = _loss(steps, -_TAIL * steps.noise), _loss(steps, 1 + _TAIL * steps.noise)
     return ends if has_more else (-ends[1], -ends[0])
 
 
 def _loss(steps: Steps, seen: float) -> float:
-    """Of the data set that has the record against the one that has not, where `seen` was the step's result."""
+    """Return the privacy loss at output `seen`, for the dataset with the record against the one without it."""
     rate, exponent = steps.sampling_rate, (2 * seen - 1) / (2 * steps.noise**2)
     return exponent if rate == 1 else float(np.logaddexp(math.log1p(-rate), math.log(rate) + exponent))
 
 
 @lru_cache(maxsize=1024)
 def _losses(noise: float, sampling_rate: float, width: float, *, has_more: bool) -> _Losses:
-    """Between two points of the grid the probabilities under both data sets are kept, by what each point gets."""
+    """Discretize one step's loss. Each interval's mass is split between its ends, preserving it for both datasets."""
     steps = Steps(noise, sampling_rate, 1)
     low, high = _bounds(steps, has_more=has_more)
     places = _places(math.floor(low / width), math.ceil(high / width))
@@ -187,13 +188,13 @@ def _losses(noise: float, sampling_rate: float, width: float, *, has_more: bool)
     probabilities = np.zeros(len(grid))
     probabilities[:-1] += mine - upper
     probabilities[1:] += upper
-    # What is missing lies in the tails; as a loss without bound it is never told too small.
+    # The missing mass is in the tails. Counting it as infinite loss never underestimates epsilon.
     infinite = max(0.0, 1 - math.fsum(probabilities.tolist()))
     return _Losses(places, probabilities, infinite, _moments(grid, probabilities))
 
 
 def _places(first: int, last: int) -> Places:
-    """Numbers of points from the first to the last: dense near 0, where nearly all probability is."""
+    """Return grid indices from `first` to `last`, dense near 0, where almost all of the probability mass is."""
     furthest = max(abs(first), abs(last), _NEAR)
     growing = _NEAR * (1 + 1 / _NEAR) ** np.arange(math.log(furthest / _NEAR) * (_NEAR + 1) + 1)
     side = np.concatenate([np.arange(_NEAR), np.unique(growing.astype(np.int64))])
@@ -209,7 +210,7 @@ def _moments(losses: Array, probabilities: Array) -> Array:
 
 
 def _seen(steps: Steps, losses: Array) -> Array:
-    """The inverse of `_loss`; minus infinity where no result has so small a loss."""
+    """Invert `_loss`. The result is minus infinity where no output has so small a loss."""
     rate, noise = steps.sampling_rate, steps.noise
     if rate == 1:
         return noise**2 * losses + 0.5
@@ -218,14 +219,14 @@ def _seen(steps: Steps, losses: Array) -> Array:
 
 
 def _between(edges: Array) -> Array:
-    """The standard normal's probability between each two neighbours, exact to many digits in both tails."""
+    """Return the standard normal probability between adjacent edges, with high precision in both tails."""
     tails = np.array([math.erfc(edge) / 2 for edge in (np.abs(edges) / math.sqrt(2)).tolist()])
     below, above = np.where(edges <= 0, tails, 1 - tails), np.where(edges <= 0, 1 - tails, tails)
     return np.where(edges[1:] <= 0, np.diff(below), -np.diff(above))
 
 
 def _range(steps: Sequence[Steps], losses: Sequence[_Losses], *, log_outside: float) -> tuple[float, float]:
-    """Where the losses' sum lies but for a probability of exp(log_outside) on either side (Chernoff's bound)."""
+    """Return a Chernoff interval for the total loss, with at most exp(log_outside) of the mass beyond each end."""
     moments = sum(each.count * loss.moments for each, loss in zip(steps, losses, strict=True))
     low, high = ((moments - log_outside) / _POWERS).min(axis=1).tolist()
     return -low, high

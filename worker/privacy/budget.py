@@ -1,4 +1,4 @@
-"""What the site's privacy budget lets the next round be: its noise, or the refusal. Pure functions."""
+"""Privacy budgeting as pure functions: choose the next round's noise multiplier, or refuse the round."""
 
 import math
 from collections.abc import Sequence
@@ -10,47 +10,47 @@ from raflora.worker.messages import Task
 from raflora.worker.privacy.accounting import Steps, compute_epsilon, noise_for
 from raflora.worker.trainer_protocol import Privacy
 
-MOST_ROUNDS = 100_000  # that are planned for, whatever is announced
-_WORTHLESS = 4.0  # times the noise that a fresh budget would need: such a round says nothing, and spends the rest
-_WELL_USED = 0.97  # of the budget: then the noise stays what it was
+MOST_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coordinator announces
+_WORTHLESS = 4.0  # a round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest
+_WELL_USED = 0.97  # the previous noise multiplier is kept if it would use at least this fraction of the budget
 
 
 @dataclass(frozen=True)
 class Spent:
-    """Where the site stands."""
+    """The privacy budget spent so far."""
 
     epsilon: float
     delta: float
 
 
 def delta_of(policy: PrivacyPolicy, num_examples: int) -> float:
-    """The site's, or what is usual for so many records."""
+    """Return the configured delta, or the conventional default for this number of records."""
     return policy.delta if policy.delta is not None else 1 / (10 * max(1, num_examples))
 
 
 def spent_by(costs: Sequence[Steps], delta: float) -> Spent:
-    """What these trainings have cost together."""
+    """Return the total privacy cost of these trainings."""
     return Spent(compute_epsilon(costs, delta), delta)
 
 
 def privacy_for(policy: PrivacyPolicy, task: Task, num_examples: int, costs: Sequence[Steps]) -> Privacy:
-    """How to train this round, so that all rounds to come fit into what is left. Raises PolicyRefused."""
+    """Return DP-SGD parameters with which all remaining rounds fit in the privacy budget. Raises PolicyRefused."""
     steps = steps_of(task.plan, num_examples)
     rate = min(1.0, task.plan.batch_size / num_examples)
     left = _rounds_left(policy, task, len(costs))
     delta = delta_of(policy, num_examples)
     noise = _noise(policy.epsilon, delta, costs, Steps(1.0, rate, int(steps) * left))
     if math.isinf(noise):
-        # The coordinator reads this; from what exactly is spent it could tell the number of records.
+        # The coordinator sees this message. The exact epsilon spent would reveal the number of records.
         raise PolicyRefused(
             f"site policy: round {task.round} is not trained: the privacy budget is used up (epsilon "
-            f"{policy.epsilon:g} in {len(costs)} rounds), and what is left would be noise alone"
+            f"{policy.epsilon:g} in {len(costs)} rounds), and another update would be only noise"
         )
     return Privacy(noise=noise, clip=policy.clip, sampling_rate=rate, steps=int(steps))
 
 
 def _rounds_left(policy: PrivacyPolicy, task: Task, num_trained: int) -> int:
-    """This one included."""
+    """Return the number of remaining rounds, including this one."""
     if policy.rounds is None and not task.num_rounds:
         raise PolicyRefused(
             "site policy: this coordinator does not say how many rounds there will be, so the privacy budget cannot be "
@@ -61,7 +61,7 @@ def _rounds_left(policy: PrivacyPolicy, task: Task, num_trained: int) -> int:
 
 
 def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps) -> float:
-    """The same as last time if that fits still: equal rounds are cheaper to add up, and easier to read."""
+    """Return the noise multiplier, reusing the last one if it fits: equal rounds are faster to compose and to read."""
     rate, count = planned.sampling_rate, planned.count
     if costs and costs[-1].sampling_rate == rate:
         last = costs[-1].noise

@@ -1,6 +1,6 @@
-"""What the privacy budget does not cover and leaves all the same: numbers, as the site's policy lets them be told.
+"""Rounding and withholding of reported values that the privacy budget does not cover, according to the site policy.
 
-All that leaves and follows from the number of records goes through here.
+Every outgoing value that depends on the number of records passes through this module.
 """
 
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ _DIGITS = 2
 
 
 def told_examples(policy: SitePolicy, num_examples: int) -> int:
-    """The number of records; if it is rounded, downwards."""
+    """Return the number of records to report, rounded down if the policy hides the exact count."""
     if not policy.hides_num_examples:
         return num_examples
     unit: int = 10 ** max(0, len(str(num_examples)) - _DIGITS)
@@ -22,19 +22,19 @@ def told_examples(policy: SitePolicy, num_examples: int) -> int:
 
 
 def told_speed(policy: SitePolicy, measured: float) -> float:
-    """Seconds of a training, or examples a second: both together would tell the number of records."""
+    """Return a training time or throughput to report. Exact values of both would reveal the number of records."""
     return _rounded(measured) if policy.hides_num_examples else measured
 
 
 def told_progress(policy: SitePolicy, task: Task, progress: Progress) -> Progress:
-    """Without the steps, where their number follows from that of the records."""
+    """Return the progress to report, without step counts if they would reveal the number of records."""
     if not policy.hides_num_examples or (task.kind is TaskKind.TRAIN and task.plan.local_steps):
         return progress
     return replace(progress, step=0, total_steps=0)
 
 
 def claim_of(policy: SitePolicy, num_examples: int) -> PrivacyClaim | None:
-    """What the coordinator is told of the site's budget; delta to one digit, and by the number of records as told."""
+    """Return the privacy budget to report. Delta has one significant digit and uses the reported record count."""
     if policy.privacy is None:
         return None
     delta = delta_of(policy.privacy, told_examples(policy, num_examples))
@@ -42,7 +42,7 @@ def claim_of(policy: SitePolicy, num_examples: int) -> PrivacyClaim | None:
 
 
 def told_metrics(policy: SitePolicy, metrics: Mapping[str, float]) -> Mapping[str, float]:
-    """Losses and accuracies: none, rounded to two digits, or as they are."""
+    """Return the losses and accuracies to report: none, rounded to two significant digits, or exact."""
     if not policy.may_send_metrics or (policy.privacy is not None and policy.privacy.metrics == "withheld"):
         return {}
     if policy.privacy is None or policy.privacy.metrics == "exact":

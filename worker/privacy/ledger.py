@@ -1,7 +1,7 @@
-"""The site's own book of private trainings: each is on the disk before it begins, and none is ever taken out.
+"""The privacy ledger: an append-only record of DP-SGD trainings, each written to disk before it starts.
 
-One file in the state folder, whole at any time. What cannot be read is an error and never an empty book; nor is a file
-that does not know of an update which has left by the egress report.
+The ledger is one atomically replaced file in the state folder. An unreadable file is an error and never counts as an
+empty ledger. The same applies to a file that lacks an update listed in the egress log.
 """
 
 import json
@@ -24,14 +24,14 @@ FILE = "privacy.json"
 _FORMAT = 1
 _FOR_THE_OWNER = 0o600
 _WHAT_TO_DO = (
-    f"Nothing more is trained under policy.privacy until the {FILE} that was written last is back. If it is lost, "
-    f"count the whole epsilon as spent: move {FILE} and {egress.REPORT} away, and set policy.privacy.epsilon to what "
-    "you allow on top of it"
+    f"Training under policy.privacy is blocked until the latest {FILE} is restored. If it is lost, "
+    f"count the whole epsilon as spent: move {FILE} and {egress.REPORT} away, and set policy.privacy.epsilon to the "
+    "additional budget that you allow"
 )
 
 
 class LedgerDamaged(RafloraError):
-    """Nobody knows any more what is spent, so nothing more is trained."""
+    """The spent privacy budget is unknown, so no further training is allowed."""
 
     code = "FAILED_PRECONDITION"
     reason = "privacy_ledger_damaged"
@@ -39,39 +39,39 @@ class LedgerDamaged(RafloraError):
 
 @dataclass(frozen=True)
 class Training:
-    """One round as it was about to begin; it counts also if it never came to an end."""
+    """A ledger entry for one round, written before training starts. It counts even if training never finished."""
 
-    time: str  # the site's own, ISO 8601
+    time: str  # the site's own time, ISO 8601
     manifest_digest: str  # of the federation
     round: int
     attempt: int
-    noise: float  # in units of the clip
+    noise: float  # noise multiplier
     clip: float
     sampling_rate: float
     steps: int
     num_examples: int
-    epsilon: float  # the site's whole budget, as it was then
+    epsilon: float  # the site's total privacy budget at that time
     delta: float
 
     @property
     def cost(self) -> Steps:
-        """What the accountant sees of it."""
+        """The steps of this training, for privacy accounting."""
         return Steps(self.noise, self.sampling_rate, self.steps)
 
     @property
     def mark(self) -> str:
-        """By which the egress report names it."""
+        """The digest by which the egress log refers to this entry."""
         return sha256(json.dumps(asdict(self), sort_keys=True).encode()).hexdigest()
 
 
 def trainings_in(state_dir: Path) -> tuple[Training, ...]:
-    """All that were ever begun here, the first one first. Raises LedgerDamaged, also if one is missing."""
+    """Return all ledger entries, oldest first. Raises LedgerDamaged if the file is unreadable or lacks an entry."""
     trainings = _read(state_dir / FILE)
     unknown = _unknown(state_dir, trainings)
     if unknown:
         raise LedgerDamaged(
-            f"{state_dir / FILE}: it lists {len(trainings)} trainings, but not those of {unknown} private updates that "
-            f"have left this site ({egress.REPORT}): it is missing, an older copy, or another worker's. {_WHAT_TO_DO}"
+            f"{state_dir / FILE}: lists {len(trainings)} trainings, but not those of {unknown} private updates that "
+            f"were sent ({egress.REPORT}): the file is missing, an older copy, or another worker's. {_WHAT_TO_DO}"
         )
     return trainings
 
@@ -83,19 +83,17 @@ def _read(path: Path) -> tuple[Training, ...]:
             raise ValueError(f"format {content['format']!r} is unknown to this version")
         trainings = tuple(Training(**entry) for entry in content["trainings"])
         for training in trainings:
-            _ = training.cost  # whose numbers are checked
+            _ = training.cost  # validates the entry's values
     except FileNotFoundError:
         return ()
     except (OSError, ValueError, KeyError, TypeError, InvalidRequest) as error:
-        raise LedgerDamaged(
-            f"{path}: what this site has spent of its privacy budget cannot be read ({error}). {_WHAT_TO_DO}"
-        ) from None
+        raise LedgerDamaged(f"{path}: the privacy ledger cannot be read ({error}). {_WHAT_TO_DO}") from None
     return trainings
 
 
 def _unknown(state_dir: Path, trainings: Sequence[Training]) -> int:
-    """How many private updates have left whose training is not among these."""
-    # After a crash the same bytes may have been announced again.
+    """Return the number of sent DP-SGD updates that have no entry in `trainings`."""
+    # After a crash, the same update may have been logged twice.
     left = [entry for entry in egress.departures_in(state_dir)[0] if egress.is_private(entry)]
     sent = {(entry["round"], entry["digest"]): entry for entry in left}.values()
     marks = {training.mark for training in trainings}
@@ -107,9 +105,10 @@ def _unknown(state_dir: Path, trainings: Sequence[Training]) -> int:
 def spend(
     state_dir: Path, policy: PrivacyPolicy, task: Task, num_examples: int, time: str
 ) -> tuple[Privacy, Spent, str]:
-    """Decides how this round is trained and makes that durable, before it begins; what is then spent in all; its mark.
+    """Choose this round's DP-SGD parameters and durably record them before training starts.
 
-    A round that is trained again gets other noise, so it is another training. Raises PolicyRefused, LedgerDamaged.
+    Returns the parameters, the total budget spent and the entry's digest. A repeated round draws new noise, so it gets
+    a new entry. Raises PolicyRefused or LedgerDamaged.
     """
     known = trainings_in(state_dir)
     costs = [training.cost for training in known]
@@ -129,6 +128,6 @@ def spend(
 
 
 def write_down(state_dir: Path, known: Sequence[Training], begun: Training) -> None:
-    """Makes one more training durable, before it begins. Raises StorageFailed, TooBusy."""
+    """Durably append an entry to the ledger. Raises StorageFailed or TooBusy."""
     content = {"format": _FORMAT, "trainings": [asdict(training) for training in (*known, begun)]}
     write_durably(state_dir / FILE, json.dumps(content, indent=1).encode(), mode=_FOR_THE_OWNER)

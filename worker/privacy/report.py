@@ -1,6 +1,6 @@
-"""What a site's data protection officer asks: what has left, under which epsilon, and what no epsilon covers.
+"""The privacy report for a data protection officer: what was sent, the epsilon spent, and what epsilon does not cover.
 
-Made of what lies in the worker's state folder alone; nobody is asked.
+The report is built from the worker's state folder only, without network access.
 """
 
 from dataclasses import dataclass
@@ -14,30 +14,30 @@ from raflora.worker.privacy.ledger import Training, trainings_in
 
 @dataclass(frozen=True)
 class Left:
-    """What has left, by the site's own egress report."""
+    """A summary of what has left the site, according to its egress log."""
 
     private_updates: int = 0
     other_updates: int = 0  # trained without differential privacy: no epsilon covers them
     update_bytes: int = 0
     evaluations: int = 0
-    metrics: tuple[str, ...] = ()  # names of all that ever left
+    metrics: tuple[str, ...] = ()  # names of all metrics ever sent
     unreadable_lines: int = 0
 
 
 @dataclass(frozen=True)
 class PrivacyReport:
-    """Where the site stands."""
+    """The state of a site's privacy budget."""
 
-    budget: float  # 0: the site asks for no differential privacy, and never did
+    budget: float  # 0: the site does not use differential privacy and never has
     delta: float
     spent: float  # epsilon of all trainings together, at that delta
     trainings: tuple[Training, ...]
     left: Left
-    not_covered: tuple[str, ...]  # sentences
+    not_covered: tuple[str, ...]  # human-readable descriptions
 
 
 def report_on(state_dir: Path, policy: PrivacyPolicy | None) -> PrivacyReport:
-    """The report; the policy is that of the settings, or the ledger's last if they are not at hand.
+    """Build the privacy report. Without `policy`, the budget is taken from the ledger's last entry.
 
     Raises LedgerDamaged.
     """
@@ -68,14 +68,14 @@ def _not_covered(left: Left, policy: PrivacyPolicy | None) -> tuple[str, ...]:
     if left.other_updates:
         found.append(f"updates that were trained without differential privacy: {left.other_updates}")
     how = f" ({policy.num_examples})" if policy else ""
-    found.append(f"the number of this site's records{how}, which leaves with every update")
+    found.append(f"the number of this site's records{how}, which is sent with every update")
     if left.metrics:
-        found.append(f"metrics that have left: {', '.join(left.metrics)}")
+        found.append(f"metrics that were sent: {', '.join(left.metrics)}")
     if left.evaluations:
         found.append(f"evaluations on this site's test records: {left.evaluations}")
     found += (
         "how long a training took, and whether it failed",
-        "what other workers, or other state folders, trained on the same records",
-        "records of one person that stand in the data several times: each counts by itself",
+        "training on the same records by other workers or with other state folders",
+        "several records of the same person: each record is protected separately",
     )
     return tuple(found)

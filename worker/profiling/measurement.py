@@ -1,6 +1,6 @@
-"""What `raflora probe` found on this machine: the file in the state folder, and whether it is still about this worker.
+"""The results of `raflora probe`: the probe.json file in the state folder, and checks that it still applies.
 
-Reads and writes that one file; measures nothing and never imports torch.
+This module only reads and writes that file. It measures nothing and never imports torch.
 """
 
 import json
@@ -22,8 +22,8 @@ from raflora.worker.trainer_protocol import Loaded
 
 FILE_NAME = "probe.json"
 ADVICE = "run `raflora probe --config ...` or set rank"
-_GPU_DEVICES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dxg")  # NVIDIA's, Jetson's, AMD's, under Windows
-_MEMORY_TOLERANCE = 0.02  # a driver or kernel of another version keeps a little more or less for itself
+_GPU_DEVICES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dxg")  # NVIDIA, Jetson, AMD, WSL
+_MEMORY_TOLERANCE = 0.02  # other driver or kernel versions reserve slightly different amounts of memory
 
 Quantization: TypeAlias = Literal["none", "8bit", "4bit"]
 
@@ -31,117 +31,120 @@ log = structlog.get_logger()
 
 
 def shows_gpu() -> bool:
-    """Whether the system has a GPU to show; whether torch can use it, only torch can say."""
+    """Return whether the system has a GPU device file. Only torch can tell whether the GPU is usable."""
     return any(Path(device).exists() for device in _GPU_DEVICES)
 
 
 class Attempt(Section):
-    """What a dry training step was tried with."""
+    """The configuration of one dry-run training step."""
 
     lora_rank: int = Field(ge=1)
-    """The rank."""
+    """The LoRA rank."""
     micro_batch: int = Field(ge=1)
-    """Examples at one time."""
+    """The micro-batch size."""
     quantization: Quantization = "none"
-    """Of the base model."""
+    """The quantization of the base model."""
     gradient_checkpointing: bool = False
-    """Whether activations were computed twice to save memory."""
+    """Whether gradient checkpointing was enabled."""
 
 
 class Measurement(Attempt):
-    """What it took."""
+    """The memory and time that a dry-run step used."""
 
     peak_bytes: int = Field(ge=0)
-    """The most memory at one time: of the GPU what torch reserved, of a CPU the process's resident memory."""
+    """Peak memory: reserved by torch on a GPU, or the resident memory of the process on a CPU."""
     seconds_per_step: float = Field(gt=0)
-    """The median, after warm-up."""
+    """The median step time, after warm-up."""
 
     @property
     def examples_per_second(self) -> float:
-        """How fast this machine trains."""
+        """The training throughput."""
         return self.micro_batch / self.seconds_per_step
 
 
 class Failure(Attempt):
-    """Why it could not be measured."""
+    """A dry run that failed."""
 
     reason: str
-    """In one word: out_of_memory, trainer_died, model_error, ..."""
+    """The failure reason: out_of_memory, trainer_died, model_error, ..."""
     message: str
-    """In a sentence."""
+    """A human-readable description of the failure."""
 
 
 class Line(Section):
-    """Peak memory as a straight line over the rank."""
+    """Peak memory as a linear function of the rank."""
 
     base_bytes: int = Field(ge=0)
-    """At rank 0, by extrapolation: model, activations, the framework's own."""
+    """Memory extrapolated to rank 0: model, activations and framework overhead."""
     bytes_per_rank: int = Field(ge=0)
-    """One more rank: factors, gradients, optimizer, activations of rank width."""
+    """Additional memory per rank: factors, gradients, optimizer state and rank-sized activations."""
     deviation: float = Field(ge=0)
-    """The most by which a rank between the two that gave the line was off it, as a share; 0 also if there was none."""
+    """The largest relative error of the fit at the ranks between its two end points; 0 if there are none."""
 
     def peak_bytes(self, rank: int) -> int:
-        """At this rank."""
+        """Return the estimated peak memory at this rank."""
         return self.base_bytes + rank * self.bytes_per_rank
 
 
 class Proposal(Attempt):
-    """What this machine should train with."""
+    """The recommended training configuration for this machine."""
 
     examples_per_second: float = Field(gt=0)
-    """As measured."""
+    """The measured throughput."""
     line: Line
-    """At this micro-batch, quantization and checkpointing."""
+    """The memory fit for this micro-batch size, quantization and gradient checkpointing."""
 
 
 class Probe(Section):
-    """The file."""
+    """The contents of probe.json."""
 
     schema_version: Literal[1] = 1
-    """Of this form."""
+    """The version of this file format."""
     base_model_digest: str
-    """Of the weights that were loaded."""
+    """The digest of the weights that were loaded."""
     task: str
-    """The federation's."""
+    """The federation's task type."""
     target_modules: tuple[str, ...]
-    """The federation's."""
+    """The federation's LoRA target modules."""
     modules_to_save: tuple[str, ...]
-    """The federation's."""
+    """The federation's fully trained modules."""
     lora_dropout: float
-    """The federation's."""
+    """The federation's LoRA dropout."""
     batch_size: int
-    """The federation's."""
+    """The federation's batch size."""
     max_length: int
-    """Of this worker's settings."""
+    """The worker's `data.max_length`."""
     dtype: str
-    """Likewise."""
+    """The worker's `model.dtype`."""
     memory_batch: int | None
-    """Likewise: batch_size, if it was set."""
+    """The worker's `batch_size` (its micro-batch limit), if it was set."""
     device: str
-    """Where it was measured, as torch calls it."""
+    """The torch name of the device that was measured."""
     memory_bytes: int = Field(ge=1)
-    """Of that device."""
+    """The total memory of that device."""
     memory_share: float = Field(gt=0, le=1)
-    """What a step may take of it."""
+    """The fraction of device memory that a step may use."""
     trains_core: bool = False
-    """Whether the steps trained cores, which take as much at every site."""
+    """Whether the steps trained core matrices, which need the same memory at every site."""
     is_private: bool = False
-    """Whether the steps were those of a privacy budget, which take longer."""
+    """Whether the steps used DP-SGD, which is slower."""
     measurements: tuple[Measurement, ...]
-    """All that were made, in that order."""
+    """All measurements, in the order in which they were taken."""
     failures: tuple[Failure, ...] = ()
-    """What was tried and could not be done."""
+    """The dry runs that failed."""
     proposal: Proposal | None
-    """None: nothing fits."""
+    """The recommended configuration; None if nothing fits."""
 
     @property
     def limit_bytes(self) -> int:
-        """The most that a step may take."""
+        """The maximum memory that a step may use."""
         return int(self.memory_bytes * self.memory_share)
 
     def examples_per_second(self, rank: int) -> float:
-        """At the next larger rank that was measured as proposed, else at the largest; 0 if there is none."""
+        """Return the throughput for `rank` under the proposed configuration, or 0 if none was measured.
+
+        Uses the smallest measured rank that is at least `rank`, or else the largest measured rank.
+        """
         wanted = self.proposal
         if wanted is None:
             return 0.0
@@ -152,15 +155,15 @@ class Probe(Section):
 
 @dataclass(frozen=True)
 class Settled:
-    """A worker's settings with a rank, and the probe behind it if there is one that is about this worker."""
+    """A worker's settings with the rank resolved, and the probe results if they apply to this worker."""
 
     config: WorkerConfig
     probe: Probe | None
-    takes_proposal: bool = False  # the settings leave the rank to the probe
+    takes_proposal: bool = False  # the rank comes from the probe, not from the settings
 
     @property
     def measured(self) -> MemoryMeasurement | None:
-        """What the profile says of memory."""
+        """The memory fit to report in the rank profile."""
         if self.probe is None or self.probe.proposal is None:
             return None
         found = self.probe.proposal
@@ -170,13 +173,13 @@ class Settled:
 
     @property
     def examples_per_second(self) -> float:
-        """What the profile says of speed; 0: not measured."""
+        """The throughput to report in the rank profile; 0 if it was not measured."""
         return self.probe.examples_per_second(self.config.rank) if self.probe is not None else 0.0
 
     def on(self, loaded: Loaded) -> "Settled":
-        """The same for what the trainer has loaded: a probe of other weights or another device is told and left out.
+        """Drop the probe results, with a warning, if the trainer loaded other weights or uses another device.
 
-        Raises ConfigError if the rank is that probe's.
+        Raises ConfigError instead if the rank came from those results.
         """
         if self.probe is None:
             return self
@@ -184,20 +187,20 @@ class Settled:
         if not why:
             return self
         if self.takes_proposal:
-            raise ConfigError(f"rank = 0 means what `raflora probe` proposed here, but {why}; {ADVICE}")
+            raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
         _tell(self.config.state_dir, why)
         return Settled(self.config, None)
 
 
 def setting_of(attempt: Attempt) -> tuple[int, str, bool]:
-    """Everything but the rank."""
+    """Return a dry run's configuration without the rank."""
     return attempt.micro_batch, attempt.quantization, attempt.gradient_checkpointing
 
 
 def line_through(measurements: Sequence[Measurement]) -> Line:
-    """The line through the smallest and the largest of at least two ranks, held against those between them.
+    """Fit a line through the smallest and largest of at least two ranks, and compute its error at those between.
 
-    Memory never falls as the rank grows: where noise says so, the line is flat at the larger of the two.
+    Memory never decreases with the rank. If noise suggests otherwise, the line is flat at the larger of the two values.
     """
     found = sorted(measurements, key=lambda m: m.lora_rank)
     low, high = found[0], found[-1]
@@ -210,15 +213,15 @@ def line_through(measurements: Sequence[Measurement]) -> Line:
 
 
 def write_probe(state_dir: Path, probe: Probe) -> Path:
-    """Puts the file in place of the one before; where it is."""
+    """Write probe.json, replacing any earlier file, and return its path."""
     path = state_dir / FILE_NAME
     write_durably(path, (json.dumps(probe.model_dump(mode="json"), indent=2) + "\n").encode())
     return path
 
 
 def read_probe(path: Path) -> Probe | None:
-    """What a file that `write_probe` left holds, None if there is no file. Raises ConfigError if it cannot be read."""
-    again = "run `raflora probe` again where it was made"
+    """Read a file written by `write_probe`, or return None if it is missing. Raises ConfigError if it is unreadable."""
+    again = "run `raflora probe` again on the machine that wrote it"
     try:
         content: Any = json.loads(path.read_bytes())
     except FileNotFoundError:
@@ -235,30 +238,30 @@ def read_probe(path: Path) -> Probe | None:
 
 
 def check_fit(config: WorkerConfig) -> None:
-    """Raises ConfigError, before anybody is asked, if the last probe says that nothing fits here at any rank."""
+    """Raise ConfigError if the last probe found that no rank fits. Runs before the coordinator is contacted."""
     probe = None if config.rank or config.evaluator else read_probe(config.state_dir / FILE_NAME)
     if probe is not None and probe.proposal is None:
         check_rank(config)
 
 
 def check_rank(config: WorkerConfig) -> None:
-    """Raises ConfigError, before anything is loaded, if nobody says at which rank this worker trains."""
+    """Raise ConfigError if neither the settings nor a valid probe provide a rank. Runs before anything is loaded."""
     if config.rank or config.evaluator:
         return
     path = config.state_dir / FILE_NAME
     probe = read_probe(path)
     if probe is None:
-        raise ConfigError(f"rank = 0 means what `raflora probe` proposed here, but there is no {path}; {ADVICE}")
+        raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but there is no {path}; {ADVICE}")
     why = _misfit_of_settings(probe, config)
     if why:
-        raise ConfigError(f"rank = 0 means what `raflora probe` proposed here, but {why}; {ADVICE}")
+        raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
 
 
 def settle(config: WorkerConfig, welcome: Welcome) -> Settled:
-    """The settings with the rank, and no larger micro-batch than it, that the probe proposed.
+    """Apply the probe's proposal to the settings: fill in an unset rank and cap the micro-batch size.
 
-    A probe that is about other settings or another federation is told and left out. Raises ConfigError if the rank
-    is that probe's. Where a core is trained the rank is the federation's.
+    A probe made for other settings or another federation is ignored with a warning, or raises ConfigError if the rank
+    depends on it. A core-only federation always uses its global rank.
     """
     if welcome.trains_core:
         config = config.model_copy(update={"rank": welcome.model.global_rank})
@@ -271,7 +274,7 @@ def settle(config: WorkerConfig, welcome: Welcome) -> Settled:
     except ConfigError as error:
         probe, why = None, str(error)
     if why and not config.rank:
-        raise ConfigError(f"rank = 0 means what `raflora probe` proposed here, but {why}; {ADVICE}")
+        raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
     if why:
         _tell(config.state_dir, why)
     if why or probe is None or probe.proposal is None:
@@ -290,7 +293,7 @@ def settle(config: WorkerConfig, welcome: Welcome) -> Settled:
 
 
 def _misfit_of_settings(probe: Probe, config: WorkerConfig) -> str:
-    """Why the probe is not about a worker of these settings; empty if it is."""
+    """Return why the probe does not apply to these settings, or "" if it does."""
     found = probe.proposal
     if found is None:
         return "the last probe found nothing that fits this machine"
@@ -300,7 +303,7 @@ def _misfit_of_settings(probe: Probe, config: WorkerConfig) -> str:
         "model.dtype": (probe.dtype, config.model.dtype),
         "data.max_length": (probe.max_length, config.data.max_length),
     }
-    # The proposal's own micro-batch may be written down in the settings afterwards.
+    # The user may have copied the proposed micro-batch size into the settings after probing.
     if config.batch_size not in (None, found.micro_batch):
         here["batch_size"] = (probe.memory_batch or found.micro_batch, config.batch_size)
     wanted = config.model.device
@@ -335,7 +338,7 @@ def _misfit_of_device(probe: Probe, loaded: Loaded) -> str:
 
 
 def _difference(pairs: Mapping[str, tuple[object, object]], who: str) -> str:
-    """The first pair whose halves differ, as a sentence; empty if none do."""
+    """Describe the first pair whose values differ, or return "" if all are equal."""
     for name, (probed, found) in pairs.items():
         if probed != found:
             return f"{FILE_NAME} was made with {name} = {probed}, and {who} {found}"

@@ -1,9 +1,10 @@
-"""Which rank, micro-batch, quantization and checkpointing a machine should train with: what is measured, and when.
+"""The search for the rank, micro-batch size, quantization and gradient checkpointing that fit a machine.
 
-How a measurement is made is an argument; nothing here knows a device, a process or a file.
+The measuring function is an argument, so this module does not access devices, processes or files.
 
-What only costs time is given for rank: a smaller micro-batch first (it is accumulated to the same batch), then
-gradient checkpointing. A quantised base model is another function, so it is tried only if nothing fits without.
+Options that cost only time are traded for rank first: a smaller micro-batch (with gradient accumulation to the same
+batch size), then gradient checkpointing. Quantization changes the base model's outputs, so it is tried only if nothing
+fits without it.
 """
 
 from collections.abc import Awaitable, Callable
@@ -24,12 +25,12 @@ from raflora.worker.trainer_protocol import DryRunDone
 
 MAX_LEVELS = 16
 _DEFAULT_LEVELS = 5
-# What says that it was too much for this machine; anything else says that it cannot be done at all.
+# Failure reasons that mean the configuration was too large. Any other reason means that it cannot run at all.
 _SHORT_OF_MEMORY = frozenset({"out_of_memory", "trainer_died"})
 
 
 class CannotMeasure(RafloraError):
-    """A dry run failed; `word` says why in one word."""
+    """A dry run failed. `word` holds the failure reason."""
 
     reason = "cannot_measure"
 
@@ -43,32 +44,32 @@ Measure = Callable[[Attempt], Awaitable[DryRunDone]]  # raises CannotMeasure
 
 @dataclass(frozen=True)
 class Question:
-    """What is to be found out."""
+    """The search space and memory limit of a probe."""
 
     levels: tuple[int, ...]  # ranks, ascending
-    batch_size: int  # of an optimizer step, as the federation has it
-    memory_batch: int | None  # the site's own limit to the micro-batch
+    batch_size: int  # the federation's batch size per optimizer step
+    memory_batch: int | None  # the site's limit on the micro-batch size
     quantizations: tuple[Quantization, ...]  # in the order in which they are tried
-    checkpointings: tuple[bool, ...]  # likewise
+    checkpointings: tuple[bool, ...]  # in the order in which they are tried
     memory_share: float
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What was found."""
+    """The result of the search."""
 
-    machine: DryRunDone | None  # the first measurement's device, memory and base model; None: there was none
-    levels: tuple[int, ...]  # that the adapted layers are wide enough for
+    machine: DryRunDone | None  # device, memory and base model from the first measurement; None: no measurement
+    levels: tuple[int, ...]  # the ranks that the dimensions of the adapted layers allow
     measurements: tuple[Measurement, ...]
     failures: tuple[Failure, ...]
     proposal: Proposal | None  # None: nothing fits
 
 
 async def propose(question: Question, measure: Measure) -> Answer:
-    """Measures until the question is answered.
+    """Run dry runs until the best configuration is found.
 
-    Raises CannotMeasure if the very first measurement fails for another reason than memory, and ConfigError if the
-    adapted layers are too narrow for every level.
+    Raises CannotMeasure if the first measurement fails for a reason other than memory, and ConfigError if the adapted
+    layers are too narrow for every rank level.
     """
     bench = _Bench(question, measure)
     best, rank = None, 0
@@ -90,13 +91,13 @@ async def propose(question: Question, measure: Measure) -> Answer:
 
 
 def default_levels(global_rank: int) -> tuple[int, ...]:
-    """The largest few of the powers of two up to the global rank, and that rank itself."""
+    """Return the largest few rank levels among the powers of two up to the global rank and the global rank itself."""
     powers = {1 << power for power in range(global_rank.bit_length())}
     return tuple(sorted(powers | {global_rank})[-_DEFAULT_LEVELS:])
 
 
 def micro_batches(batch_size: int, memory_batch: int | None) -> tuple[int, ...]:
-    """The powers of two that divide a batch and are not above the site's limit, ascending."""
+    """Return the powers of two that divide the batch size and are within the site's limit, in ascending order."""
     most = min(batch_size, memory_batch or batch_size)
     return tuple(size for power in range(most.bit_length()) if batch_size % (size := 1 << power) == 0 and size <= most)
 
@@ -117,7 +118,7 @@ class _Setting:
 
 @dataclass
 class _Bench:
-    """Measures nothing twice, and nothing that cannot fit by what was measured."""
+    """The state of a search. It skips dry runs that were already made or that earlier ones show cannot fit."""
 
     question: Question
     measure: Measure
@@ -127,7 +128,7 @@ class _Bench:
 
     @property
     def levels(self) -> tuple[int, ...]:
-        """Raises ConfigError if the adapted layers are too narrow for all of them."""
+        """The rank levels that the adapted layers allow. Raises ConfigError if they allow none."""
         levels = self.question.levels
         if self.first is None:
             return levels
@@ -137,7 +138,7 @@ class _Bench:
         return wide_enough
 
     async def largest_rank(self, setting: _Setting) -> int:
-        """The largest level that fits one example at a time; 0 if none does."""
+        """Return the largest rank level that fits with a micro-batch of 1, or 0 if none does."""
         if not self.fits(await self.taken(setting.at(self.levels[0], 1))):
             return 0
         line: Line | None = None
@@ -152,11 +153,11 @@ class _Bench:
         return self.levels[0]
 
     async def largest_micro_batch(self, setting: _Setting, rank: int) -> int:
-        """The largest part of the batch that fits at this rank."""
+        """Return the largest micro-batch size that fits at this rank."""
         before: list[Measurement] = []
         for size in micro_batches(self.question.batch_size, self.question.memory_batch):
             if len(before) > 1:
-                # Activations grow in proportion to the examples.
+                # Activation memory grows linearly with the micro-batch size.
                 smaller, small = before[-2:]
                 slope = (small.peak_bytes - smaller.peak_bytes) / (small.micro_batch - smaller.micro_batch)
                 if small.peak_bytes + slope * (size - small.micro_batch) > self.limit_bytes:
@@ -168,7 +169,7 @@ class _Bench:
         return before[-1].micro_batch if before else 1
 
     async def proposal(self, setting: _Setting, rank: int, micro_batch: int) -> Proposal | None:
-        """With the line through every level up to this rank, or through one smaller rank if it is the only level."""
+        """Build the proposal, fitting memory to all levels up to `rank`, or to half of it if it is the only level."""
         for level in self.levels:
             if level < rank:
                 await self.taken(setting.at(level, micro_batch))
@@ -178,7 +179,7 @@ class _Bench:
         if len(self.alike(taken)) < 2 and rank > 1:
             await self.taken(setting.at(rank // 2, micro_batch))
         alike = self.alike(taken)
-        # One rank alone, the only one that these layers are wide enough for, has no slope.
+        # If the layers allow only one rank, there is no slope to fit.
         flat = Line(base_bytes=taken.peak_bytes, bytes_per_rank=0, deviation=0.0)
         line = line_through(alike) if len(alike) > 1 else flat
         return Proposal(
@@ -186,7 +187,7 @@ class _Bench:
         )
 
     async def taken(self, attempt: Attempt) -> Measurement | None:
-        """What an attempt takes; None if it cannot be done."""
+        """Return the cached or new measurement of a configuration, or None if its dry run fails."""
         for known in self.measurements:
             if (known.lora_rank, *setting_of(known)) == (attempt.lora_rank, *setting_of(attempt)):
                 return known
@@ -206,14 +207,14 @@ class _Bench:
         return taken
 
     def alike(self, attempt: Attempt) -> list[Measurement]:
-        """What was measured with everything but the rank the same."""
+        """Return the measurements that differ from `attempt` at most in rank."""
         return [m for m in self.measurements if setting_of(m) == setting_of(attempt)]
 
     def fits(self, taken: Measurement | None) -> bool:
-        """Whether it leaves the device its share."""
+        """Return whether a measurement is within the memory limit."""
         return taken is not None and taken.peak_bytes <= self.limit_bytes
 
     @property
     def limit_bytes(self) -> int:
-        """The most that a step may take; 0 before the first measurement."""
+        """The maximum memory that a step may use; 0 before the first measurement."""
         return int(self.first.memory_bytes * self.question.memory_share) if self.first is not None else 0

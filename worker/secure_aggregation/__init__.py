@@ -1,1 +1,1 @@
-"""This site's part in masked sums: the coordinator gets what it needs for the sum, and never an update."""
+"""The site's side of secure aggregation: the coordinator can compute the sum but never sees an individual update."""

@@ -1,6 +1,6 @@
-"""A site's part in the steps of a masked round: what it is told is checked, and what it answers is durable first.
+"""A site's steps in a secure aggregation round. Each request is validated, and each answer is stored before it is sent.
 
-Blocking; nothing here speaks to the coordinator. docs/protocol.md has the exchange.
+The calls block and never contact the coordinator. docs/reference/protocol.md describes the protocol.
 """
 
 import json
@@ -34,28 +34,28 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Part:
-    """One step, as this site sees it."""
+    """This site's view of one secure aggregation step."""
 
     state_dir: Path
     client_id: str
-    papers: Pem | None  # None: in the clear
+    papers: Pem | None  # TLS certificates; None: no TLS
     policy: SitePolicy
     task: Task
     asked: MaskedTask
 
     @property
     def attempt(self) -> Attempt:
-        """Which sum."""
+        """The identifier of the sum: manifest, round and attempt."""
         return Attempt(self.task.manifest_digest, self.task.round, self.task.attempt)
 
     @cached_property
     def plan(self) -> str:
-        """The digest of what all members must have been told alike."""
+        """The digest of the training plan, which must be the same for all members."""
         told = {name: value for name, value in asdict(self.task.plan).items() if name != "seed"}
         return sha256(json.dumps(told, sort_keys=True).encode()).hexdigest()
 
     def offer(self, update: str, num_examples: int) -> bytes:
-        """Keys for the changes of this update. Raises PolicyRefused for a sum that this site had a part in before."""
+        """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
         offer = Offer(*keys, num_examples, float(self.task.scaling), self.plan)
@@ -65,7 +65,7 @@ class Part:
         return offer.to_bytes()
 
     def usual_change(self, num_examples: int) -> float:
-        """Of the update that this site has trained on so many examples."""
+        """Return the typical size of the change after training on `num_examples` examples."""
         plan = self.task.plan
         steps = steps_of(
             num_examples, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
@@ -73,13 +73,13 @@ class Part:
         return usual_change(plan.learning_rate, steps)
 
     def share(self) -> bytes:
-        """This site's secrets, divided among the roster."""
+        """Return the Shamir shares of this site's secrets, encrypted for the members of the roster."""
         kept = share(self._kept, self.roster)
         record.keep(self.state_dir, kept)
         return kept.shares
 
     def vector(self, trained: KeptTraining) -> Path:
-        """The file with this site's masked changes; its digest is durable before it can leave."""
+        """Write the masked vector and return its path. Its digest is stored durably before it can be sent."""
         kept = agree_on_sharers(self._kept, self.roster, self._sealed)
         target = self.state_dir / _VECTOR
         if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
@@ -90,7 +90,7 @@ class Part:
         return target
 
     def opening(self) -> bytes:
-        """What this site hands out of the others' secrets."""
+        """Return the shares of the members' secrets that this site reveals for unmasking the sum."""
         arrived = [member.client_id for member in self.asked.members if member.has_arrived]
         kept, opening = open_sum(self._kept, self.roster, self._sealed, arrived)
         record.keep(self.state_dir, kept)
@@ -98,26 +98,26 @@ class Part:
 
     @property
     def update(self) -> str:
-        """The digest of the trained factors whose changes are summed."""
+        """The digest of the trained factors whose changes go into the sum."""
         return self._kept.update
 
     @cached_property
     def roster(self) -> Roster:
-        """Who takes part. Raises PolicyRefused for somebody with whom this site sums nothing, InvalidRequest."""
+        """The validated members of the sum. Raises PolicyRefused for a disallowed member, or InvalidRequest."""
         members, told = [], self.asked.members
         names = [member.client_id for member in told]
         is_list = names == sorted(set(names)) and 0 < len(names) <= MAX_MEMBERS
         if not is_list or any(member.lora_rank < 1 for member in told):
-            raise InvalidRequest(f"round {self.task.round}: a roster of {len(names)} members that cannot be meant")
+            raise InvalidRequest(f"round {self.task.round}: an invalid roster of {len(names)} members")
         authority = None if self.papers is None else self.papers.authority
         is_signed = self.papers is not None and self.papers.certificate is not None
         for member in told:
             offer = read_offer(member.keys, f"member {member.client_id!r}")
             signer = signer_of(offer, self.attempt, member.client_id, authority)
             if signer is None and is_signed:
-                raise PolicyRefused(f"masked sum: the keys of {member.client_id!r} are signed by nobody")
+                raise PolicyRefused(f"secure aggregation: the keys of {member.client_id!r} are not signed")
             if offer.plan != self.plan:
-                raise PolicyRefused(f"masked sum: {member.client_id!r} was told to train otherwise than this site")
+                raise PolicyRefused(f"secure aggregation: {member.client_id!r} received a different training plan")
             found = member_of(offer, member.client_id, member.lora_rank, signer)
             policy.check_partner(self.policy, found.organisation, "" if signer is None else signer.key_digest)
             members.append(found)
@@ -136,5 +136,5 @@ class Part:
     def _kept(self) -> Secrets:
         kept = record.read(self.state_dir).present
         if kept is None or kept.attempt != self.attempt:
-            raise PolicyRefused(f"masked sum of round {self.task.round}: this site has no keys for it any more")
+            raise PolicyRefused(f"secure aggregation in round {self.task.round}: this site no longer has its keys")
         return kept

@@ -1,7 +1,7 @@
-"""This site's memory of masked sums, in its state folder: the secrets of the present one, and which ones were answered.
+"""Persistent secure aggregation state: the secrets of the current sum, and the sums that this site took part in.
 
-A coordinator that was restored from a backup may ask for a sum again that it had before. With other members it would
-differ by a single site's update; so each attempt is taken part in once, and no update is summed twice.
+A coordinator restored from a backup may request the same sum again. With different members, the two sums could differ
+by exactly one site's update. So a site takes part in each attempt only once, and never adds an update to two sums.
 """
 
 import json
@@ -22,7 +22,7 @@ _AS_HEX = ("channel_key", "mask_key", "shares")
 
 
 class RecordDamaged(RafloraError):
-    """Nobody knows any more which sums this site has answered."""
+    """The record of the sums that this site took part in is unreadable."""
 
     code = "FAILED_PRECONDITION"
     reason = "masked_record_damaged"
@@ -30,22 +30,22 @@ class RecordDamaged(RafloraError):
 
 @dataclass(frozen=True)
 class Past:
-    """A sum in which this site had a part."""
+    """An earlier sum that this site took part in."""
 
     attempt: Attempt
-    update: str  # the digest of what it had trained; empty: its vector never left
+    update: str  # digest of the trained update; empty: the masked vector was never sent
 
 
 @dataclass(frozen=True)
 class Record:
-    """What the file says."""
+    """The contents of the state file."""
 
     present: Secrets | None = None
     past: tuple[Past, ...] = ()
 
 
 def read(state_dir: Path) -> Record:
-    """What was written last. Raises RecordDamaged."""
+    """Read the state file. Raises RecordDamaged."""
     path = state_dir / FILE
     try:
         told = json.loads(path.read_bytes())
@@ -58,20 +58,20 @@ def read(state_dir: Path) -> Record:
         return Record()
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise RecordDamaged(
-            f"{path}: which masked sums this site has answered cannot be read ({error}), and an older copy "
-            "would not know the newest; begin with a new state_dir under another name, and take privacy.json along"
+            f"{path}: the secure aggregation record cannot be read ({error}), and an older copy would lack the "
+            "latest sums; start with a new state_dir under another name, and copy privacy.json into it"
         ) from None
 
 
 def keep(state_dir: Path, secrets: Secrets) -> None:
-    """Makes the present secrets durable; what follows from them may leave afterwards."""
+    """Durably store the current secrets. Anything derived from them may be sent only afterwards."""
     _write(state_dir, replace(read(state_dir), present=secrets))
 
 
 def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Secrets:
-    """The secrets of an attempt whose training is over; the same ones for the same update.
+    """Return the secrets for an attempt whose training has finished. A retry with the same update gets the same ones.
 
-    Raises PolicyRefused if this site has taken part in it already, RecordDamaged.
+    Raises PolicyRefused if this site has already taken part in the attempt, or RecordDamaged.
     """
     known = read(state_dir)
     present, past = known.present, known.past
@@ -81,9 +81,10 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
         return present
     if any(attempt == before.attempt or update == before.update for before in past):
         raise PolicyRefused(
-            f"masked sum of round {attempt.round}, attempt {attempt.attempt}: this site has taken part in it already, "
-            "or in another one with the same update, and a second sum could show that; was the coordinator restored "
-            "from a backup? What is trained anew can be summed again, if code of your own follows round.plan.seed"
+            f"secure aggregation in round {attempt.round}, attempt {attempt.attempt}: this site has already taken part "
+            "in this sum, or in another with the same update, and a second sum could reveal the update; was the "
+            "coordinator restored from a backup? A retrained update can be summed again (a custom training script "
+            "must use round.plan.seed)"
         )
     secrets = Secrets.new(attempt, client_id, update)
     _write(state_dir, Record(secrets, past))

@@ -1,7 +1,7 @@
-"""What a member keeps for one masked sum, and what it answers: pure functions, each answer given once.
+"""A member's secrets and answers in one secure aggregation sum, as pure functions that answer each step only once.
 
-Two answers to one question, or one key for two vectors, would open an update. So whatever is made here is written down
-(record.py) before anything that follows from it leaves.
+Two different answers to one step, or one key used for two vectors, would reveal an update. Every result is therefore
+stored (record.py) before anything derived from it is sent.
 """
 
 import secrets
@@ -18,7 +18,7 @@ from raflora.worker.guard.policy import PolicyRefused
 
 @dataclass(frozen=True)
 class Secrets:
-    """Of one attempt, and what was answered in it; empty: not asked yet."""
+    """The secrets of one attempt and the answers given so far. An empty field means that its step is still to come."""
 
     attempt: Attempt
     client_id: str
@@ -26,23 +26,23 @@ class Secrets:
     channel_key: bytes
     mask_key: bytes
     roster: str = ""  # digest
-    seeds: tuple[bytes, ...] = ()  # of the pads of its own, by segment
-    shares: bytes = b""  # the message, as it was sent
-    sharers: str = ""  # digest of the list with which the vector was masked
-    vector: str = ""  # its digest: under the same pads there is no other
-    arrived: str = ""  # digest of the list that was opened
+    seeds: tuple[bytes, ...] = ()  # seeds of the self masks, one per segment
+    shares: bytes = b""  # the shares message, as sent
+    sharers: str = ""  # digest of the member list with which the vector was masked
+    vector: str = ""  # digest of the masked vector; no other vector may use the same masks
+    arrived: str = ""  # digest of the member list for which the sum was unmasked
 
     @classmethod
     def new(cls, attempt: Attempt, client_id: str, update: str) -> "Secrets":
-        """With keys of its own."""
+        """Create secrets with fresh keys."""
         return cls(attempt, client_id, update, crypto.new_key(), crypto.new_key())
 
 
 def share(kept: Secrets, roster: Roster) -> Secrets:
-    """Divides its secrets among the roster. Raises PolicyRefused for a second roster, or one that it is not in."""
+    """Split the secrets into Shamir shares. Raises PolicyRefused for a second roster, or one without this site."""
     digest = roster.digest.hex()
     if kept.shares:
-        _check_same(kept.roster, digest, "another roster", kept.attempt)
+        _check_same(kept.roster, digest, "the roster", kept.attempt)
         return kept
     _check_keys(kept, roster)
     member = roster.member(kept.client_id)
@@ -57,19 +57,19 @@ def share(kept: Secrets, roster: Roster) -> Secrets:
 
 
 def agree_on_sharers(kept: Secrets, roster: Roster, sharers: Collection[str]) -> Secrets:
-    """Fixes with whom the vector is masked. Raises PolicyRefused for a second list, or one that is too short."""
+    """Fix the members used for pairwise masks. Raises PolicyRefused if the list has changed or is too short."""
     _check_shared(kept, roster)
     _check_list(kept.client_id, roster, sharers, among=set(roster.places))
     digest = _digest_of(sharers)
     if kept.sharers:
-        _check_same(kept.sharers, digest, "another list of who shares", kept.attempt)
+        _check_same(kept.sharers, digest, "the list of members that sent shares", kept.attempt)
     return replace(kept, sharers=digest)
 
 
 def pads_of(
     kept: Secrets, roster: Roster, sharers: Collection[str], segment: int
 ) -> tuple[list[crypto.Pad], list[crypto.Pad]]:
-    """The pads that are added to a segment, and those that are subtracted from it."""
+    """Return the masks to add to a segment and the masks to subtract from it."""
     added = [crypto.Pad(kept.seeds[segment], segment)]
     subtracted: list[crypto.Pad] = []
     for peer in roster.owners(segment):
@@ -80,25 +80,26 @@ def pads_of(
 
 
 def fix_vector(kept: Secrets, digest: str) -> Secrets:
-    """Notes the vector that may leave. Raises PolicyRefused for another one: both together would have no pads."""
+    """Fix the vector that may be sent. Raises PolicyRefused for a second one, as their difference is unmasked."""
     if kept.vector:
-        _check_same(kept.vector, digest, "other changes", kept.attempt)
+        _check_same(kept.vector, digest, "the masked vector", kept.attempt)
     return replace(kept, vector=digest)
 
 
 def open_sum(
     kept: Secrets, roster: Roster, sealed: Mapping[str, bytes], arrived: Collection[str]
 ) -> tuple[Secrets, Opening]:
-    """What this member hands out of everybody's secrets, once it is told whose vectors have arrived.
+    """Return the updated secrets and the shares to reveal for unmasking, given the members whose vectors arrived.
 
-    Of nobody both the mask key and a seed. Raises PolicyRefused for a second list, or one that is too short.
+    Shares of both the mask key and a seed are never revealed for the same member. Raises PolicyRefused if a list has
+    changed or is too short.
     """
     _check_shared(kept, roster)
-    _check_same(kept.sharers, _digest_of(sealed), "another list of who shares", kept.attempt)
+    _check_same(kept.sharers, _digest_of(sealed), "the list of members that sent shares", kept.attempt)
     _check_list(kept.client_id, roster, arrived, among=set(sealed))
     digest = _digest_of(arrived)
     if kept.arrived:
-        _check_same(kept.arrived, digest, "another list of who has arrived", kept.attempt)
+        _check_same(kept.arrived, digest, "the list of members whose vectors arrived", kept.attempt)
     shares = {}
     for client_id, content in sealed.items():
         peer = roster.member(client_id)
@@ -125,18 +126,18 @@ def _digest_of(client_ids: Collection[str]) -> str:
 
 
 def _check_keys(kept: Secrets, roster: Roster) -> None:
-    """Whether a roster is of this attempt and has this member with the keys that it offered."""
+    """Raise PolicyRefused unless the roster is for this attempt and lists this member with the keys it offered."""
     known = roster.places.get(kept.client_id)
     mine = roster.members[known - 1] if known else None
     keys = crypto.public_of(kept.channel_key), crypto.public_of(kept.mask_key)
     if roster.attempt != kept.attempt or mine is None or (mine.channel_key, mine.mask_key) != keys:
-        raise _refusal(kept.attempt, "a roster in which this site is not as it offered itself")
+        raise _refusal(kept.attempt, "the roster does not match this site's offer")
 
 
 def _check_shared(kept: Secrets, roster: Roster) -> None:
     if not kept.shares:
-        raise _refusal(kept.attempt, "a step before this site has shared its secrets")
-    _check_same(kept.roster, roster.digest.hex(), "another roster", kept.attempt)
+        raise _refusal(kept.attempt, "a step was requested before this site shared its secrets")
+    _check_same(kept.roster, roster.digest.hex(), "the roster", kept.attempt)
 
 
 def _check_list(me: str, roster: Roster, listed: Collection[str], among: set[str]) -> None:
@@ -150,8 +151,8 @@ def _check_list(me: str, roster: Roster, listed: Collection[str], among: set[str
 
 def _check_same(before: str, now: str, what: str, attempt: Attempt) -> None:
     if before != now:
-        raise _refusal(attempt, f"{what} than before; two answers would open a single site's update")
+        raise _refusal(attempt, f"{what} has changed; two answers would reveal a single site's update")
 
 
 def _refusal(attempt: Attempt, found: str) -> PolicyRefused:
-    return PolicyRefused(f"masked sum of round {attempt.round}, attempt {attempt.attempt}: {found}")
+    return PolicyRefused(f"secure aggregation in round {attempt.round}, attempt {attempt.attempt}: {found}")

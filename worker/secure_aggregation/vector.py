@@ -1,4 +1,4 @@
-"""What this site sends in place of its update: a round's changes in words, under pads that only a sum is free of."""
+"""The masked vector sent instead of an update: a round's changes, quantized, with masks removable only from the sum."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,38 +16,38 @@ from raflora.worker.secure_aggregation.secrets import Secrets, pads_of
 
 @dataclass(frozen=True)
 class KeptTraining:
-    """A round's training as it lies on the disk."""
+    """The files and parameters of one round's training."""
 
-    slice: Path  # as it was received
+    slice: Path  # as received
     update: Path
-    layout: Layout  # of both
+    layout: Layout  # of both files
     scaling: float
-    train_loss: float | None  # None: the site tells none
-    usual: float = 0.0  # root mean square of the changes
-    max_change: float = 0.0  # times what is usual; 0: any
+    train_loss: float | None  # None: the site withholds its loss
+    usual: float = 0.0  # the typical root mean square of the changes
+    max_change: float = 0.0  # clipping threshold, as a multiple of `usual`; 0: no clipping
 
 
 class _Changes:
-    """What the training has changed, as it leaves this site.
+    """The difference between the trained update and the received slice, after clipping.
 
-    A coordinator that sees no update cannot clip one that is broken, so every site does that itself: each segment, and
-    what is trained beside LoRA, is taken back to what is usual if it went more than `max_change` times as far.
+    The coordinator cannot clip a faulty update that it never sees, so each site clips its own. Each segment, and the
+    fully trained tensors together, are scaled down to the typical size if they exceed `max_change` times that size.
     """
 
     def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
         self._trained = trained
-        self._taken, self._taken_beside = np.ones(trained.layout.rank), 1.0  # the share of each rank index's change
+        self._taken, self._taken_beside = np.ones(trained.layout.rank), 1.0  # clip factors: per rank index; tensors
         if trained.max_change:
             self._clip(segments)
         self.are_clipped = bool(min(self._taken_beside, *self._taken) < 1.0)
 
     def of_tensor(self, name: str) -> Numbers:
-        """One that is trained beside LoRA."""
+        """Return the change of a fully trained tensor."""
         ended, began = (read_tensor(path, self._trained.layout, name) for path in self._paths)
         return self._taken_beside * (ended.astype(np.float64) - began)
 
     def of_module(self, name: str) -> tuple[Numbers, Numbers]:
-        """Of lora_A and of lora_B, which are summed without and with the site's scaling."""
+        """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
         ended, began = (read_module(path, self._trained.layout, name) for path in self._paths)
         lora_A = ended.lora_A.astype(np.float64) - began.lora_A
         lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
@@ -74,7 +74,7 @@ class _Changes:
 
 
 class _Segment:
-    """One segment on its way into the file."""
+    """The weight and masks of one segment of the vector."""
 
     def __init__(self, kept: Secrets, roster: Roster, sharers: frozenset[str], segment: int) -> None:
         self._members = len(roster.members)
@@ -83,7 +83,7 @@ class _Segment:
         self.bounds = roster.segments[segment]
 
     def masked(self, changes: Numbers, limit: float) -> bytes:
-        """The next numbers of the segment, as they are sent."""
+        """Quantize and mask the next values of the segment."""
         words = to_words(changes.reshape(-1), self._weight, limit=limit, members=self._members)
         for pad in self._added:
             pad.add_to(words)
@@ -93,16 +93,16 @@ class _Segment:
 
 
 def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> bool:
-    """Writes the vector; the same arguments give the same bytes. One module is in memory at a time.
+    """Write the masked vector and return whether the changes were clipped.
 
-    Whether the changes were clipped.
+    The same arguments always produce the same bytes. Only one module is in memory at a time.
     """
     spec = trained.layout.spec
     segments = [_Segment(kept, roster, sharers, s) for s in range(roster.segments_of(roster.member(kept.client_id)))]
     sizes = [segment_words(spec, segment.bounds) * WORD_BYTES for segment in segments]
-    ends = [sum(sizes[:place]) for place in range(len(segments))]  # where each goes on
+    ends = [sum(sizes[:place]) for place in range(len(segments))]  # each segment's next write offset
     trained_changes, cut, count = _Changes(trained, [segment.bounds for segment in segments]), 0, 0
-    target.unlink(missing_ok=True)  # a file that is cut to nothing and written again is flushed at once by some systems
+    target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
     with target.open("wb") as file:
 
         def write(place: int, changes: Numbers, limit: float) -> None:

@@ -1,7 +1,7 @@
-"""A federation in which every site runs training code of its own (model.task = "custom"), as the agent sees it.
+"""The agent's side of federations in which every site runs a custom training script (model.task = "custom").
 
-The script trains where else our trainer process would: the same orders go to it, under the same lease and policy.
-What of that is particular stands here; how a script joins is in worker/trainer/own. Nothing here imports torch.
+The script replaces the built-in trainer process and receives the same requests, under the same lease and site policy.
+This module holds what differs. The script's side is in worker/trainer/custom. This module never imports torch.
 """
 
 import asyncio
@@ -26,26 +26,26 @@ log = structlog.get_logger()
 
 
 class ScriptLeft(RafloraError):
-    """The script that called raflora.join has ended, or left its site."""
+    """The script that called `raflora.join` has exited or left the federation."""
 
     reason = "script_left"
 
     def __init__(self, *, for_good: bool) -> None:
         super().__init__("the script has left")
-        self.for_good = for_good  # it said so; else it may be started again
+        self.for_good = for_good  # the script left explicitly; otherwise it may be restarted
 
 
 class JoinedScript(TrainerProcess):
-    """A script that called raflora.join: it started this agent, so that nothing here starts or ends it."""
+    """A script that called `raflora.join`. The script started this agent, so the agent never starts or stops it."""
 
     def __init__(self, max_task_seconds: float, running: Running, leaving: "asyncio.Task[bytes]") -> None:
-        """`leaving` is done when the script is gone; what it then has, if anything, says that it left for good."""
+        """Wrap the script. `leaving` completes when the script is gone; a non-empty result means it left for good."""
         super().__init__(max_task_seconds)
         self._joined = running
         self._leaving = leaving
 
     async def while_there(self, waiting: Coroutine[Any, Any, Answer]) -> Answer:
-        """What is waited for. Raises ScriptLeft."""
+        """Await `waiting`. Raises ScriptLeft if the script exits first."""
         work = asyncio.create_task(waiting)
         try:
             await asyncio.wait({work, self._leaving}, return_when=asyncio.FIRST_COMPLETED)
@@ -57,7 +57,7 @@ class JoinedScript(TrainerProcess):
             await asyncio.gather(work, return_exceptions=True)
 
     async def conclude(self, ending: End) -> None:
-        """Tells the script that nothing more will come; its end is its own matter."""
+        """Notify the script that no more requests will follow, without waiting for it to exit."""
         await tell(self._joined, ending)
 
     async def _begin(self) -> Running:
@@ -70,21 +70,21 @@ class JoinedScript(TrainerProcess):
 
 
 def check_code(config: WorkerConfig, task: str) -> None:
-    """Raises ConfigError if the federation trains otherwise than this site would."""
+    """Raise ConfigError unless the site has a custom training script exactly when the federation requires one."""
     if task == CUSTOM and not config.trainer.script:
         raise ConfigError(
-            'the federation\'s task is "custom": every site trains with code of its own, and these settings name none; '
-            'call raflora.join or raflora.federate, or set [trainer] script = "train.py" (docs/python.md)'
+            'the federation\'s task is "custom": every site needs a custom training script, but none is set; call '
+            'raflora.join or raflora.federate, or set [trainer] script = "train.py" (`raflora docs python`)'
         )
     if task != CUSTOM and config.trainer.script:
         raise ConfigError(
-            f'the federation\'s task is "{task}", which every site trains in the same way: run `raflora worker` with '
-            '[model] and [data] and no script; code of your own needs model.task = "custom" in federation.toml'
+            f'the federation\'s task is "{task}", which uses the built-in trainer: run `raflora worker` with [model] '
+            'and [data] and no script; a custom training script needs model.task = "custom" in federation.toml'
         )
 
 
 async def hand_over(means: WorkerContext, terms: JoinTerms, result: Result | None) -> None:
-    """Gives the site's script the last adapter, and lets it end."""
+    """Pass the final adapter to the custom training script and let the script finish."""
     ending = End()
     try:
         if result is not None:
@@ -95,7 +95,7 @@ async def hand_over(means: WorkerContext, terms: JoinTerms, result: Result | Non
 
 
 async def fetch_result(means: WorkerContext, terms: JoinTerms, result: Result) -> Evaluate:
-    """The last adapter on this disk, as an order names it. Raises AdapterMismatch for what cannot be it."""
+    """Download the final adapter and return a request that points to it. Raises AdapterMismatch if it is invalid."""
     forms.check_result(result)
     most = terms.global_rank if terms.trains_core else terms.max_rank
     if not 1 <= result.lora_rank <= most:
@@ -106,7 +106,7 @@ async def fetch_result(means: WorkerContext, terms: JoinTerms, result: Result) -
         expected["remainder"] = (result.remainder, size_bytes)
     for what, (blob, size_bytes) in expected.items():
         if blob.size_bytes != size_bytes or size_bytes > means.config.policy.max_update_bytes:
-            raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, but is exactly {size_bytes}")
+            raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, expected exactly {size_bytes}")
     path, remainder = await means.slices.fetch(result.adapter), None
     if result.remainder is not None:
         found = await means.remainders.fetch(result.remainder)

@@ -1,6 +1,6 @@
-"""A trainer that runs: how each kind of it is started, its pipes, its last words and its end.
+"""Trainer subprocesses: starting each kind, their pipes, their recent output and their exit status.
 
-Nothing here imports torch, or knows what is said to a trainer.
+This module never imports torch and does not interpret protocol messages.
 """
 
 import asyncio
@@ -25,10 +25,10 @@ DEFAULT_COMMAND = (
     "-P",
     "-m",
     "raflora.worker.trainer",
-)  # -P: what lies in the working directory is not ours
-MAX_START_SECONDS = 900.0  # of a group, until its first process speaks; a cluster's launcher may be slow
-MAX_SCRIPT_SECONDS = 6 * 3600.0  # until a script of one's own joins: it may load, and prepare, a lot first
-_REMEMBERED_LINES = 8  # of the trainer's stderr, for the message when it has died
+)  # -P: do not import modules from the working directory
+MAX_START_SECONDS = 900.0  # for process 0 of a group to connect; a cluster's launcher can be slow
+MAX_SCRIPT_SECONDS = 6 * 3600.0  # for a custom training script to join; it may load and preprocess a lot first
+_REMEMBERED_LINES = 8  # lines of the trainer's stderr that are logged when it dies
 _LONGEST_QUOTE = 600
 _MAX_STDERR_BYTES = 64 << 10  # a longer line is passed through in pieces
 _REAP_SECONDS = 5.0
@@ -37,13 +37,13 @@ log = structlog.get_logger()
 
 
 class TrainerDied(RafloraError):
-    """The trainer process ended, or no longer speaks the protocol."""
+    """The trainer process exited or violated the protocol."""
 
     reason = "trainer_died"
 
 
 class TaskFailed(RafloraError):
-    """The trainer lives, but could not do it; `word` says why in one word ("out_of_memory")."""
+    """The trainer is alive, but the task failed. `word` holds the failure reason, such as "out_of_memory"."""
 
     reason = "task_failed"
 
@@ -53,32 +53,32 @@ class TaskFailed(RafloraError):
 
 
 class UploadTimedOut(TaskFailed):
-    """The coordinator did not take the update for as long as the site allows."""
+    """The coordinator did not accept the update within the site's time limit."""
 
 
 @dataclass(frozen=True)
 class Running:
-    """A running trainer, its pipes and its last words."""
+    """A running trainer, with its pipes and its last lines of output."""
 
     stdin: asyncio.StreamWriter
     stdout: asyncio.StreamReader
-    process: asyncio.subprocess.Process | None  # None: somebody else started it, and ends it
+    process: asyncio.subprocess.Process | None  # None: the agent did not start the process and does not stop it
     last_words: deque[str] = field(default_factory=deque)
     listening: asyncio.Task[None] | None = None
     is_group: bool = False
 
     def kill(self) -> None:
-        """Ends it and everything it started: data loader workers must not outlive it."""
+        """Kill the trainer and all of its children, so that no data loader worker outlives it."""
         if self.process is None:
             return
         signal_all(self.process.pid)
         if self.is_group:
-            # Launchers put their processes into sessions of their own. Those end with their launcher, and also
-            # where that is on another machine, as soon as the first one loses its agent.
+            # Launchers start their processes in separate sessions. Those exit with the launcher, or, even on another
+            # machine, as soon as process 0 loses its connection to the agent.
             self.stdin.close()
 
     async def reap(self) -> None:
-        """Waits for its end and its last words; not for ever, as a stray child may keep the pipes open."""
+        """Wait for the exit and the remaining output, with a timeout because a stray child may keep the pipes open."""
         if self.process is None or self.listening is None:
             return
         try:
@@ -89,28 +89,28 @@ class Running:
             self.listening.cancel()
 
     async def epitaph(self) -> str:
-        """How a trainer ended whose pipes are closed, in a sentence."""
+        """Describe how the trainer exited, after its pipes have closed."""
         if self.process is None:
-            return "the script ended, or left its site"
+            return "the script exited or left the federation"
         await self.reap()
         status = self.process.returncode
         if status is None:
-            return "trainer closed its output and went on without us"
+            return "trainer closed its output but is still running"
         return _how_it_ended(status, self.last_words)
 
 
 async def start_alone(command: Sequence[str], held: Sequence[int] = ()) -> Running:
-    """Starts one process, which speaks through its standard input and output; it keeps the descriptors `held` open."""
+    """Start one process that communicates over standard input and output and inherits the descriptors in `held`."""
     nursery = trainers_nursery() if command == DEFAULT_COMMAND else None
-    # Without the join token: the trainer runs code of the model's libraries.
+    # The environment omits the join token, because the trainer runs third-party model libraries.
     process, last_words, listening = await _spawned(through(nursery, command), environment_alone(), held)
     if process.stdin is None or process.stdout is None:
-        raise RuntimeError("two pipes were asked for")
+        raise RuntimeError("expected pipes for stdin and stdout")
     return Running(process.stdin, process.stdout, process, last_words, listening)
 
 
 async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequence[int] = ()) -> Running:
-    """Starts the launcher and waits for the group's first process. Raises ConfigError, TrainerDied or TaskFailed."""
+    """Start the launcher and wait for process 0 to connect. Raises ConfigError, TrainerDied or TaskFailed."""
     return await _start_and_meet(
         lambda socket: group_command(launch, trainer, socket),
         lambda _: group_environment(launch),
@@ -120,7 +120,7 @@ async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequen
 
 
 async def start_script(script: ScriptConfig, launch: LaunchConfig) -> Running:
-    """Starts a site's own training code and waits until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
+    """Start a custom training script and wait until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(script.script), *script.arguments)
     surroundings = group_environment(launch) if launch.is_group else environment_alone()
     return await _start_and_meet(
@@ -136,7 +136,7 @@ async def _start_and_meet(
     limit_seconds: float,
     held: Sequence[int] = (),
 ) -> Running:
-    """Both are made for the socket at which the trainer finds us."""
+    """Start a process and wait for it to connect. Both callables receive the path of the agent's socket."""
     meeting = Meeting()
     try:
         await meeting.open()
@@ -151,7 +151,7 @@ async def _start_and_meet(
                 raise TrainerDied(_how_it_ended(process.returncode, last_words))
         except TimeoutError:
             signal_all(process.pid)
-            raise TaskFailed("time_limit", f"trainer: no process came within {limit_seconds:g} s") from None
+            raise TaskFailed("time_limit", f"trainer: no process connected within {limit_seconds:g} s") from None
         except BaseException:
             signal_all(process.pid)
             raise
@@ -165,7 +165,7 @@ async def _start_and_meet(
 async def _spawned(
     command: Sequence[str], environment: Mapping[str, str], held: Sequence[int], *, by_pipes: bool = True
 ) -> tuple[asyncio.subprocess.Process, deque[str], asyncio.Task[None]]:
-    """A process in a session of its own; its last words, and who passes its words on. It may speak to us by pipes."""
+    """Start a process in a new session. Return it, a buffer of its last output lines, and the forwarding task."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.PIPE if by_pipes else asyncio.subprocess.DEVNULL,
@@ -178,7 +178,7 @@ async def _spawned(
     )
     words = process.stderr or process.stdout
     if words is None:
-        raise RuntimeError("a pipe was asked for")
+        raise RuntimeError("expected a pipe for the process's output")
     last_words: deque[str] = deque(maxlen=_REMEMBERED_LINES)
     return process, last_words, asyncio.create_task(_pass_through(words, last_words))
 
@@ -188,12 +188,12 @@ def _how_it_ended(status: int | None, last_words: Sequence[str]) -> str:
         return "trainer ended"
     how = how_it_ended(status)
     log.warning("trainer ended", how=how, last_words=" | ".join(last_words)[-_LONGEST_QUOTE:])
-    # What it wrote may hold local data; it stays in the site's log.
-    return f"trainer {how}; the worker's log has its last words"
+    # The trainer's output may contain local data, so it stays in the site's log.
+    return f"trainer {how}; the worker's log has its last output"
 
 
 async def _pass_through(stderr: asyncio.StreamReader, last_words: deque[str]) -> None:
-    """Everything that the trainer writes to stderr goes to ours, as it is."""
+    """Forward the trainer's stderr to ours unchanged, and keep the last lines."""
     while data := await stderr.read(_MAX_STDERR_BYTES):
         text = data.decode(errors="replace")
         sys.stderr.write(text)

@@ -1,9 +1,8 @@
-"""Owns the trainer process, or the group of them: starts it, speaks to it, notices its death, kills it.
+"""The supervisor of the trainer process or process group: it starts it, sends requests, detects crashes and kills it.
 
-The trainer is started when it is needed and stays, with the base model in memory, also when a task is dropped. It
-is killed if it does not answer, when another worker has its turn on the device, and when the worker ends; the next task
-then starts it afresh.
-Nothing here imports torch.
+The trainer starts on demand and keeps the base model in memory, even when a task is dropped. It is killed if it does
+not respond, when another worker needs a time-shared device, and when the worker exits. The next task starts a new one.
+This module never imports torch.
 """
 
 import asyncio
@@ -45,10 +44,10 @@ from raflora.worker.trainer_protocol import (
     to_line,
 )
 
-MAX_LOAD_SECONDS = 6 * 3600.0  # a base model may have to come over a slow line first
-MAX_OWN_SECONDS = 7 * 86_400.0  # of a training for this site alone, which nobody waits for
-STOP_SECONDS = 20.0  # between telling the trainer to drop a task and killing it: one step of a slow model
-SCRIPT_ENDS_SECONDS = 600.0  # in which a script that was started here can save its results when all is over
+MAX_LOAD_SECONDS = 6 * 3600.0  # the base model may have to be downloaded over a slow link first
+MAX_OWN_SECONDS = 7 * 86_400.0  # for personalization training, which no other site waits for
+STOP_SECONDS = 20.0  # grace period between a Stop request and killing the trainer: one step of a slow model
+SCRIPT_ENDS_SECONDS = 600.0  # time for a script that the worker started to save its results at the end
 
 Expected = TypeVar("Expected", Loaded, Trained, Evaluated, DryRunDone)
 Result = TypeVar("Result")
@@ -58,13 +57,14 @@ log = structlog.get_logger()
 
 
 def _alone(kind: str, seconds: float) -> None:
-    """Who has no task has nobody to tell that it waits."""
+    """Ignore the wait for a device. Without a task there is no lease to report it to."""
 
 
 class TrainerProcess:
-    """One trainer at a time. Cancelling a task makes it drop the task; cancelling a load, or taking too long, kills it.
+    """The supervisor of one trainer at a time.
 
-    Raises TrainerDied, or TaskFailed with the trainer's own reason.
+    Canceling a task makes the trainer drop it. Canceling a load, or exceeding the time limit, kills the trainer.
+    Requests raise TrainerDied, or TaskFailed with the trainer's own reason.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class TrainerProcess:
         script: ScriptConfig = ScriptConfig(),
         turns: Turns | None = None,
     ) -> None:
-        """With a script the site's own code takes the place of `command`. Without turns nobody shares the device."""
+        """Create the supervisor. A `script` replaces `command`. Without `turns`, the device is not time-shared."""
         self.turns = turns or Turns()
         self._max_task_seconds = max_task_seconds
         self._script = script
@@ -88,11 +88,11 @@ class TrainerProcess:
 
     @property
     def order(self) -> Load | None:
-        """What it has loaded, or loads again when it is needed."""
+        """The current load request, which is repeated whenever the trainer restarts."""
         return self._order
 
     async def load(self, order: Load) -> Loaded:
-        """Loads model and data; the same order is not carried out twice by a trainer that lives."""
+        """Load the model and data, unless a running trainer has already handled the same request."""
         if self._order != order:
             await self.stop()
             self._order, self._loaded = order, None
@@ -103,35 +103,35 @@ class TrainerProcess:
 
     @asynccontextmanager
     async def turn(self, kind: str, seconds_left: float = 0.0, on_wait: OnWait = _alone) -> AsyncIterator[None]:
-        """The device for a piece of work of that kind, as soon as it is this worker's turn; its deadline counts."""
+        """Wait for the time-shared device and hold it for one piece of work. The deadline affects the queue order."""
         federation = self._order.federation if self._order else ""
         async with self.turns.acquire(DeviceRequest(kind, federation, seconds_left), on_wait, self.stop):
             yield
 
     async def train(self, request: Train, on_progress: OnProgress) -> Trained:
-        """Trains one slice."""
+        """Train one slice."""
         return await self._work(request, Trained, on_progress)
 
     async def evaluate(self, request: Evaluate, on_progress: OnProgress) -> Evaluated:
-        """Evaluates one slice."""
+        """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:
-        """Measures on a base model that the trainer loads by itself; a trainer that failed is not used again."""
+        """Profile training steps. The trainer loads the base model itself, and is stopped after a failure."""
         if self._running is None:
             self._running = await start_alone(self._command, self.turns.descriptors)
         try:
             return await self._ask(request, DryRunDone, on_progress)
         except TaskFailed:
-            await self.stop()  # what an out-of-memory left behind would be measured too
+            await self.stop()  # memory left over from an out-of-memory error would distort the next measurement
             raise
 
     async def while_there(self, waiting: Coroutine[Any, Any, Result]) -> Result:
-        """What is waited for while there is nothing to train."""
+        """Await `waiting` while there is nothing to train. Subclasses also watch for the trainer's exit."""
         return await waiting
 
     async def conclude(self, ending: End) -> None:
-        """Tells a script of the site's own that all is over, and lets it come to its end."""
+        """Notify a custom training script that the federation has finished, and wait for the script to exit."""
         running = self._running
         if running is None or not self._script.script:
             return
@@ -144,13 +144,13 @@ class TrainerProcess:
                 log.warning("the script did not end and is killed", seconds=SCRIPT_ENDS_SECONDS)
 
     def kill(self) -> None:
-        """Kills the trainer for good and at once: who cancels a task afterwards need not wait for its next step."""
+        """Kill the trainer immediately and permanently, so that canceling a task need not wait for its next step."""
         self._is_over = True
         if self._running is not None:
             self._running.kill()
 
     async def stop(self) -> None:
-        """Kills the trainer; the next task starts a new one."""
+        """Kill the trainer. The next task starts a new one."""
         running, self._running = self._running, None
         if running is not None:
             running.kill()
@@ -160,8 +160,8 @@ class TrainerProcess:
 
     async def _work(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
         if self._order is None:
-            raise RuntimeError("load() comes before any task")
-        if not self.turns.has_turn:  # who asks for one by itself can tell that it waits
+            raise RuntimeError("load() must be called before any task")
+        if not self.turns.has_turn:  # callers that report their waiting time acquire the device themselves
             async with self.turn(type(request).__name__.lower()):
                 return await self._work(request, expected, on_progress)
         if self._running is None:
@@ -169,13 +169,13 @@ class TrainerProcess:
         return await self._ask(request, expected, on_progress)
 
     async def _start(self, order: Load) -> Loaded:
-        """A fresh trainer with model and data loaded."""
+        """Start a new trainer and load the model and data."""
         await self.stop()
         self._running = await self._begin()
         try:
             loaded = await self._ask(order, Loaded, _ignore)
         except TaskFailed:
-            await self.stop()  # it lives, but without a model it is of no use to the next task
+            await self.stop()  # the trainer is alive, but useless to the next task without a model
             raise
         before, self._loaded = self._loaded, loaded
         if before is not None and _identity_of(before) != _identity_of(loaded):
@@ -184,7 +184,7 @@ class TrainerProcess:
         return loaded
 
     async def _begin(self) -> Running:
-        """A trainer that has loaded nothing yet."""
+        """Start a trainer without loading anything."""
         if self._script.script:
             running = await start_script(self._script, self._launch)
         elif self._launch.is_group:
@@ -195,15 +195,15 @@ class TrainerProcess:
         log.info("trainer started", pid=pid, is_group=self._launch.is_group)
         return running
 
-    async def _give_up(self, running: Running, request: Request) -> None:  # noqa: ARG002 (another kind must know them)
-        """After a request that took too long."""
+    async def _give_up(self, running: Running, request: Request) -> None:  # noqa: ARG002 (used by a subclass)
+        """Handle a request that timed out."""
         await self.stop()
 
     async def _ask(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
-        """One request and its answer; whatever goes wrong but an orderly failure, the trainer is gone afterwards."""
+        """Send one request and return its answer. Any error other than a reported failure stops the trainer."""
         running = self._running
         if running is None:
-            raise RuntimeError("there is no trainer to ask")
+            raise RuntimeError("no trainer is running")
         limit_seconds = self._limit_of(request)
         try:
             async with asyncio.timeout(limit_seconds):
@@ -228,14 +228,14 @@ class TrainerProcess:
         return answer
 
     def _limit_of(self, request: Request) -> float:
-        """The site's policy bounds what others ask of it."""
+        """Return the time limit of a request. The site policy limits only the work that the coordinator assigns."""
         if isinstance(request, Load | DryRun):
             return MAX_LOAD_SECONDS
         is_own = isinstance(request, Train) and request.keeps_steps
         return MAX_OWN_SECONDS if is_own else self._max_task_seconds
 
     async def _interrupt(self, running: Running, request: Request) -> None:
-        """Makes the trainer drop what it does; it lives on if it says so in time."""
+        """Tell the trainer to drop its current work, and kill it unless it confirms in time."""
         has_dropped = False
         try:
             if not isinstance(request, Load) and not self._is_over:
@@ -250,14 +250,14 @@ class TrainerProcess:
 
 
 async def tell(running: Running, ending: End) -> None:
-    """Says it to whoever still listens."""
+    """Send the End message, if the script is still listening."""
     with contextlib.suppress(ConnectionError):
         running.stdin.write(to_line(ending))
         await running.stdin.drain()
 
 
 async def _converse(running: Running, request: Request, on_progress: OnProgress) -> Answer:
-    """Writes the request and reads until something other than progress comes. Raises TrainerDied."""
+    """Send a request and read until a message other than a progress report arrives. Raises TrainerDied."""
     try:
         running.stdin.write(to_line(request))
         await running.stdin.drain()
@@ -267,10 +267,10 @@ async def _converse(running: Running, request: Request, on_progress: OnProgress)
                 return answer
             on_progress(answer)
     except ConnectionError:
-        pass  # it is gone, and what it left behind says more than the pipe
+        pass  # the trainer has exited; its exit status and output are more informative than the pipe error
     except (ValueError, RafloraError) as error:
         log.warning("the trainer said something that is no message", error=str(error))
-        raise TrainerDied("trainer: said something that is no message; the worker's log says more") from None
+        raise TrainerDied("trainer: sent an invalid message; see the worker's log for details") from None
     raise TrainerDied(await running.epitaph())
 
 
@@ -279,4 +279,4 @@ def _identity_of(loaded: Loaded) -> tuple[object, ...]:
 
 
 def _ignore(progress: ProgressMade) -> None:
-    """Loading has no steps that anybody counts."""
+    """Discard a progress report."""

@@ -1,4 +1,4 @@
-"""What this worker does, in numbers for the site's own Prometheus; no coordinator knows of them."""
+"""Worker metrics for the site's own Prometheus. They are never sent to the coordinator."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,11 +10,11 @@ from raflora.worker.trainer_protocol import ProgressMade
 
 
 class Meter:
-    """Notes what a task tells, and gives it to whoever looks. Each value is replaced as a whole."""
+    """A collector of task progress for Prometheus scrapes. Each value is replaced atomically."""
 
     def __init__(self, clock: Callable[[], float] = monotonic, *, tells_loss: bool = True) -> None:
         self._clock = clock
-        self._tells_loss = tells_loss  # as far as the site's policy lets metrics go
+        self._tells_loss = tells_loss  # false if the site policy withholds metrics
         self._now: tuple[int, int] = (0, 0)  # round and rank
         self._made = ProgressMade("", 0, 0, 0.0)
         self._made_at = 0.0
@@ -23,7 +23,7 @@ class Meter:
         self._seconds = 0.0
 
     def at(self, task: Task, made: ProgressMade) -> None:
-        """A step was made."""
+        """Record a progress report."""
         before, now = self._made, self._clock()
         steps = made.step - before.step
         if steps > 0 and (made.activity, task.round) == (before.activity, self._now[0]):
@@ -31,36 +31,34 @@ class Meter:
         self._now, self._made, self._made_at = (task.round, task.lora_rank), made, now
 
     def done(self, task: Task, training_seconds: float = 0.0) -> None:
-        """A task was finished."""
+        """Record a finished task."""
         kind = "train" if task.kind is TaskKind.TRAIN else "evaluate"
         self._finished[kind] += 1
         self._seconds += training_seconds
         self._made = ProgressMade("", 0, 0, self._made.train_loss, self._made.gpu_memory_bytes)
 
     def read(self) -> list[Reading]:
-        """As it stands."""
+        """Return the current metrics."""
         made, (number, rank) = self._made, self._now
         kinds = ("train", "evaluate")
         return [
-            gauge("raflora_worker_round", "Of the last task; 0: there was none yet.", number),
-            gauge("raflora_worker_rank", "At which it works.", rank),
-            gauge("raflora_worker_busy", "Whether it trains or evaluates now.", bool(made.activity)),
-            gauge("raflora_worker_step", "Of the task in hand.", made.step),
-            gauge("raflora_worker_steps", "That the task in hand has.", made.total_steps),
-            gauge("raflora_worker_step_seconds", "What the last steps took, each.", self._step_seconds),
-            gauge(
-                "raflora_worker_gpu_memory_bytes", "What torch has reserved on the GPU; 0: none.", made.gpu_memory_bytes
-            ),
+            gauge("raflora_worker_round", "Round of the latest task; 0 before the first task.", number),
+            gauge("raflora_worker_rank", "LoRA rank of the latest task.", rank),
+            gauge("raflora_worker_busy", "Whether the worker is training or evaluating.", bool(made.activity)),
+            gauge("raflora_worker_step", "Current step of the running task.", made.step),
+            gauge("raflora_worker_steps", "Total number of steps in the running task.", made.total_steps),
+            gauge("raflora_worker_step_seconds", "Seconds per step, over the latest steps.", self._step_seconds),
+            gauge("raflora_worker_gpu_memory_bytes", "GPU memory reserved by torch; 0 if none.", made.gpu_memory_bytes),
             Reading(
                 "raflora_worker_tasks",
-                "Tasks that were finished since the start.",
+                "Tasks finished since the worker started.",
                 {(kind,): self._finished[kind] for kind in kinds},
                 ("kind",),
                 "counter",
             ),
-            counter("raflora_worker_training_seconds", "Spent with training since the start.", self._seconds),
+            counter("raflora_worker_training_seconds", "Seconds spent training since startup.", self._seconds),
             *(
-                [gauge("raflora_worker_train_loss", "Of the last step that was told.", made.train_loss)]
+                [gauge("raflora_worker_train_loss", "Training loss of the last reported step.", made.train_loss)]
                 * self._tells_loss
             ),
         ]

@@ -1,8 +1,8 @@
-"""The course of this worker for the site's own TensorBoard, MLflow or Weights & Biases; no coordinator knows of it.
+"""Experiment tracking with the site's own TensorBoard, MLflow or Weights & Biases, independent of the coordinator.
 
-Sent are the training loss of each step, and of each task what its result measured, how long it took, how many examples
-it saw, its round and rank; and beside the curves the names of run and model, the rank and the quantization. If [policy]
-lets no metrics leave, only what stays on this machine is allowed.
+The worker logs each step's training loss; each task's metrics, duration, number of examples, round and rank; and, as
+run parameters, the run name, model name, rank and quantization. If the site policy withholds metrics, only trackers
+that write to this machine are allowed.
 """
 
 from collections.abc import Mapping
@@ -20,12 +20,12 @@ log = structlog.get_logger()
 
 
 def trackers_of(config: WorkerConfig, client_id: str) -> Trackers:
-    """What the settings name, told in the log. Raises ConfigError if the site's policy forbids it."""
+    """Create the configured trackers and log what they receive. Raises ConfigError if the site policy forbids them."""
     tracking = config.tracking
     if leaves_this_machine(tracking) and not config.policy.may_send_metrics:
         raise ConfigError(
             "tracking: policy.may_send_metrics is false, so no losses leave this site; "
-            "tracking.tensorboard writes to a folder here, or leave [tracking] out"
+            "use tracking.tensorboard, which writes to a local folder, or remove [tracking]"
         )
     check_installed(tracking)
     settings = shown_beside(config)
@@ -37,14 +37,14 @@ def trackers_of(config: WorkerConfig, client_id: str) -> Trackers:
 
 
 def shown_beside(config: WorkerConfig) -> dict[str, str]:
-    """What stands beside the curves; of a folder only its name, for where it lies is nobody's business elsewhere."""
+    """Return the run parameters. A local model path is reduced to its folder name, to keep the location private."""
     path = config.model.path
     name = Path(path).name if Path(path).expanduser().is_dir() else public_name(path)
     return {"model": name, "rank": str(config.rank), "quantization": config.model.quantization}
 
 
 class Course:
-    """Notes on one axis: optimizer steps of this worker, as if its rounds stood one after the other."""
+    """A logger of training curves on one axis: this worker's optimizer steps, counted across all rounds."""
 
     def __init__(self, trackers: Trackers) -> None:
         self._trackers = trackers
@@ -53,7 +53,7 @@ class Course:
         self._task: tuple[int, int] = (0, 0)
 
     def at(self, task: Task, progress: Progress) -> None:
-        """A step of a task that trains."""
+        """Log one step of a training task."""
         if task.kind is not TaskKind.TRAIN or not progress.total_steps:
             return
         if (task.round, task.attempt) != self._task:
@@ -63,7 +63,7 @@ class Course:
         self._trackers.note(self._noted, {"train/loss": progress.train_loss})
 
     def done(self, task: Task, metrics: Mapping[str, float], more: Mapping[str, float]) -> None:
-        """What a task measured."""
+        """Log the metrics of a finished task."""
         kind = "train" if task.kind is TaskKind.TRAIN else "evaluate"
         values = {**metrics, **more, "round": float(task.round), "rank": float(task.lora_rank)}
         self._trackers.note(self._noted, {f"{kind}/{name}": value for name, value in values.items()})

@@ -1,4 +1,4 @@
-"""Where a federation's coordinators are, and how to speak to them."""
+"""The addresses of a federation's coordinators, and the TLS settings for connecting to them."""
 
 from collections import deque
 
@@ -8,7 +8,7 @@ from raflora.worker.config import CoordinatorAddress
 
 
 class Addresses:
-    """HOST:PORT of each coordinator; one is asked until it is away, then the next."""
+    """The HOST:PORT of each coordinator. One is used until it becomes unreachable, then the next."""
 
     def __init__(self, text: str) -> None:
         self._all = deque(addresses_of(text))
@@ -16,26 +16,26 @@ class Addresses:
 
     @property
     def current(self) -> str:
-        """Of the one that is asked now."""
+        """The address in use."""
         return self._all[0]
 
     @property
     def has_others(self) -> bool:
-        """Whether there is another one to go to."""
+        """Whether there is another coordinator to fail over to."""
         return len(self._all) > 1
 
     def go_on(self) -> None:
-        """Takes the next one."""
+        """Switch to the next address."""
         self._all.rotate(-1)
 
 
 def tls_of(where: CoordinatorAddress) -> Tls | None:
-    """How to speak to this address; None: in the clear. Raises ConfigError if the site has not decided."""
+    """Return the TLS settings, or None for no TLS. Raises ConfigError if a remote address has neither choice set."""
     if where.tls is not None:
         return Tls(where.tls.ca_file, where.tls.certificate_file, where.tls.key_file)
     if where.insecure or is_loopback(where.address):
         return None
     raise ConfigError(
         f"coordinator.address: {where.address} is not on this machine, so a join token (coordinator.join_token_file; "
-        "the operator has it) or a [coordinator.tls] section is needed; insecure = true speaks in the clear"
+        "the operator has it) or a [coordinator.tls] section is needed; insecure = true connects without TLS"
     )

@@ -1,6 +1,7 @@
-"""The coordinator as a worker sees it: one method per RPC, values in, values out.
+"""The worker's gRPC client: one method per RPC, with plain dataclasses as arguments and results.
 
-Protobuf and gRPC stay in here. Nothing is retried in here: who holds the file resumes a broken stream.
+Protobuf and gRPC types do not escape this module. It never retries: the caller that owns a file resumes a broken
+stream. The helpers at the end split an upload into chunks and write them to a streaming call.
 """
 
 import asyncio
@@ -46,12 +47,12 @@ from raflora.worker.messages import (
 from raflora.worker.transport import wire_messages as wire
 from raflora.worker.transport.address import Addresses, tls_of
 
-POLL_SECONDS = 45.0  # the most that a coordinator grants
-MAX_CALL_BYTES = 64 << 20  # of one upload call: bounds its deadline, and lets connections be rebalanced
+POLL_SECONDS = 45.0  # the longest poll that a coordinator allows
+MAX_CALL_BYTES = 64 << 20  # per upload call; bounds its deadline and lets connections be rebalanced
 _POLL_GRACE_SECONDS = 15.0
-_STREAM_SECONDS = 30.0  # a stream may take this long and then one second for every
+_STREAM_SECONDS = 30.0  # a stream's deadline is this plus the transfer time at _SLOWEST_BYTES_PER_SECOND
 _SLOWEST_BYTES_PER_SECOND = 64 << 10
-_PROBE_SECONDS = 3.0  # for each step of finding out why TLS fails
+_PROBE_SECONDS = 3.0  # timeout for each step of diagnosing a TLS failure
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
 
@@ -61,23 +62,23 @@ UploadCall: TypeAlias = "grpc.aio.StreamUnaryCall[Chunk, pb.UploadAdapterRespons
 
 @dataclass(frozen=True)
 class Credentials:
-    """Who is calling."""
+    """The identity that a client presents in its calls."""
 
     client_id: str
     enrol_key: str
     software_version: str
-    # Of this process: a second one with the same identity is told apart by it.
+    # Unique to this process, so that the coordinator can detect a second process with the same identity.
     session: str = field(default_factory=lambda: secrets.token_hex(8))
 
 
 class _Line:
-    """A channel with the certificates of the moment when it was made, and how many calls are on it."""
+    """A gRPC channel with the certificates that were current when it was opened, and a count of its active calls."""
 
     def __init__(self, address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> None:
         self.tls = tls.read() if isinstance(tls, Tls) else tls
         self.channel = client_channel(address, self.tls, keepalive)
         self.federation = rpc.FederationServiceStub(self.channel)
-        # The two streams of chunks, as the stub has them but for protobuf's copies.
+        # The two chunk streams, equivalent to the stub's but with serializers that avoid protobuf's copies.
         self.upload_adapter = self.channel.stream_unary(
             f"/{_SERVICE}/UploadAdapter",
             request_serializer=message_of,
@@ -94,10 +95,10 @@ class _Line:
 
 
 class CoordinatorClient:
-    """One connection to one coordinator, opened at the first call; of several to the next as soon as one is away.
+    """A connection to one coordinator, opened on the first call. It fails over to the next address, if there is one.
 
-    Every method has a deadline and raises a class of raflora.common.errors: Unavailable if nobody answered,
-    otherwise what the coordinator said. A `join_token` is shown instead of what the settings name.
+    Every method has a deadline and raises errors from raflora.common.errors: Unavailable if there was no response,
+    otherwise the error that the coordinator returned. A `join_token` replaces the TLS credentials in the settings.
     """
 
     def __init__(self, where: CoordinatorAddress, who: Credentials, *, join_token: Pem | None = None) -> None:
@@ -106,35 +107,35 @@ class CoordinatorClient:
         self._me = {"client_id": who.client_id, "enrol_key": who.enrol_key}
         self._session = who.session
         self._rpc_seconds = where.rpc_timeout_seconds
-        self.wants_planes = where.encoding == "byte-planes"  # for this site fewer bytes are what matters
-        self._number_bytes = 0  # on the wire, if the coordinator reads byte planes; 0: chunks are sent as they are
+        self.wants_planes = where.encoding == "byte-planes"  # this site prefers fewer bytes on the wire
+        self._number_bytes = 0  # bytes per value if uploads use byte planes; 0: chunks are sent uncompressed
         self._wire_dtype = ""
         self._tls = join_token or tls_of(where)
         self._line = _Line(self.address, self._tls, self._addresses.keepalive)
 
     @property
     def address(self) -> str:
-        """Of the coordinator that is asked now."""
+        """The address of the coordinator in use."""
         return self._addresses.current
 
     @property
     def client_id(self) -> str:
-        """Who is calling."""
+        """This worker's client id."""
         return self._me["client_id"]
 
     @property
     def papers(self) -> Pem | None:
-        """What this side shows and trusts; None: in the clear."""
+        """The certificates that this client presents and trusts; None without TLS."""
         return self._line.tls
 
     async def close(self) -> None:
-        """Ends the connection."""
+        """Close the connection."""
         await self._line.channel.close()
 
     async def reconnect(self) -> None:
-        """Makes further calls with what the certificate files hold now; those in progress end where they began.
+        """Open a new channel with the current certificate files. Calls in progress finish on the old channel.
 
-        Raises ConfigError, and goes on as before, if the files cannot be read.
+        Raises ConfigError, and keeps the old channel, if the files cannot be read.
         """
         before, self._line = self._line, _Line(self.address, self._tls, self._addresses.keepalive)
         before.is_replaced = True
@@ -142,21 +143,21 @@ class CoordinatorClient:
             await before.channel.close()
 
     async def enrol(self, request: bytes, worker: str) -> Issued:
-        """The first certificate for this signing request. Raises BadJoinToken."""
+        """Request the first certificate for this signing request. Raises BadJoinToken."""
         message = identity_pb2.EnrolRequest(signing_request=request, worker=worker)
         answer = await self._answer(self._line.identity.Enrol(message, timeout=self._rpc_seconds))
         return Issued(answer.certificate, answer.authority)
 
     async def renew(self, request: bytes) -> Issued:
-        """The next certificate. Raises Revoked, NotAuthenticated."""
+        """Request a renewed certificate. Raises Revoked or NotAuthenticated."""
         message = identity_pb2.RenewRequest(signing_request=request)
         answer = await self._answer(self._line.identity.Renew(message, timeout=self._rpc_seconds))
         return Issued(answer.certificate, answer.authority)
 
     async def handshake(self, *, is_joining: bool = True) -> Welcome:
-        """Agrees on a protocol; tells what to load. Raises ProtocolTooOld.
+        """Negotiate the protocol version and learn which model to load. Raises ProtocolTooOld.
 
-        Who is joining is shown to the operator as loading until it has joined.
+        With `is_joining`, the operator sees this worker as loading until it has joined.
         """
         request = pb.HandshakeRequest(
             protocol_min=PROTOCOL_OLDEST,
@@ -168,14 +169,14 @@ class CoordinatorClient:
         return wire.welcome_of(answer)
 
     async def join(self, enrolment: Enrolment) -> Place:
-        """Enrols. Raises BaseModelMismatch, SpecMismatch, IdentityConflict, Evicted."""
+        """Join the federation. Raises BaseModelMismatch, SpecMismatch, IdentityConflict or Evicted."""
         request = wire.join_request(enrolment, self._me, self._software_version)
         answer = await self._answer(self._line.federation.Join(request, timeout=self._rpc_seconds))
         self._wire_dtype = answer.wire_dtype
         return wire.place_of(answer)
 
     async def poll_task(self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False) -> Polled:
-        """Waits for work."""
+        """Long-poll for a task."""
         request = pb.PollTaskRequest(
             **self._me, wait_seconds=wait_seconds, session=self._session, wants_result=wants_result
         )
@@ -184,7 +185,7 @@ class CoordinatorClient:
         return Polled(tasks, answer.finished, answer.status_sentence, wire.result_of(answer))
 
     async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
-        """Renews a lease; False: stop the work."""
+        """Renew a lease and return whether the work should continue."""
         request = pb.HeartbeatRequest(
             **self._me,
             lease_token=lease_token,
@@ -201,7 +202,7 @@ class CoordinatorClient:
         return answer.directive != pb.LEASE_DIRECTIVE_STOP
 
     async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
-        """The blob's bytes from an offset; may break off with Unavailable anywhere. Close the iterator.
+        """Stream a blob from an offset. May raise Unavailable at any point. The caller must close the iterator.
 
         Raises CorruptTransfer for a chunk that cannot be decoded.
         """
@@ -211,7 +212,7 @@ class CoordinatorClient:
             call = line.download_adapter(request, timeout=_stream_seconds(blob.size_bytes - offset))
             try:
                 async for chunk in call:
-                    if chunk is None:  # all that gRPC says of a message that `download_chunk_of` raised for
+                    if chunk is None:  # gRPC yields None when `download_chunk_of` raises
                         raise CorruptTransfer(f"rank slice {blob.digest[:12]}: a message that cannot be parsed")
                     yield await asyncio.to_thread(chunk.plain) if chunk.is_planes else chunk.data
             except BadPlanes as error:
@@ -220,13 +221,13 @@ class CoordinatorClient:
                 call.cancel()
 
     async def locate(self, blob: Blob, offset: int) -> tuple[list[str], int]:
-        """Where the blob can be read past the coordinator, from an offset, and the size of a piece. ProtocolTooOld."""
+        """Return presigned URLs for reading a blob from an offset, and the piece size. Raises ProtocolTooOld."""
         request = pb.LocateAdapterRequest(**self._me, digest=blob.digest, offset=offset)
         answer = await self._answer(self._line.federation.LocateAdapter(request, timeout=self._rpc_seconds))
         return list(answer.addresses), answer.piece_bytes
 
     async def begin_upload(self, lease_token: int, blob: Blob) -> int:
-        """Announces an upload; the number of bytes that are durable already."""
+        """Announce an upload and return the number of bytes that are already durable."""
         request = pb.BeginUploadRequest(**self._me, lease_token=lease_token, blob=wire.blob(blob))
         answer = await self._answer(self._line.federation.BeginUpload(request, timeout=self._rpc_seconds))
         is_understood = pb.CONTENT_ENCODING_BYTE_PLANES in answer.encodings
@@ -234,9 +235,9 @@ class CoordinatorClient:
         return answer.committed_bytes
 
     async def collect(self, blob: Blob) -> tuple[int, list[str], int]:
-        """Has the coordinator take an announced upload from the object store. Raises ProtocolTooOld.
+        """Ask the coordinator to collect an announced upload from the object store. Raises ProtocolTooOld.
 
-        Returns the number of bytes that are durable, where the next pieces may be put, and the size of a piece.
+        Returns the number of durable bytes, presigned URLs for the next pieces, and the piece size.
         """
         request = pb.CollectUploadRequest(**self._me, digest=blob.digest)
         seconds = _stream_seconds(min(blob.size_bytes, MAX_CALL_BYTES))
@@ -244,10 +245,10 @@ class CoordinatorClient:
         return answer.committed_bytes, list(answer.addresses), answer.piece_bytes
 
     async def upload(self, blob: Blob, offset: int, source: BufferedIOBase) -> int:
-        """Streams at most MAX_CALL_BYTES from a file that stands at this offset of the blob.
+        """Stream at most MAX_CALL_BYTES from `source`, which must be positioned at `offset`.
 
-        Returns the number of bytes that are durable afterwards.
-        Raises WrongOffset with the right one, CorruptTransfer if everything must come again.
+        Returns the number of bytes that are durable afterwards. Raises WrongOffset with the correct offset, or
+        CorruptTransfer if the whole blob must be sent again.
         """
         metadata = (
             ("raflora-client-id", self._me["client_id"]),
@@ -268,7 +269,7 @@ class CoordinatorClient:
                 call.cancel()
 
     async def submit_update(self, update: Update) -> Outcome:
-        """Commits an uploaded update; repeating it changes nothing."""
+        """Submit an uploaded update. The call is idempotent."""
         request = pb.SubmitUpdateRequest(
             **self._me,
             lease_token=update.task.lease_token,
@@ -284,14 +285,14 @@ class CoordinatorClient:
         return wire.outcome_of(answer.outcome)
 
     async def answer_step(self, task: Task, asked: MaskedTask, content: bytes) -> Outcome:
-        """Answers a step of a masked round; repeating it changes nothing."""
+        """Answer a secure aggregation step. The call is idempotent."""
         request = wire.answer_to(task, asked, content)
         request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
         answer = await self._answer(self._line.federation.AnswerStep(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)
 
     async def submit_evaluation(self, evaluation: Evaluation) -> Outcome:
-        """Commits an evaluation; repeating it changes nothing."""
+        """Submit an evaluation. The call is idempotent."""
         request = pb.SubmitEvaluationRequest(
             **self._me,
             lease_token=evaluation.task.lease_token,
@@ -305,7 +306,7 @@ class CoordinatorClient:
         return wire.outcome_of(answer.outcome)
 
     async def fail_task(self, lease_token: int, reason: str, message: str, *, is_upload: bool = False) -> bool:
-        """Gives a task back; whether this client may be given it again. `is_upload`: nobody took the update in time."""
+        """Report a failed task and return whether it may be reassigned here. `is_upload` marks an upload timeout."""
         request = pb.FailTaskRequest(
             **self._me,
             lease_token=lease_token,
@@ -316,24 +317,24 @@ class CoordinatorClient:
         return (await self._answer(self._line.federation.FailTask(request, timeout=self._rpc_seconds))).will_retry
 
     async def report_gain(self, shares: Mapping[str, float], kept: str) -> None:
-        """Tells what the federation gained this site. Raises ProtocolTooOld where the coordinator is older."""
+        """Report this site's gain over local-only training. Raises ProtocolTooOld if the coordinator is too old."""
         request = wire.gain_request(shares, kept)
         request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
         await self._answer(self._line.federation.ReportGain(request, timeout=self._rpc_seconds))
 
     async def leave(self, timeout_seconds: float, reason: str = "") -> None:
-        """Leaves the federation, or says why this site does not come in."""
+        """Leave the federation, or report why this site is not joining."""
         request = pb.LeaveRequest(**self._me, reason=reason)
         await self._answer(self._line.federation.Leave(request, timeout=timeout_seconds))
 
     async def _answer(self, call: Awaitable[Answer]) -> Answer:
-        """The answer to a call that was just made."""
+        """Await the response to a call that was just started."""
         async with self._calling():
             return await call
 
     @asynccontextmanager
     async def _calling(self) -> AsyncIterator[_Line]:
-        """The present line; a replaced one is closed by the last call on it. Statuses come out as our errors."""
+        """Yield the current channel and translate gRPC errors. The last call on a replaced channel closes it."""
         line = self._line
         line.calls += 1
         try:
@@ -354,8 +355,8 @@ class CoordinatorClient:
         meant = meaning_of(error.code().name, error.details() or "no details", trailing, self.address)
         if REASON_KEY in trailing or not isinstance(meant, Unavailable) or proxy_for(self.address):
             return meant
-        # gRPC says little about certificates, and nothing about one of ours that the other side does not like. In the
-        # clear only a connection that was closed is worth a look: the other side may want TLS.
+        # gRPC reports little about certificate errors, and nothing when the server rejects ours. Without TLS, only a
+        # closed connection is worth probing, because the server may require TLS.
         if line.tls is not None or str(meant).endswith(("connection closed", "connection reset")):
             found = await asyncio.to_thread(probe, self.address, line.tls, _PROBE_SECONDS)
             if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:
@@ -368,17 +369,17 @@ def _stream_seconds(size_bytes: int) -> float:
 
 
 def chunks_to_send(source: BufferedIOBase, offset: int, most_bytes: int, number_bytes: int) -> Generator[Chunk]:
-    """At most so many bytes of a file that stands at the offset; as byte planes if numbers have `number_bytes`."""
+    """Yield up to `most_bytes` of a file positioned at `offset`, as byte planes if `number_bytes` is not 0."""
     for chunk in pieces_from(partial(read_chunk, source), offset, CHUNK_BYTES, most_bytes):
         planes = byte_planes.encode(chunk.data, number_bytes) if number_bytes else None
         yield chunk if planes is None else Chunk(planes, is_planes=True)
 
 
 class Ending:
-    """The status that an upload was ended with.
+    """The status with which the server ended an upload call.
 
-    If a chunk is being written at that moment, gRPC puts an error of its own in the place of the status, before or
-    after it has come. A done callback sees both.
+    If a chunk is being written at that moment, gRPC replaces the status with an internal error of its own, before or
+    after the real status arrives. A done callback sees both.
     """
 
     def __init__(self, call: UploadCall) -> None:
@@ -393,7 +394,7 @@ class Ending:
 
 
 def _at_once(known: Coroutine[Any, Any, Answer]) -> Answer:
-    """What a coroutine returns that has nothing to wait for: in the next turn of the event loop it may be another."""
+    """Run a coroutine that never suspends. By the next event loop iteration, its result might have changed."""
     try:
         known.send(None)
     except StopIteration as end:
@@ -402,8 +403,8 @@ def _at_once(known: Coroutine[Any, Any, Answer]) -> Answer:
 
 
 async def write(call: UploadCall, chunks: Generator[Chunk]) -> None:
-    """Writes the chunks, or as many as come through until the call is over (its status then says why)."""
-    # write() and not an iterator: an iterator that fails looks like our own cancellation.
+    """Write chunks until all are sent or the call ends, in which case the call's status gives the reason."""
+    # Use write() rather than a request iterator: a failing iterator is indistinguishable from our own cancellation.
     async with aclosing(one_ahead(chunks)) as pieces:
         async for chunk in pieces:
             try:

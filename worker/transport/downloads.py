@@ -1,6 +1,6 @@
-"""Rank slices on this worker's disk: fetched once, resumed at the byte where they broke off, checked by digest.
+"""The on-disk cache of rank slices. Each is downloaded once, resumed after an interruption and verified by digest.
 
-The slice that is evaluated after a round is the one that the next round trains from, so two are kept.
+The slice that is evaluated after a round is also the starting point of the next round, so two slices are kept.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from raflora.worker.transport.client import CoordinatorClient
 from raflora.worker.transport.object_store import Transfers
 from raflora.worker.transport.retry import Contact
 
-SLICES, REMAINDERS = "slices", "remainders"  # their folders, below the state folder
+SLICES, REMAINDERS = "slices", "remainders"  # subfolders of the state folder
 KEPT_SLICES = 2
 MAX_CORRUPT_DOWNLOADS = 3
 _WHOLE = ".safetensors"
@@ -32,12 +32,12 @@ log = structlog.get_logger()
 
 
 def file_of(folder: Path, digest: str) -> Path:
-    """Where a whole one lies."""
+    """Return the path of a completely downloaded blob."""
     return folder / f"{digest}{_WHOLE}"
 
 
 class Slices:
-    """The slices in one folder, or the remainders that go with them: `what` names them in messages."""
+    """A cache folder of slices or remainders. `what` names its contents in messages."""
 
     def __init__(
         self, folder: Path, client: CoordinatorClient | Transfers, contact: Contact, what: str = "rank slice"
@@ -48,7 +48,7 @@ class Slices:
         self._contact = contact
 
     async def fetch(self, blob: Blob) -> Path:
-        """The file with exactly these bytes. Raises CorruptTransfer if they keep arriving damaged."""
+        """Download a blob unless it is cached, and return its path. Raises CorruptTransfer if it stays corrupt."""
         check_digest(blob.digest, self._what)
         target = file_of(self._folder, blob.digest)
         if await asyncio.to_thread(_is_intact, target, blob):
@@ -66,7 +66,7 @@ class Slices:
         expected = Expected(blob.digest, blob.size_bytes, whose=f"{self._what} {blob.digest[:12]}")
         part = await _opened(target.with_suffix(_PART), expected)
         thread = ThreadPoolExecutor(1, thread_name_prefix="slice")
-        disk = OneBehind(thread)  # all that is done to the part: hashed and written while the next chunk arrives
+        disk = OneBehind(thread)  # runs all file operations; hashes and writes a chunk while the next one arrives
         try:
             if not part.is_complete:
                 await self._contact.insist(lambda: self._continue(part, disk, blob))
@@ -74,11 +74,11 @@ class Slices:
             await disk.settle()
             reach("download.completed")
         finally:
-            # Who is cancelled again does not wait, but no file is closed under the thread that writes it.
+            # A second cancellation does not wait for this, but the file is never closed while the thread writes it.
             await asyncio.shield(_wind_up(part, disk, thread))
 
     async def _continue(self, part: PartFile, disk: OneBehind, blob: Blob) -> None:
-        """One call from where the last one ended. Raises Unavailable if it ends early."""
+        """Resume the download with one call. Raises Unavailable if the stream ends early."""
         offset = part.committed_bytes
         try:
             async with contextlib.aclosing(self._client.download(blob, offset)) as chunks:
@@ -98,7 +98,7 @@ class Slices:
             )
 
     def _make_room(self, blob: Blob) -> None:
-        """Leaves the part file of this blob and the youngest slices, so that with it there are KEPT_SLICES."""
+        """Delete other partial files and old slices, so that KEPT_SLICES remain once this blob is complete."""
         self._folder.mkdir(parents=True, exist_ok=True)
         whole = sorted(self._folder.glob(f"*{_WHOLE}"), key=lambda path: path.stat().st_mtime, reverse=True)
         parts = [path for path in self._folder.glob(f"*{_PART}") if path.stem != blob.digest]
@@ -109,7 +109,7 @@ class Slices:
 
 
 async def _opened(path: Path, expected: Expected) -> PartFile:
-    """The part file, opened in a thread; nobody holds it open if the task is dropped meanwhile."""
+    """Open the partial file in a thread. The file is closed again if the task is canceled meanwhile."""
     opening = asyncio.ensure_future(asyncio.to_thread(PartFile, path, expected, is_durable=False))
     try:
         return await asyncio.shield(opening)
@@ -137,7 +137,7 @@ def _close(opening: asyncio.Future[PartFile]) -> None:
 
 
 def _is_intact(path: Path, blob: Blob) -> bool:
-    """Whether the file is there and still has the digest that it is named by; if so it counts as used now."""
+    """Return whether the file exists and matches its digest. If so, mark it as recently used."""
     try:
         with path.open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != blob.digest:

@@ -1,7 +1,7 @@
-"""Adapters and updates travel through the federation's object store, if this site allows it, or the coordinator.
+"""Transfers of adapters and updates directly to and from the object store, if the site allows it.
 
-Whatever goes wrong with the store, the rest goes through the coordinator from the same offset on. Who reads checks the
-digest.
+After any object store failure, the transfer continues through the coordinator from the same offset. The receiver
+verifies the digest.
 """
 
 import asyncio
@@ -19,30 +19,30 @@ from raflora.worker.messages import Blob
 from raflora.worker.transport.client import CoordinatorClient
 from raflora.worker.transport.presigned_urls import Piece, StoreFailed, put_piece, read_piece
 
-REST_SECONDS = 30.0  # after a failure, before the store is tried again; after each further one twice as long
+REST_SECONDS = 30.0  # delay before the object store is tried again after a failure; doubles with each failure
 MAX_REST_SECONDS = 600.0
 
 log = structlog.get_logger()
 
 
 class Transfers:
-    """One for a worker's life: it remembers that the store did not answer."""
+    """Routing between the object store and the coordinator. One instance per worker remembers store failures."""
 
     def __init__(self, client: CoordinatorClient, store: str) -> None:
-        """`store` is the only origin that is ever asked; empty: none."""
+        """Create the router. `store` is the only origin that may be contacted; empty disables the object store."""
         self._client = client
         self._store = store.lower().rstrip("/")
         self._rests_until, self._rest_seconds = 0.0, REST_SECONDS
-        self._read = ""  # what came from the store last: whoever wants it anew has found it damaged
+        self._read = ""  # digest last read from the store; a second request from offset 0 means that it was corrupt
         self._said = ""
 
     @property
     def address(self) -> str:
-        """Of the coordinator."""
+        """The address of the coordinator in use."""
         return self._client.address
 
     async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
-        """As CoordinatorClient.download. Close the iterator."""
+        """Stream a blob like `CoordinatorClient.download`. The caller must close the iterator."""
         is_suspect = blob.digest == self._read and not offset
         if self._is_open and not is_suspect:
             try:
@@ -58,7 +58,7 @@ class Transfers:
                     yield chunk
 
     async def upload(self, path: Path, blob: Blob, committed_bytes: int) -> int:
-        """As much of an announced upload as the store takes; how many bytes are durable at the coordinator then."""
+        """Send as much of an announced upload as possible through the store, and return the durable byte count."""
         if not self._is_open or self._client.wants_planes:
             return committed_bytes
         try:
@@ -74,7 +74,7 @@ class Transfers:
             if committed >= blob.size_bytes or not addresses or not piece_bytes:
                 return committed
             if committed <= before:
-                raise StoreFailed("the coordinator does not find there what was put")
+                raise StoreFailed("the coordinator cannot find the uploaded pieces in the store")
             before = committed
             starts = range(committed - committed % piece_bytes, blob.size_bytes, piece_bytes)
             for offset, address in zip(starts, addresses, strict=False):
@@ -85,7 +85,7 @@ class Transfers:
                 except StoreFailed:
                     if offset == starts[0]:
                         raise
-                    break  # the addresses may have ended; there are new ones
+                    break  # the presigned URLs may have expired; request new ones
                 finally:
                     piece.is_over.set()
 
@@ -94,7 +94,7 @@ class Transfers:
         return bool(self._store) and time.monotonic() >= self._rests_until
 
     def _fall_back(self, error: RafloraError) -> None:
-        if not isinstance(error, TooBusy):  # that passes by itself
+        if not isinstance(error, TooBusy):  # an overload is transient, so it needs no backoff
             self._rests_until = time.monotonic() + self._rest_seconds
             self._rest_seconds = min(2 * self._rest_seconds, MAX_REST_SECONDS)
         sentence = "adapters and updates go through the coordinator, not through its object store"
@@ -109,7 +109,7 @@ class Transfers:
         while offset < blob.size_bytes:
             addresses, piece_bytes = await self._client.locate(blob, offset)
             if not addresses or not piece_bytes:
-                return  # made by another process, or the federation has no store
+                return  # the blob was created by another process, or the federation has no object store
             self._read, began_at = blob.digest, offset
             try:
                 for address in addresses:
@@ -122,13 +122,13 @@ class Transfers:
             except StoreFailed:
                 if offset == began_at:
                     raise
-                # The addresses may have ended; there are new ones.
+                # The presigned URLs may have expired; request new ones.
         self._go_past()
 
     def _check(self, address: str) -> None:
         parts = urlsplit(address)
         if (found := f"{parts.scheme}://{parts.netloc}".lower()) != self._store:
-            raise StoreFailed(f"they lie at {found[:200]!r}, but coordinator.store allows {self._store}")
+            raise StoreFailed(f"the presigned URLs point to {found[:200]!r}, but coordinator.store is {self._store}")
 
     def _say(self, tell: Callable[..., None], sentence: str, **more: str) -> None:
         if sentence != self._said:

@@ -1,6 +1,6 @@
-"""An object store by the addresses that a coordinator has signed: one piece each, to read or to put.
+"""Blocking reads and writes of object store pieces through URLs that the coordinator has presigned.
 
-Blocking. What goes wrong is a StoreFailed, whose words do not have the address: it is a key.
+Every failure raises StoreFailed. Its message never includes the URL, because a presigned URL is a credential.
 """
 
 import time
@@ -18,30 +18,30 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 from raflora.common.errors import RafloraError
 from raflora.common.transport.transfer import CHUNK_BYTES, pieces_of
 
-SILENT_SECONDS = 10.0  # of the store, then the coordinator is asked
+SILENT_SECONDS = 10.0  # socket timeout for the store, after which the transfer falls back to the coordinator
 _SLOWEST_BYTES_PER_SECOND = 64 << 10
 _SENT_AT_ONCE_BYTES = 64 << 10
-_EXISTS = 412  # what is to be created
+_EXISTS = 412  # HTTP Precondition Failed: the object already exists
 
 
 class StoreFailed(RafloraError):
-    """The object store did not do what was asked of it."""
+    """A request to the object store failed."""
 
     reason = "store_failed"
 
 
 class _NoRedirects(HTTPRedirectHandler):
-    """The site has allowed one origin, and no other."""
+    """A handler that refuses redirects, because the site allows exactly one origin."""
 
     def redirect_request(self, *_: Any) -> None:
-        """See HTTPRedirectHandler."""
+        """Do not follow the redirect."""
 
 
-_opener = build_opener(_NoRedirects)  # through the proxy that the environment names
+_opener = build_opener(_NoRedirects)  # uses the proxy set in the environment
 
 
 def read_piece(address: str, offset: int, size_bytes: int) -> Generator[bytes]:
-    """So many bytes of an object, in chunks."""
+    """Yield `size_bytes` of an object, starting at `offset`, in chunks."""
     request = Request(address, headers={"Range": f"bytes={offset}-{offset + size_bytes - 1}"})  # noqa: S310 - checked
     with _named_failures(), _opener.open(request, timeout=SILENT_SECONDS) as answer:
         yield from _bytes_of(answer, size_bytes)
@@ -49,32 +49,32 @@ def read_piece(address: str, offset: int, size_bytes: int) -> Generator[bytes]:
 
 @dataclass(frozen=True)
 class Piece:
-    """Some bytes of a file on their way."""
+    """A byte range of a file that is being uploaded."""
 
     path: Path
     offset: int
     size_bytes: int
-    is_over: Event = field(default_factory=Event)  # set by whoever does not wait any more
+    is_over: Event = field(default_factory=Event)  # set by the caller to abort the upload
 
 
 def put_piece(address: str, piece: Piece) -> None:
-    """Creates an object, unless it is there."""
+    """Create an object from a piece, unless the object already exists."""
     length = {"Content-Length": str(piece.size_bytes), "Content-Type": "application/octet-stream"}
     request = Request(address, _chunks_of(piece), {**length, "If-None-Match": "*"}, method="PUT")  # noqa: S310 - checked
     with _named_failures():
         try:
             _opener.open(request, timeout=SILENT_SECONDS).close()
         except HTTPError as error:
-            if error.code != _EXISTS:  # an answer was lost
+            if error.code != _EXISTS:  # 412 means that an earlier attempt succeeded and its response was lost
                 raise
             error.close()
 
 
 def knock(store: str) -> None:
-    """Asks for nothing, without a signature: any answer will do."""
+    """Check that the store is reachable with an unsigned HEAD request. Any HTTP response counts as success."""
     with _named_failures():
         try:
-            _opener.open(Request(store, method="HEAD"), timeout=SILENT_SECONDS).close()  # noqa: S310 - http by the settings
+            _opener.open(Request(store, method="HEAD"), timeout=SILENT_SECONDS).close()  # noqa: S310 - the settings allow only http(s)
         except HTTPError as error:
             error.close()
 
@@ -91,7 +91,7 @@ def _named_failures() -> Iterator[None]:
 
 
 def _chunks_of(piece: Piece) -> Generator[bytes]:
-    """Small ones: the time-out is that of each."""
+    """Yield a piece in small chunks, because the socket timeout applies to each chunk."""
     ends_at, left = _deadline(piece.size_bytes), piece.size_bytes
     for chunk in pieces_of(piece.path, piece.offset, FileIO.read, _SENT_AT_ONCE_BYTES):
         if piece.is_over.is_set() or time.monotonic() > ends_at:
@@ -108,12 +108,12 @@ def _deadline(size_bytes: int) -> float:
 
 def _bytes_of(answer: HTTPResponse, left: int) -> Generator[bytes]:
     if answer.status != 206:
-        raise StoreFailed(f"the store answers {answer.status} when asked for a part")
+        raise StoreFailed(f"the store answers {answer.status} to a range request")
     ends_at = _deadline(left)
     while left:
         chunk = bytearray()
         while len(chunk) < min(left, CHUNK_BYTES):
-            arrived = answer.read1(min(left, CHUNK_BYTES) - len(chunk))  # what is there: more may never come
+            arrived = answer.read1(min(left, CHUNK_BYTES) - len(chunk))  # take what is available; more may never come
             if not arrived or time.monotonic() > ends_at:
                 raise StoreFailed("the store is too slow" if arrived else "the store's answer ended early")
             chunk += arrived

@@ -1,6 +1,6 @@
-"""Patience: every call to the coordinator goes on until it is answered, and the log says why it has not been yet.
+"""Retries with exponential backoff: each call to the coordinator is repeated until it is answered, and logged.
 
-Time and chance are arguments, so a test needs neither.
+The clock and the random source are injected, so that tests can replace them.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from raflora.worker.auth.identity import touch_alive
 FIRST_PAUSE_SECONDS = 0.5
 LONGEST_PAUSE_SECONDS = 30.0
 REMIND_SECONDS = 30.0
-_DOUBLINGS = 10  # more than it takes from the first pause to the longest
+_DOUBLINGS = 10  # more than enough to get from the first delay to the longest
 _LOOK = "; `raflora doctor --config FILE`, with this worker's settings, looks for the cause"
 
 Answer = TypeVar("Answer")
@@ -29,22 +29,22 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Clock:
-    """Time and chance."""
+    """The sources of time and randomness."""
 
     now: Callable[[], float] = time.monotonic
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
     chance: Callable[[], float] = random.SystemRandom().random  # in [0, 1)
-    wall_time: Callable[[], float] = time.time  # only for what people read
+    wall_time: Callable[[], float] = time.time  # for timestamps; intervals use `now`
 
 
 def pause_seconds(failures: int, chance: float) -> float:
-    """Full jitter: anywhere between the first pause and one that doubles with every failure, up to the longest."""
+    """Return a backoff delay with full jitter. Its upper bound doubles with each failure, up to a maximum."""
     longest = min(LONGEST_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * (1 << min(failures, _DOUBLINGS)))
     return FIRST_PAUSE_SECONDS + chance * (longest - FIRST_PAUSE_SECONDS)
 
 
 class Contact:
-    """Whether the coordinator answers, in the log and in the state folder's sign of life."""
+    """A retrier that reports the coordinator's reachability in the log and in the state folder's liveness file."""
 
     def __init__(self, state_dir: Path, clock: Clock) -> None:
         self._state_dir = state_dir
@@ -52,10 +52,10 @@ class Contact:
         self._lost_since: float | None = None
         self._said_at = 0.0
         self._why = ""
-        self._has_answered = False  # the last time, that it is busy
+        self._has_answered = False  # the last failure was a "too busy" response, not a lost connection
 
     def made(self) -> None:
-        """The coordinator has answered."""
+        """Record that the coordinator responded."""
         touch_alive(self._state_dir, self._clock.wall_time())
         if self._lost_since is not None:
             ending = "the coordinator goes on" if self._has_answered else "the coordinator is back"
@@ -63,7 +63,7 @@ class Contact:
             self._lost_since = None
 
     def lost(self, error: RafloraError) -> None:
-        """It has not: says so at once, and then every so often."""
+        """Record a failed call. The failure is logged immediately and then periodically."""
         self._why, self._has_answered = str(error), isinstance(error, TooBusy)
         if self._lost_since is None:
             self._lost_since = self._clock.now()
@@ -72,10 +72,10 @@ class Contact:
             self._remind()
 
     async def insist(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
-        """The operation's answer, however long it takes.
+        """Run an operation until it succeeds.
 
-        Raises what the coordinator refuses for a reason; what may pass (no connection, no room, a fault
-        of its own) is tried again for ever.
+        Transient errors (no connection, an overloaded coordinator, an internal error) are retried indefinitely. Any
+        other error from the coordinator is raised.
         """
         failures = 0
         while True:
@@ -93,7 +93,7 @@ class Contact:
             await self.pause(failures)
 
     async def pause(self, failures: int) -> None:
-        """Waits before the next attempt, longer after more failures; the log is not silent meanwhile."""
+        """Back off before the next attempt, logging periodic reminders while the coordinator is unreachable."""
         left = pause_seconds(failures, self._clock.chance())
         while self._lost_since is not None and left > (until := max(0.0, self._until_reminder())):
             await self._clock.sleep(until)
@@ -102,7 +102,7 @@ class Contact:
         await self._clock.sleep(left)
 
     async def _reminding(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
-        """The operation's answer; one that nobody answers may take longer than the log should be silent."""
+        """Run one attempt, logging periodic reminders while it is unanswered."""
         attempt = asyncio.ensure_future(operation())
         try:
             while not (await asyncio.wait({attempt}, timeout=REMIND_SECONDS))[0]:
@@ -121,5 +121,5 @@ class Contact:
 
 
 def may_pass(error: RafloraError) -> bool:
-    """Whether the same call may succeed later: nobody answered, no room, or a fault without a reason."""
+    """Return whether an error is transient: no response, an overloaded coordinator, or an unspecified error."""
     return isinstance(error, Unavailable | TooBusy) or type(error) is RafloraError

@@ -1,4 +1,4 @@
-"""One file's way to the coordinator: in calls of bounded length, resumed at what is durable there."""
+"""Resumable uploads: a file is sent in calls of limited size, each starting at the coordinator's durable offset."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,14 +13,14 @@ from raflora.worker.transport.object_store import Transfers
 from raflora.worker.transport.retry import Contact
 
 MAX_DAMAGED_UPLOADS = 3
-MAX_STALLS = 5  # calls that were answered, but nothing more was durable afterwards
+MAX_STALLS = 5  # consecutive answered calls that did not advance the durable offset
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class Upload:
-    """What goes where."""
+    """A file to upload under a lease."""
 
     path: Path
     blob: Blob
@@ -28,14 +28,14 @@ class Upload:
 
 
 async def send(upload: Upload, client: CoordinatorClient, contact: Contact, transfers: Transfers | None = None) -> None:
-    """Returns when every byte is durable at the coordinator; a lost connection only takes longer.
+    """Upload a file and return once the coordinator has stored every byte durably. Lost connections are retried.
 
-    `transfers` may know a way past it.
+    With `transfers`, the bytes may go directly to the object store.
 
-    Raises CorruptTransfer if the coordinator keeps refusing the bytes, LeaseSuperseded if it gave a newer lease.
+    Raises CorruptTransfer if the coordinator keeps rejecting the bytes, and LeaseSuperseded if it issued a newer lease.
     """
 
-    told: int | None = None  # by the call before, if it ended well; else the upload is announced (again)
+    told: int | None = None  # offset from the last successful call; None: the upload must be announced (again)
 
     async def go_on() -> int:
         nonlocal told
@@ -55,9 +55,9 @@ async def send(upload: Upload, client: CoordinatorClient, contact: Contact, tran
     while committed < upload.blob.size_bytes:
         try:
             committed = await contact.insist(go_on)
-        except WrongOffset as error:  # a repeated call whose first attempt did arrive
+        except WrongOffset as error:  # a retried call whose first attempt did arrive
             committed = error.committed_bytes
-        except UnknownBlob as error:  # the coordinator began anew between the announcement and the bytes
+        except UnknownBlob as error:  # the coordinator restarted between the announcement and the data
             log.info("an upload is announced again", why=str(error))
         except CorruptTransfer as error:
             log.warning("an upload arrived damaged", error=str(error))
@@ -65,12 +65,12 @@ async def send(upload: Upload, client: CoordinatorClient, contact: Contact, tran
             if damaged >= MAX_DAMAGED_UPLOADS:
                 raise
             continue
-        # Not against the call before: an offset that goes back and forth would keep us sending for ever.
+        # Compare with the furthest offset, not the previous one: an oscillating offset would otherwise loop forever.
         stalls = 0 if committed > furthest else stalls + 1
         furthest = max(furthest, committed)
         if stalls >= MAX_STALLS:
             raise CorruptTransfer(
-                f"upload: {stalls} answered calls and still {committed} of {upload.blob.size_bytes} bytes are durable"
+                f"upload: stalled at {committed} of {upload.blob.size_bytes} bytes after {stalls} answered calls"
             )
 
 
@@ -84,7 +84,7 @@ async def _begun(upload: Upload, client: CoordinatorClient, transfers: Transfers
 
 
 async def submit(update: Update, path: Path, client: CoordinatorClient, contact: Contact) -> Outcome:
-    """Commits what was sent; a coordinator that took over and does not have it gets it once more."""
+    """Submit an uploaded update. If the coordinator lacks the file after a failover, upload it again."""
     for _ in range(MAX_STALLS):
         try:
             return await contact.insist(lambda: client.submit_update(update))

@@ -1,4 +1,4 @@
-"""The worker's values and the messages of federation.proto: one into the other, and nothing else."""
+"""Conversions between the worker's dataclasses and the protobuf messages of federation.proto."""
 
 from collections.abc import Mapping
 from dataclasses import fields
@@ -28,7 +28,7 @@ from raflora.worker.trainer_protocol import EvaluationPlan
 
 
 def welcome_of(answer: pb.HandshakeResponse) -> Welcome:
-    """The answer to a handshake."""
+    """Convert a handshake response."""
     return Welcome(
         protocol=answer.protocol,
         federation=answer.federation,
@@ -55,7 +55,7 @@ def welcome_of(answer: pb.HandshakeResponse) -> Welcome:
 
 
 def join_request(enrolment: Enrolment, me: Mapping[str, str], software_version: str) -> pb.JoinRequest:
-    """A request for a place; `me` is the client id and its enrolment key."""
+    """Build a join request. `me` holds the client id and the enrollment key."""
     return pb.JoinRequest(
         protocol=enrolment.protocol,
         client_id=me["client_id"],
@@ -73,7 +73,7 @@ def join_request(enrolment: Enrolment, me: Mapping[str, str], software_version: 
 
 
 def result_of(answer: pb.PollTaskResponse) -> Result | None:
-    """What a federation that is over leaves to its client."""
+    """Return the final adapter in a poll response, if there is one."""
     if not answer.HasField("result"):
         return None
     said = answer.result
@@ -82,7 +82,7 @@ def result_of(answer: pb.PollTaskResponse) -> Result | None:
 
 
 def place_of(answer: pb.JoinResponse) -> Place:
-    """The answer to it."""
+    """Convert a join response."""
     return Place(
         lora_rank=answer.lora_rank,
         manifest_digest=answer.manifest_digest,
@@ -116,7 +116,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
 
 
 def download_chunk_of(message: bytes) -> Chunk:
-    """The chunk in a DownloadAdapterResponse. Raises DecodeError, of which gRPC makes a None in the stream."""
+    """Parse the chunk in a DownloadAdapterResponse. Raises DecodeError, which gRPC turns into None in the stream."""
     chunk = chunk_in(message)
     if chunk is None:
         parsed = pb.DownloadAdapterResponse.FromString(message)
@@ -125,12 +125,12 @@ def download_chunk_of(message: bytes) -> Chunk:
 
 
 def number_bytes_of(wire_dtype: str) -> int:
-    """Of one number in a dtype that the coordinator named; 0 if nobody here knows it."""
+    """Return the bytes per value of a wire dtype, or 0 if the dtype is unknown."""
     return WireDtype(wire_dtype).number_bytes if wire_dtype in set(WireDtype) else 0
 
 
 def blob(blob: Blob) -> pb.BlobReference:
-    """Bytes by content."""
+    """Convert a blob reference to protobuf."""
     return pb.BlobReference(digest=blob.digest, size_bytes=blob.size_bytes)
 
 
@@ -160,7 +160,7 @@ _OUTCOMES = {
 
 
 def task_of(task: pb.Task) -> Task:
-    """An order. Raises InvalidRequest for a kind that this version does not know."""
+    """Convert a task. Raises InvalidRequest for a task kind that this version does not know."""
     if task.kind not in _KINDS:
         raise InvalidRequest(f"task of round {task.round}: kind {task.kind} is unknown to this version")
     return Task(
@@ -189,13 +189,13 @@ def task_of(task: pb.Task) -> Task:
 
 def _masked(task: pb.MaskedTask) -> MaskedTask:
     if task.step not in _STEPS:
-        raise InvalidRequest(f"a masked round: step {task.step} is unknown to this version")
+        raise InvalidRequest(f"secure aggregation: step {task.step} is unknown to this version")
     members = (MaskedMember(m.client_id, m.lora_rank, m.keys, m.sealed, m.has_arrived) for m in task.members)
     return MaskedTask(_STEPS[task.step], task.min_organisations, tuple(members))
 
 
 def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepRequest:
-    """An answer to a step of a masked round; whose it is, the caller adds."""
+    """Build the answer to a secure aggregation step. The caller adds the client's identity."""
     return pb.AnswerStepRequest(
         lease_token=task.lease_token,
         round=task.round,
@@ -206,7 +206,7 @@ def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepReq
 
 
 def gain_request(shares: Mapping[str, float], kept: str) -> pb.ReportGainRequest:
-    """Without who tells it."""
+    """Build a gain report. The caller adds the client's identity."""
     return pb.ReportGainRequest(
         alone=shares["alone"],
         together=shares["together"],
@@ -221,7 +221,7 @@ def _blob_of(reference: pb.BlobReference) -> Blob:
 
 
 def outcome_of(outcome: pb.SubmitOutcome) -> Outcome:
-    """What became of a submission."""
+    """Convert the outcome of a submission."""
     if outcome not in _OUTCOMES:
         raise InvalidRequest(f"submission: outcome {outcome} is unknown to this version")
     return _OUTCOMES[outcome]
