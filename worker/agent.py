@@ -107,13 +107,13 @@ class Agent:
     """The main loop of one worker in one federation."""
 
     def __init__(self, means: WorkerContext) -> None:
-        self._means = means
+        self._context = means
         self._federation = ""
-        self._said = ""
+        self._last_status = ""
         self._data_stamp = ""
-        self._for_the_operator: RafloraError | None = None  # a refusal whose full message goes to the operator
-        self._ledger = egress.EgressCount(means.config.state_dir)
-        self._home = PersonalizationScheduler(means)
+        self._shared_refusal: RafloraError | None = None  # a refusal whose full message goes to the operator
+        self._egress_count = egress.EgressCount(means.config.state_dir)
+        self._personalization = PersonalizationScheduler(means)
 
     async def run(self) -> None:
         """Run until the federation finishes.
@@ -122,37 +122,37 @@ class Agent:
         the errors in FATAL_ERRORS.
         """
         try:
-            await self._take_part()
+            await self._participate()
         except FINAL:  # these come from the coordinator, so there is nothing to report to it
             raise
         except Exception as error:
-            await self._give_up(error)
+            await self._report_exit(error)
             raise
         finally:
-            await self._home.rest()
+            await self._personalization.rest()
 
-    async def _take_part(self) -> None:
-        forgotten = 0
+    async def _participate(self) -> None:
+        rejoins = 0
         while True:
-            welcome = await self._means.contact.insist(self._means.client.handshake)
+            welcome = await self._context.contact.insist(self._context.client.handshake)
             settled, loaded = await self._load(welcome)
             terms = await self._join(welcome, settled, loaded)
-            await self._home.joined(terms, loaded)
+            await self._personalization.joined(terms, loaded)
             try:
                 await self._serve(terms)
                 return
             except UnknownClient as error:
                 # The coordinator lost its state, or an operator reset it.
-                forgotten += 1
+                rejoins += 1
                 log.warning("joining again", why=str(error))
-                await self._means.contact.pause(forgotten)
+                await self._context.contact.pause(rejoins)
 
     async def leave(self) -> None:
         """Notify the coordinator that this worker is leaving, if the coordinator is reachable."""
         if self._federation:  # the calling task's log context does not have the federation name
             structlog.contextvars.bind_contextvars(federation=self._federation)
         try:
-            await self._means.client.leave(LEAVE_SECONDS)
+            await self._context.client.leave(LEAVE_SECONDS)
             log.info("left the federation")
         except RafloraError as error:
             log.info("left without a goodbye", why=str(error))
@@ -161,10 +161,10 @@ class Agent:
         """Load the federation's model. Return the settings with the rank resolved, and what the trainer loaded."""
         model = welcome.model
         await self._refuse_unless(lambda: forms.check_welcome(welcome))
-        await self._refuse_unless(lambda: policy.check_welcome(self._means.config.policy, welcome))
-        await self._refuse_unless(lambda: policy.check_sums(self._means.config.policy, welcome), is_told=True)
-        check_code(self._means.config, model.task)
-        settled = settle(self._means.config, welcome)
+        await self._refuse_unless(lambda: policy.check_welcome(self._context.config.policy, welcome))
+        await self._refuse_unless(lambda: policy.check_sums(self._context.config.policy, welcome), is_shared=True)
+        check_code(self._context.config, model.task)
+        settled = settle(self._context.config, welcome)
         config = settled.config
         self._federation = welcome.federation
         structlog.contextvars.bind_contextvars(federation=self._federation)
@@ -173,8 +173,8 @@ class Agent:
         if is_older(welcome.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
         before = await asyncio.to_thread(stamp_of, config, model.task)
-        named = config.model_copy(update={"name": self._means.client.client_id})  # for the trainer's log
-        loaded = await self._loaded(Load(named.model_dump_json(), order, welcome.federation))
+        named = config.model_copy(update={"name": self._context.client.client_id})  # for the trainer's log
+        loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, welcome.federation))
         # Data that changed while it was being read gets no stamp, so no cached result can match it.
         self._data_stamp = before if before == await asyncio.to_thread(stamp_of, config, model.task) else ""
         digest, examples = loaded.base_model_digest, loaded.num_examples
@@ -182,23 +182,23 @@ class Agent:
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
         if welcome.min_organisations and not config.evaluator:
-            told = told_examples(config.policy, examples)  # the refusal message reveals this count
-            await self._refuse_unless(lambda: policy.check_batches(told, welcome.batch_size), is_told=True)
+            reported = told_examples(config.policy, examples)  # the refusal message reveals this count
+            await self._refuse_unless(lambda: policy.check_batches(reported, welcome.batch_size), is_shared=True)
         return settled.on(loaded), loaded
 
-    async def _loaded(self, order: Load) -> Loaded:
+    async def _load_in_trainer(self, order: Load) -> Loaded:
         """Send the load request to the trainer. Raises TaskFailed, after recording it if it is a refusal."""
         try:
-            return await self._means.trainer.load(order)
+            return await self._context.trainer.load(order)
         except TaskFailed as error:
             if error.word in _REFUSED:
-                await record_refusal(self._means, egress.Refusal(error.word, printable(str(error))))
+                await record_refusal(self._context, egress.Refusal(error.word, printable(str(error))))
             raise
 
     async def _join(self, welcome: Welcome, settled: Settled, loaded: Loaded) -> JoinTerms:
-        config, papers = settled.config, self._means.client.papers
-        if welcome.min_organisations and papers is not None and papers.key is not None:
-            private_key(papers.key)  # secure aggregation signs with this key; fail now rather than after training
+        config, certificates = settled.config, self._context.client.papers
+        if welcome.min_organisations and certificates is not None and certificates.key is not None:
+            private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
         spec = AdapterSpec(
             tuple(ModuleShape(*module) for module in loaded.modules),
             tuple(TensorShape(*tensor) for tensor in loaded.tensors),
@@ -217,8 +217,8 @@ class Agent:
             privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples),
         )
         enrolment = Enrolment(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading)
-        await record_departure(self._means, _as_departure(enrolment))
-        place = await self._means.contact.insist(lambda: self._means.client.join(enrolment))
+        await record_departure(self._context, _as_departure(enrolment))
+        place = await self._context.contact.insist(lambda: self._context.client.join(enrolment))
         await self._refuse_unless(lambda: forms.check_place(place))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
         terms = JoinTerms(
@@ -237,8 +237,8 @@ class Agent:
         )
         size_bytes = terms.layout(place.lora_rank).size_bytes
         more = {"computes_with": f"all {terms.global_rank} ranks"} if welcome.gives_whole_adapter else {}
-        if welcome.min_organisations and papers is not None and papers.certificate is not None:
-            more["own_key"] = read_certificate(papers.certificate).key_digest  # for the other sites' policies
+        if welcome.min_organisations and certificates is not None and certificates.certificate is not None:
+            more["own_key"] = read_certificate(certificates.certificate).key_digest  # for the other sites' policies
         log.info(
             "joined",
             rank=place.lora_rank,
@@ -250,80 +250,80 @@ class Agent:
         )
         for warning in place.warnings:
             log.warning("the coordinator warns", why=warning)
-        self._say(place.status_sentence)
+        self._log_status(place.status_sentence)
         return terms
 
     async def _serve(self, terms: JoinTerms) -> None:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
-        contact, clock = self._means.contact, self._means.clock
-        has_script = bool(self._means.config.trainer.script)
-        poll = partial(self._means.client.poll_task, wants_result=has_script or self._home.is_wanted)
+        contact, clock = self._context.contact, self._context.clock
+        has_script = bool(self._context.config.trainer.script)
+        poll = partial(self._context.client.poll_task, wants_result=has_script or self._personalization.is_wanted)
         failures = 0
         while True:
-            asked_at = clock.now()
+            polled_at = clock.now()
             try:
-                polled = await self._home.meanwhile(self._means.trainer.while_there(contact.insist(poll)))
+                polled = await self._personalization.meanwhile(self._context.trainer.while_there(contact.insist(poll)))
             except ScriptLeft as error:
                 log.info(str(error), for_good=error.for_good)
-                await (self.leave() if error.for_good else self._give_up(error))
+                await (self.leave() if error.for_good else self._report_exit(error))
                 return
             for task in polled.tasks:
                 # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.
-                failures = 0 if await self._do(task, terms) else failures + 1
+                failures = 0 if await self._run_task(task, terms) else failures + 1
             if polled.is_finished:
                 log.info("the federation is over", why=polled.status_sentence)
-                await self._home.conclude(polled.result)
+                await self._personalization.conclude(polled.result)
                 if has_script:
-                    await hand_over(self._means, terms, polled.result)
+                    await hand_over(self._context, terms, polled.result)
                 return
             if failures:
                 await contact.pause(failures)
             elif not polled.tasks:
-                self._say(polled.status_sentence)
-                await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - asked_at)))
+                self._log_status(polled.status_sentence)
+                await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - polled_at)))
 
-    async def _do(self, task: Task, terms: JoinTerms) -> bool:
+    async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
         try:
             await self._check_budget(task)
-            outcome = await Assignment(self._means, terms, task).carry_out()
+            outcome = await Assignment(self._context, terms, task).carry_out()
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))
             return False
         except _NOT_OF_ONE_TASK:
             raise
         except TaskFailed as error:
-            await self._give_back(task, error.word, str(error), is_upload=isinstance(error, UploadTimedOut))
+            await self._report_failure(task, error.word, str(error), is_upload=isinstance(error, UploadTimedOut))
             return error.word == NOTHING_TO_EVALUATE
         except RafloraError as error:
-            await self._give_back(task, error.reason, str(error))
+            await self._report_failure(task, error.reason, str(error))
             return False
         except Exception as error:
             # A bug or a full disk must fail only the task, not the worker.
             log.exception("unexpected", round=task.round)
-            await self._give_back(task, _WORKER_ERROR, type(error).__name__)
+            await self._report_failure(task, _WORKER_ERROR, type(error).__name__)
             return False
         else:
             log.info("submitted", round=task.round, task=task.kind.value, outcome=outcome.value)
         return True
 
-    async def _give_back(self, task: Task, word: str, message: str, *, is_upload: bool = False) -> None:
-        client, contact = self._means.client, self._means.contact
-        log.warning("task failed", round=task.round, reason=word, message=message)
+    async def _report_failure(self, task: Task, reason: str, message: str, *, is_upload: bool = False) -> None:
+        client, contact = self._context.client, self._context.contact
+        log.warning("task failed", round=task.round, reason=reason, message=message)
         message = printable(message)
-        if word in _REFUSED:
-            await record_refusal(self._means, egress.Refusal(word, message, task.round, task.attempt))
-        told = _told(message if word in _MAY_LEAVE else "")
+        if reason in _REFUSED:
+            await record_refusal(self._context, egress.Refusal(reason, message, task.round, task.attempt))
+        reported = _told(message if reason in _MAY_LEAVE else "")
         departure = egress.Departure(
             kind="failure",
             round=task.round,
             attempt=task.attempt,
             lora_rank=task.lora_rank,
-            words=f"{word}: {told}",
+            words=f"{reason}: {reported}",
         )
         try:
-            await record_departure(self._means, departure)
-            await contact.insist(lambda: client.fail_task(task.lease_token, word, told, is_upload=is_upload))
+            await record_departure(self._context, departure)
+            await contact.insist(lambda: client.fail_task(task.lease_token, reason, reported, is_upload=is_upload))
         except _NOT_OF_ONE_TASK:
             raise
         except RafloraError as error:
@@ -331,13 +331,13 @@ class Agent:
 
     async def _check_budget(self, task: Task) -> None:
         """Raise PolicyRefused if an egress limit is reached. A secure aggregation round in progress may finish."""
-        site_policy = self._means.config.policy
+        site_policy = self._context.config.policy
         is_begun = task.masked is not None and task.masked.step is not MaskedStep.WORK
         if policy.has_budget(site_policy) and not is_begun:
-            spent = await asyncio.to_thread(self._ledger.spent, self._means.clock.wall_time())
+            spent = await asyncio.to_thread(self._egress_count.spent, self._context.clock.wall_time())
             policy.check_budget(site_policy, task, spent)
 
-    async def _refuse_unless(self, check: Callable[[], None], *, is_told: bool = False) -> None:
+    async def _refuse_unless(self, check: Callable[[], None], *, is_shared: bool = False) -> None:
         """Run a check. If it fails, record the refusal and re-raise the error.
 
         With `is_shared`, the message is also sent to the operator, who can fix the cause. Otherwise the details of the
@@ -346,27 +346,27 @@ class Agent:
         try:
             check()
         except RafloraError as error:
-            await record_refusal(self._means, egress.Refusal(error.reason, printable(str(error))))
-            if is_told:
-                self._for_the_operator = error
+            await record_refusal(self._context, egress.Refusal(error.reason, printable(str(error))))
+            if is_shared:
+                self._shared_refusal = error
             raise
 
-    async def _give_up(self, error: Exception) -> None:
+    async def _report_exit(self, error: Exception) -> None:
         """Report why this worker is exiting, as far as that may be disclosed. The worker may never have joined."""
-        word, message = _WORKER_ERROR, type(error).__name__
+        reason, message = _WORKER_ERROR, type(error).__name__
         if isinstance(error, RafloraError):
-            word, message = error.word if isinstance(error, TaskFailed) else error.reason, str(error)
-        may_leave = error is self._for_the_operator or word in _MAY_LEAVE - {"policy_refused"}
-        words = f"{word}: {_told(message if may_leave else '')}"
+            reason, message = error.word if isinstance(error, TaskFailed) else error.reason, str(error)
+        may_share = error is self._shared_refusal or reason in _MAY_LEAVE - {"policy_refused"}
+        report = f"{reason}: {_told(message if may_share else '')}"
         with suppress(RafloraError, OSError):  # a failure to report must not hide the original error
-            await record_departure(self._means, egress.Departure(kind="failure", words=words))
-            await self._means.client.leave(LEAVE_SECONDS, words)
+            await record_departure(self._context, egress.Departure(kind="failure", words=report))
+            await self._context.client.leave(LEAVE_SECONDS, report)
 
-    def _say(self, sentence: str) -> None:
+    def _log_status(self, status: str) -> None:
         """Log why the worker is waiting, unless the status is unchanged."""
-        if sentence and sentence != self._said:
-            log.info("waiting", why=sentence)
-        self._said = sentence
+        if status and status != self._last_status:
+            log.info("waiting", why=status)
+        self._last_status = status
 
 
 def _told(message: str) -> str:

@@ -45,7 +45,7 @@ class Assignment:
     """One task assigned to this worker."""
 
     def __init__(self, means: WorkerContext, terms: JoinTerms, task: Task) -> None:
-        self._means = means
+        self._context = means
         self._terms = terms
         self._task = task
         self._layout, self._update_layout = terms.layout(task.lora_rank), terms.update_layout(task.lora_rank)
@@ -57,20 +57,20 @@ class Assignment:
         Raises PolicyRefused, LeaseLost, TaskFailed, TrainerDied, or the error that the coordinator returned.
         """
         forms.check_task(self._task)
-        is_mute = bool(self._means.config.trainer.script) and not self._terms.num_test_examples
-        if self._task.kind is TaskKind.EVALUATE and is_mute:
+        cannot_evaluate = bool(self._context.config.trainer.script) and not self._terms.num_test_examples
+        if self._task.kind is TaskKind.EVALUATE and cannot_evaluate:
             raise TaskFailed(NOTHING_TO_EVALUATE, "this site's custom training script does not evaluate")
         check_task(
-            self._means.config.policy,
+            self._context.config.policy,
             self._task,
             max_rank=self._terms.max_rank,
             num_examples=self._terms.num_examples,
             num_test_examples=self._terms.num_test_examples,
-            evaluates_only=self._means.config.evaluator,
+            evaluates_only=self._context.config.evaluator,
             core_rank=self._terms.global_rank if self._terms.trains_core else 0,
         )
-        told = told_examples(self._means.config.policy, self._terms.num_examples)
-        check_masks(self._task, self._terms.min_organisations, told)
+        reported = told_examples(self._context.config.policy, self._terms.num_examples)
+        check_masks(self._task, self._terms.min_organisations, reported)
         if self._task.manifest_digest != self._terms.manifest_digest:
             raise AdapterMismatch(
                 f"round {self._task.round}: the task is for manifest {self._task.manifest_digest[:12]}, but this "
@@ -82,8 +82,8 @@ class Assignment:
                 f"{self._task.lora_rank} in {self._terms.wire_dtype} is exactly {self._layout.size_bytes}"
             )
         down, up = self._layout.size_bytes + self._remainder_bytes(), self._update_layout.size_bytes
-        check_size(self._means.config.policy, self._task, max(down, up))
-        client, contact = self._means.client, self._means.contact
+        check_size(self._context.config.policy, self._task, max(down, up))
+        client, contact = self._context.client, self._context.contact
         # Heartbeats stop before the submission, because submitting ends the lease and must not look like losing it.
         if self._task.kind is TaskKind.EVALUATE:
             evaluation = await self._lease.hold(self._evaluate())
@@ -92,10 +92,10 @@ class Assignment:
             reach("evaluation.submitted")
             return outcome
         if self._task.masked is not None and self._task.masked.step is not MaskedStep.MASK:
-            asked = self._task.masked
-            content = await self._lease.hold(self._answer(asked))
-            await self._report("masking", Blob(digest_of(content), len(content)), 0, {}, asked.step.value)
-            return await contact.insist(lambda: client.answer_step(self._task, asked, content))
+            request = self._task.masked
+            content = await self._lease.hold(self._answer(request))
+            await self._record_egress("masking", Blob(digest_of(content), len(content)), 0, {}, request.step.value)
+            return await contact.insist(lambda: client.answer_step(self._task, request, content))
         update = await self._lease.hold(self._train() if self._task.masked is None else self._mask(self._task.masked))
         reach("update.submitting")
         outcome = await uploads.submit(update, self._update_path, client, contact)
@@ -103,17 +103,17 @@ class Assignment:
         return outcome
 
     async def _train(self) -> Update:
-        done = await self._trained()
-        policy = self._means.config.policy
+        done = await self._fetch_and_train()
+        policy = self._context.config.policy
         metrics = told_metrics(policy, done.trained.metrics)
         words = egress.PRIVATE if done.trained.is_private else ""
-        return await self._sent(done, self._update_path, done.update, metrics, words)
+        return await self._upload(done, self._update_path, done.update, metrics, words)
 
-    async def _trained(self) -> Finished:
+    async def _fetch_and_train(self) -> Finished:
         """Download the slice and train it. The update is left on disk."""
         task = self._task
         slice_path, remainder = await self._fetch()
-        order = Train(
+        request = Train(
             slice_path=str(slice_path.absolute()),
             update_path=str(self._update_path),
             lora_rank=task.lora_rank,
@@ -125,19 +125,19 @@ class Assignment:
             trains_core=self._terms.trains_core,
             core_beside=self._terms.core_beside,
         )
-        return await self._finished(order, self._update_path)
+        return await self._train_or_reuse(request, self._update_path)
 
-    async def _sent(
+    async def _upload(
         self, done: Finished, path: Path, blob: Blob, metrics: Mapping[str, float], words: str = ""
     ) -> Update:
         """Upload the update file and return the update to submit."""
         task, trained = self._task, done.trained
-        num_examples = told_examples(self._means.config.policy, trained.num_examples)
+        num_examples = told_examples(self._context.config.policy, trained.num_examples)
         self._lease.turn_to(replace(self._lease.progress, activity="uploading"))
-        await self._report("update", blob, num_examples, metrics, words, training=done.training)
+        await self._record_egress("update", blob, num_examples, metrics, words, training=done.training)
         upload = uploads.Upload(path, blob, task.lease_token)
-        await self._in_time(
-            uploads.send(upload, self._means.client, self._means.contact, self._means.transfers), _UPLOAD
+        await self._with_timeout(
+            uploads.send(upload, self._context.client, self._context.contact, self._context.transfers), _UPLOAD
         )
         log.info(
             "trained",
@@ -147,80 +147,80 @@ class Assignment:
             sent_kb=round(blob.size_bytes / 1000, 1),
             **{name: round(value, 4) for name, value in metrics.items()},
         )
-        return Update(task, blob, num_examples, metrics, told_speed(self._means.config.policy, trained.seconds))
+        return Update(task, blob, num_examples, metrics, told_speed(self._context.config.policy, trained.seconds))
 
-    async def _answer(self, asked: MaskedTask) -> bytes:
+    async def _answer(self, request: MaskedTask) -> bytes:
         """Return this site's answer to a secure aggregation step other than the masked upload."""
-        part = self._part(asked)
-        if asked.step is MaskedStep.WORK:
-            done = await self._trained()
-            num_examples = told_examples(self._means.config.policy, done.trained.num_examples)
+        part = self._participant(request)
+        if request.step is MaskedStep.WORK:
+            done = await self._fetch_and_train()
+            num_examples = told_examples(self._context.config.policy, done.trained.num_examples)
             return await asyncio.to_thread(part.offer, done.update.digest, num_examples)
         self._lease.turn_to(Progress("summing"))
-        return await asyncio.to_thread(part.share if asked.step is MaskedStep.SHARE else part.opening)
+        return await asyncio.to_thread(part.share if request.step is MaskedStep.SHARE else part.opening)
 
-    async def _mask(self, asked: MaskedTask) -> Update:
+    async def _mask(self, request: MaskedTask) -> Update:
         """Mask this round's trained update and upload the masked vector in its place."""
         self._lease.turn_to(Progress("masking"))
-        part, path = self._part(asked), self._update_path
-        done = await asyncio.to_thread(recall, self._means.config.state_dir, None, path)
+        part, path = self._participant(request), self._update_path
+        done = await asyncio.to_thread(recall, self._context.config.state_dir, None, path)
         if done is None or done.update.digest != await asyncio.to_thread(lambda: part.update):
             raise TaskFailed("update_lost", "the update trained for secure aggregation is no longer on disk")
-        loss = told_metrics(self._means.config.policy, done.trained.metrics).get("train_loss")
-        slice_path = await self._in_time(self._means.slices.fetch(self._task.adapter), "download")
+        loss = told_metrics(self._context.config.policy, done.trained.metrics).get("train_loss")
+        slice_path = await self._with_timeout(self._context.slices.fetch(self._task.adapter), "download")
         usual = part.usual_change(done.trained.num_examples)
         trained = KeptTraining(slice_path, path, self._layout, self._task.scaling, loss, usual, self._task.max_change)
         vector = await asyncio.to_thread(part.vector, trained)
         words = egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED
-        return await self._sent(done, vector, await asyncio.to_thread(blob_of, vector), {}, words)
+        return await self._upload(done, vector, await asyncio.to_thread(blob_of, vector), {}, words)
 
-    def _part(self, asked: MaskedTask) -> Part:
-        config, client = self._means.config, self._means.client
-        return Part(config.state_dir, client.client_id, client.papers, config.policy, self._task, asked)
+    def _participant(self, request: MaskedTask) -> Part:
+        config, client = self._context.config, self._context.client
+        return Part(config.state_dir, client.client_id, client.papers, config.policy, self._task, request)
 
     @property
     def _update_path(self) -> Path:
-        return (self._means.config.state_dir / "update.safetensors").absolute()
+        return (self._context.config.state_dir / "update.safetensors").absolute()
 
-    async def _finished(self, order: Train, update_path: Path) -> Finished:
+    async def _train_or_reuse(self, request: Train, update_path: Path) -> Finished:
         """Train, or reuse the unsent result of the same task from before a restart."""
-        state_dir, task, stamp = self._means.config.state_dir, self._task, self._terms.data_stamp
+        state_dir, task, stamp = self._context.config.state_dir, self._task, self._terms.data_stamp
         work = work_of(task, stamp)
-        known = await asyncio.to_thread(recall, state_dir, work, update_path) if stamp else None
-        privacy = self._means.config.policy.privacy
-        if known is not None and (known.trained.is_private or privacy is None):
+        cached = await asyncio.to_thread(recall, state_dir, work, update_path) if stamp else None
+        privacy = self._context.config.policy.privacy
+        if cached is not None and (cached.trained.is_private or privacy is None):
             log.info("trained already; sent now", round=task.round)
-            return known
+            return cached
         mark = ""
-        async with self._means.trainer.turn("train", self._lease.seconds_left, self._lease.wait_for):
+        async with self._context.trainer.turn("train", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("training"))
             log.info("training", round=task.round, rank=task.lora_rank, examples=self._terms.num_examples)
             if privacy is not None:
-                order, mark = await self._budgeted(privacy, order)
+                request, mark = await self._spend_budget(privacy, request)
             reach("task.training")
-            trained = await self._means.trainer.train(order, self._note)
+            trained = await self._context.trainer.train(request, self._on_progress)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
             await asyncio.to_thread(history.note, state_dir, task, steps, trained.seconds)
             reach("task.trained")
         if privacy is not None and not trained.is_private:
             raise TaskFailed("not_private", "this site's trainer does not train under differential privacy")
         counted = {"seconds": trained.seconds, "examples": float(trained.num_examples)}
-        self._means.course.done(task, _finite(trained.metrics), counted)
-        self._means.meter.done(task, trained.seconds)
+        self._context.course.done(task, _finite(trained.metrics), counted)
+        self._context.meter.done(task, trained.seconds)
         await asyncio.to_thread(check_file, update_path, self._update_layout, "own update")
         done = Finished(trained, await asyncio.to_thread(blob_of, update_path), mark)
         await asyncio.to_thread(keep, state_dir, work, done)
         return done
 
-    async def _budgeted(self, policy: PrivacyPolicy, order: Train) -> tuple[Train, str]:
+    async def _spend_budget(self, policy: PrivacyPolicy, request: Train) -> tuple[Train, str]:
         """Spend privacy budget for this task.
 
         Returns the request with its DP-SGD parameters, and the digest of its privacy ledger entry. Raises PolicyRefused
         or LedgerDamaged.
         """
-        means, task, num_examples = self._means, self._task, self._terms.num_examples
-        time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
-        file = means.config.state_dir.absolute() / LEDGER
+        context, task, num_examples = self._context, self._task, self._terms.num_examples
+        time = datetime.fromtimestamp(context.clock.wall_time(), UTC).isoformat(timespec="seconds")
+        file = context.config.state_dir.absolute() / LEDGER
         is_new = not file.exists()
         privacy, spent, mark = await asyncio.to_thread(spend, file.parent, policy, task, num_examples, time)
         if is_new:
@@ -233,12 +233,12 @@ class Assignment:
             of=policy.epsilon,
             delta=float(f"{spent.delta:.2g}"),
         )
-        return replace(order, privacy=privacy), mark
+        return replace(request, privacy=privacy), mark
 
     async def _evaluate(self) -> Evaluation:
         task = self._task
         slice_path, remainder = await self._fetch()
-        order = Evaluate(
+        request = Evaluate(
             slice_path=str(slice_path.absolute()),
             lora_rank=task.lora_rank,
             scaling=task.scaling,
@@ -248,16 +248,16 @@ class Assignment:
             round=task.round,
             trains_core=self._terms.trains_core,
         )
-        async with self._means.trainer.turn("evaluate", self._lease.seconds_left, self._lease.wait_for):
+        async with self._context.trainer.turn("evaluate", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("evaluating"))
-            evaluated = await self._means.trainer.evaluate(order, self._note)
-        await asyncio.to_thread(history.note, self._means.config.state_dir, task)
+            evaluated = await self._context.trainer.evaluate(request, self._on_progress)
+        await asyncio.to_thread(history.note, self._context.config.state_dir, task)
         metrics = _finite(evaluated.metrics)
-        self._means.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
-        self._means.meter.done(task)
-        policy = self._means.config.policy
+        self._context.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
+        self._context.meter.done(task)
+        policy = self._context.config.policy
         metrics, num_examples = told_metrics(policy, metrics), told_examples(policy, evaluated.num_examples)
-        await self._report("evaluation", Blob(task.adapter.digest, 0), num_examples, metrics)
+        await self._record_egress("evaluation", Blob(task.adapter.digest, 0), num_examples, metrics)
         log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in metrics.items()})
         return Evaluation(task, num_examples, metrics)
 
@@ -278,16 +278,16 @@ class Assignment:
 
     async def _fetch(self) -> tuple[Path, RemainderFile | None]:
         """Download the task's slice and its remainder, if any."""
-        means, remainder = self._means, self._task.remainder
-        slice_path = await self._in_time(means.slices.fetch(self._task.adapter), "download")
+        context, remainder = self._context, self._task.remainder
+        slice_path = await self._with_timeout(context.slices.fetch(self._task.adapter), "download")
         if remainder is None:
             return slice_path, None
-        path = await self._in_time(means.remainders.fetch(remainder), "download")
+        path = await self._with_timeout(context.remainders.fetch(remainder), "download")
         return slice_path, RemainderFile(str(path.absolute()), self._terms.global_rank)
 
-    async def _in_time(self, transfer: Coroutine[Any, Any, Result], what: str) -> Result:
+    async def _with_timeout(self, transfer: Coroutine[Any, Any, Result], what: str) -> Result:
         """Await a transfer. Raises TaskFailed at the time limit, so that a slow peer cannot block the worker."""
-        limit_seconds = self._means.config.policy.max_task_seconds
+        limit_seconds = self._context.config.policy.max_task_seconds
         try:
             async with asyncio.timeout(limit_seconds):
                 return await transfer
@@ -295,7 +295,7 @@ class Assignment:
             kind = UploadTimedOut if what == _UPLOAD else TaskFailed
             raise kind("time_limit", f"{what} took longer than {limit_seconds:g} s") from None
 
-    async def _report(
+    async def _record_egress(
         self,
         kind: str,
         blob: Blob,
@@ -319,16 +319,18 @@ class Assignment:
             words=words,
             training=training,
         )
-        await record_departure(self._means, departure)
+        await record_departure(self._context, departure)
 
-    def _note(self, made: ProgressMade) -> None:
-        policy = self._means.config.policy
-        progress = Progress(made.activity, made.step, made.total_steps, made.train_loss)
-        is_told = self._task.masked is None  # secure aggregation reveals only the mean loss, as part of the sum
-        told = told_metrics(policy, {"loss": made.train_loss}) if is_told else {}
-        self._lease.progress = replace(told_progress(policy, self._task, progress), train_loss=told.get("loss", 0.0))
-        self._means.course.at(self._task, progress)
-        self._means.meter.at(self._task, made)
+    def _on_progress(self, report: ProgressMade) -> None:
+        policy = self._context.config.policy
+        progress = Progress(report.activity, report.step, report.total_steps, report.train_loss)
+        reports_loss = self._task.masked is None  # secure aggregation reveals only the mean loss, as part of the sum
+        reported = told_metrics(policy, {"loss": report.train_loss}) if reports_loss else {}
+        self._lease.progress = replace(
+            told_progress(policy, self._task, progress), train_loss=reported.get("loss", 0.0)
+        )
+        self._context.course.at(self._task, progress)
+        self._context.meter.at(self._task, report)
 
 
 def _finite(metrics: Mapping[str, float]) -> Mapping[str, float]:

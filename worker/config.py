@@ -69,7 +69,7 @@ class CoordinatorAddress(Section):
 
     @field_validator("address")
     @classmethod
-    def _names_ports_that_exist(cls, address: str) -> str:
+    def _check_ports(cls, address: str) -> str:
         for port in re.findall(r":(\d+)\s*(?:,|$)", address):
             if len(port) > 5 or int(port) > _HIGHEST_PORT:
                 raise ValueError(f"{address}: there is no port {port[:10]}; the highest is {_HIGHEST_PORT}")
@@ -180,7 +180,7 @@ class DataConfig(Section):
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 
     @model_validator(mode="after")
-    def _white_is_above_black(self) -> "DataConfig":
+    def _check_image_range(self) -> "DataConfig":
         if self.image_range is not None and not -math.inf < self.image_range[0] < self.image_range[1] < math.inf:
             raise ValueError(f"image_range {list(self.image_range)}: expected [black, white] with black < white")
         return self
@@ -375,7 +375,7 @@ class WorkerConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _a_script_brings_model_and_data(cls, content: Any) -> Any:
+    def _default_model_and_data_for_script(cls, content: Any) -> Any:
         trainer = content.get("trainer") if isinstance(content, dict) else None
         if not (isinstance(trainer, dict) and trainer.get("script")):
             return content
@@ -401,7 +401,7 @@ class WorkerConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _data_is_what_the_work_needs(self) -> "WorkerConfig":
+    def _check_required_data(self) -> "WorkerConfig":
         if self.trainer.script:
             return self
         if self.evaluator and not self.data.test:

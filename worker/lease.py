@@ -34,13 +34,13 @@ class Lease:
         self._contact = contact
         self._clock = clock
         self._heartbeat_seconds = heartbeat_seconds
-        self._has_turned = asyncio.Event()  # set if the activity changed since the last heartbeat
+        self._activity_changed = asyncio.Event()  # set if the activity changed since the last heartbeat
         self._ends_at = clock.now() + task.deadline_seconds if task.deadline_seconds else 0.0
 
     def turn_to(self, progress: Progress) -> None:
         """Start a new activity and report it with an immediate heartbeat."""
         self.progress = progress
-        self._has_turned.set()
+        self._activity_changed.set()
 
     @property
     def seconds_left(self) -> float:
@@ -58,27 +58,27 @@ class Lease:
     async def hold(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` while renewing the lease. Cancels the work and raises LeaseLost if the task is revoked."""
         working = asyncio.create_task(work)
-        beating = asyncio.create_task(self._beat())
+        heartbeats = asyncio.create_task(self._send_heartbeats())
         try:
-            await asyncio.wait({working, beating}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({working, heartbeats}, return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 return working.result()
-            beating.result()
+            heartbeats.result()
             raise LeaseLost(f"round {self._task.round}: the coordinator revoked the task")
         finally:
             working.cancel()
-            beating.cancel()
-            await asyncio.gather(working, beating, return_exceptions=True)
+            heartbeats.cancel()
+            await asyncio.gather(working, heartbeats, return_exceptions=True)
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Send heartbeats until the coordinator says to stop: immediately, on each new activity, and periodically.
 
         The work continues while the coordinator is unreachable.
         """
         while True:
-            self._has_turned.clear()
+            self._activity_changed.clear()
             try:
-                goes_on = await self._client.heartbeat(self._task.lease_token, self.progress)
+                should_continue = await self._client.heartbeat(self._task.lease_token, self.progress)
             except UnknownTask:
                 return
             except RafloraError as error:
@@ -87,7 +87,7 @@ class Lease:
                 self._contact.lost(error)
             else:
                 self._contact.made()
-                if not goes_on:
+                if not should_continue:
                     return
             await self._until_next_beat()
 
@@ -95,13 +95,13 @@ class Lease:
         pause_seconds = heartbeat_pause_seconds(self._heartbeat_seconds, self._clock.chance())
         waiting = (
             asyncio.ensure_future(self._clock.sleep(pause_seconds)),
-            asyncio.ensure_future(self._has_turned.wait()),
+            asyncio.ensure_future(self._activity_changed.wait()),
         )
         try:
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for one in waiting:
-                one.cancel()
+            for future in waiting:
+                future.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
 
 

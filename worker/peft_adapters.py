@@ -83,31 +83,33 @@ def adapter_from_state(state: Mapping[str, Any], config: Mapping[str, Any], name
     """
     _check_config(config, name)
     named = [(_name_of(str(key)), value) for key, value in state.items()]
-    if any(_is_frozen_layer(own) for own, _ in named):
+    if any(_is_frozen_layer(plain_name) for plain_name, _ in named):
         raise AdapterMismatch(
             f"{name}: the state dict of a whole model; pass only the adapter: peft.get_peft_model_state_dict(model)"
         )
     factors: dict[str, dict[str, Array]] = {}
     tensors: dict[str, Array] = {}
-    for own, value in named:
-        if ".original_module." in own:  # the untrained copy of a module in modules_to_save
+    for plain_name, value in named:
+        if ".original_module." in plain_name:  # the untrained copy of a module in modules_to_save
             continue
-        numbers = _single(value, f"{name}: {own}")
-        found = _FACTOR.fullmatch(own)
-        if found is None and any(word in own for word in ("lora_", "trainable_tokens_")):
-            raise AdapterMismatch(f"{name}: {own} is not a linear layer's LoRA; only linear layers can be merged")
+        numbers = _single(value, f"{name}: {plain_name}")
+        found = _FACTOR.fullmatch(plain_name)
+        if found is None and any(word in plain_name for word in ("lora_", "trainable_tokens_")):
+            raise AdapterMismatch(
+                f"{name}: {plain_name} is not a linear layer's LoRA; only linear layers can be merged"
+            )
         place, place_name = (
-            (tensors, own) if found is None else (factors.setdefault(found["module"], {}), found["factor"])
+            (tensors, plain_name) if found is None else (factors.setdefault(found["module"], {}), found["factor"])
         )
         if place_name in place:
             raise AdapterMismatch(
-                f"{name}: {own} is present for two adapters; select one with "
+                f"{name}: {plain_name} is present for two adapters; select one with "
                 "peft.get_peft_model_state_dict(model, adapter_name=...)"
             )
         place[place_name] = numbers
-    halves = sorted(module for module, pair in factors.items() if len(pair) != 2)
-    if not factors or halves:
-        raise AdapterMismatch(f"{name}: no pair of lora_A and lora_B for {halves[:_SHOWN] or 'any layer'}")
+    incomplete = sorted(module for module, pair in factors.items() if len(pair) != 2)
+    if not factors or incomplete:
+        raise AdapterMismatch(f"{name}: no pair of lora_A and lora_B for {incomplete[:_SHOWN] or 'any layer'}")
     modules = {module: _effective(module, factors[module], config, name) for module in sorted(factors)}
     return PeftAdapter(name, UnevenAdapter(modules, tensors), config)
 
@@ -138,13 +140,13 @@ def _name_of(key: str) -> str:
     Keys collected from `model.named_parameters()` have more wrappers than those in PEFT's files and state dicts.
     """
     plain = ".".join(part for part in key.split(".") if part not in _WRAPPERS)
-    own = plain.removeprefix(_OF_DDP).removeprefix(PREFIX)
-    whole = _TRAINED_WHOLE.fullmatch(own)
-    return f"{whole['module']}.{whole['tensor']}" if whole else own
+    plain_name = plain.removeprefix(_OF_DDP).removeprefix(PREFIX)
+    whole = _TRAINED_WHOLE.fullmatch(plain_name)
+    return f"{whole['module']}.{whole['tensor']}" if whole else plain_name
 
 
-def _is_frozen_layer(own: str) -> bool:
-    layer, _, inside = own.rpartition(".base_layer.")
+def _is_frozen_layer(plain_name: str) -> bool:
+    layer, _, inside = plain_name.rpartition(".base_layer.")
     return inside == "weight" and layer.rpartition(".")[2] not in _EMBEDDINGS
 
 
@@ -177,9 +179,9 @@ def _effective(module: str, pair: Mapping[str, Array], config: Mapping[str, Any]
         factors = Factors(pair["A"], pair["B"])
     except AdapterMismatch as error:
         raise AdapterMismatch(f"{name}: {module}: {error}") from None
-    told = _of_layer(config.get("rank_pattern"), module, config.get("r") or factors.rank)
-    if told != factors.rank:
-        raise AdapterMismatch(f"{name}: {module} has rank {factors.rank}, but its config says {told}")
+    configured = _of_layer(config.get("rank_pattern"), module, config.get("r") or factors.rank)
+    if configured != factors.rank:
+        raise AdapterMismatch(f"{name}: {module} has rank {factors.rank}, but its config says {configured}")
     alpha = float(_of_layer(config.get("alpha_pattern"), module, config["lora_alpha"]))
     scaling = scaling_of(rank=factors.rank, lora_alpha=alpha, use_rslora=bool(config.get("use_rslora")))
     return Factors(factors.lora_A, factors.lora_B * np.float32(scaling))
@@ -193,17 +195,17 @@ def _of_layer(pattern: Mapping[str, Any] | None, module: str, default: Any) -> A
     return default
 
 
-def _single(value: Any, whose: str) -> Array:
+def _single(value: Any, label: str) -> Array:
     """Convert a tensor to a float32 array."""
     if hasattr(value, "detach"):  # a torch tensor; NumPy cannot read all of torch's dtypes
         if not value.dtype.is_floating_point:
-            raise AdapterMismatch(f"{whose} is {value.dtype}; floating-point numbers are expected")
+            raise AdapterMismatch(f"{label} is {value.dtype}; floating-point numbers are expected")
         value = value.detach().float().cpu().numpy()
     array = np.asarray(value)
     if array.dtype not in _FLOATS:
-        raise AdapterMismatch(f"{whose} is {array.dtype}; floating-point numbers are expected")
+        raise AdapterMismatch(f"{label} is {array.dtype}; floating-point numbers are expected")
     with np.errstate(over="ignore", invalid="ignore"):
         single = array.astype(np.float32)
     if not np.isfinite(single).all():
-        raise NotFinite(f"{whose} contains NaN or infinity; this adapter's training diverged")
+        raise NotFinite(f"{label} contains NaN or infinity; this adapter's training diverged")
     return single

@@ -42,17 +42,17 @@ def stamp_of(config: WorkerConfig, task: str) -> str:
     if not config.data.train or not data.exists():
         return ""  # a hub dataset can change at any time
     # Image files may be stored next to the table that lists them.
-    around = data if data.is_dir() else data.parent
-    files = sorted(islice(around.rglob("*"), _MOST_FILES + 1)) if data.is_dir() or task == _OF_PICTURES else [data]
+    root = data if data.is_dir() else data.parent
+    files = sorted(islice(root.rglob("*"), _MOST_FILES + 1)) if data.is_dir() or task == _OF_PICTURES else [data]
     if len(files) > _MOST_FILES:
         return ""
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
-    ours = config.model_dump(mode="json", include={"model", "data"})
-    ours = {
-        section: {key: value for key, value in said.items() if value not in (None, False) or key not in _YOUNGER}
-        for section, said in ours.items()
+    dumped = config.model_dump(mode="json", include={"model", "data"})
+    dumped = {
+        section: {key: value for key, value in settings.items() if value not in (None, False) or key not in _YOUNGER}
+        for section, settings in dumped.items()
     }
-    return hashlib.sha256(json.dumps([ours, seen], sort_keys=True).encode()).hexdigest()
+    return hashlib.sha256(json.dumps([dumped, seen], sort_keys=True).encode()).hexdigest()
 
 
 def work_of(task: Task, stamp: str) -> str:
@@ -69,10 +69,10 @@ def keep(state_dir: Path, work: str, finished: Finished) -> None:
 def recall(state_dir: Path, work: str | None, update_path: Path) -> Finished | None:
     """Return the cached result of `work` if its update file is unchanged. With `work=None`, accept any work."""
     try:
-        kept = json.loads((state_dir / _FILE).read_bytes())
-        if work not in (None, kept["work"]):
+        stored = json.loads((state_dir / _FILE).read_bytes())
+        if work not in (None, stored["work"]):
             return None
-        finished = Finished(Trained(**kept["trained"]), Blob(**kept["update"]), kept.get("training", ""))
+        finished = Finished(Trained(**stored["trained"]), Blob(**stored["update"]), stored.get("training", ""))
         return finished if blob_of(update_path) == finished.update else None
     except (OSError, ValueError, KeyError, TypeError):
         return None  # the caller trains again

@@ -86,9 +86,9 @@ class _Terminated(Exception):
     """SIGTERM arrived during enrollment, when there is no federation to leave yet."""
 
 
-async def _unless_terminated(coming_in: Coroutine[Any, Any, Admission]) -> Admission:
+async def _unless_terminated(enrolling: Coroutine[Any, Any, Admission]) -> Admission:
     """Await the enrollment. Raises _Terminated on SIGTERM."""
-    task = asyncio.create_task(coming_in)
+    task = asyncio.create_task(enrolling)
     try:
         with ended_by_sigterm(task.cancel):
             await asyncio.wait({task})
@@ -106,8 +106,8 @@ def _trainer_of(command: Sequence[str], config: WorkerConfig) -> TrainerProcess:
 async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerProcess, clock: Clock) -> None:
     structlog.contextvars.bind_contextvars(client=admission.client_id)
     trackers = trackers_of(config, admission.client_id)
-    who = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
-    client = CoordinatorClient(admission.where, who)
+    credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
+    client = CoordinatorClient(admission.where, credentials)
     contact = Contact(config.state_dir, clock)
     meter = Meter(tells_loss=config.policy.may_send_metrics)
     agent = Agent(WorkerContext(config, client, trainer, contact, clock, Course(trackers), meter))

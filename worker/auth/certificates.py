@@ -155,8 +155,8 @@ def check_files(tls: Tls) -> None:
         context.load_cert_chain(tls.certificate_file, tls.key_file, password=lambda: "")
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", "") or "not in PEM form"
-        said = "do not belong together" if "MISMATCH" in reason else f"cannot be used ({reason})"
-        raise ConfigError(f"tls: {tls.certificate_file} and {tls.key_file} {said}") from None
+        problem = "do not belong together" if "MISMATCH" in reason else f"cannot be used ({reason})"
+        raise ConfigError(f"tls: {tls.certificate_file} and {tls.key_file} {problem}") from None
 
 
 def authority_of(pem: bytes) -> str:

@@ -120,7 +120,7 @@ class Renewal:
             if due_seconds > 0:
                 await self._clock.sleep(min(due_seconds, LONGEST_SLEEP_SECONDS))
                 continue
-            renewed = await self._renewed(certificate)
+            renewed = await self._try_renewal(certificate)
             if renewed is None or _due_at(renewed, spread) <= self._clock.wall_time():
                 # The renewal failed, or the new certificate is already due. Back off in both cases.
                 failures += 1
@@ -129,7 +129,7 @@ class Renewal:
                 failures, spread = 0, _SPREAD * self._clock.chance()
             certificate = renewed or certificate
 
-    async def _renewed(self, certificate: Certificate) -> Certificate | None:
+    async def _try_renewal(self, certificate: Certificate) -> Certificate | None:
         """Request a new certificate and start using it. Return None if the request must be retried."""
         try:
             key = await asyncio.to_thread(certificates.key_in, self._folder)
@@ -251,8 +251,8 @@ def _check_same_authority(where: CoordinatorAddress, folder: IdentityFolder) -> 
         return
     if token is None:
         return
-    mine = folder.tls.read().authority or b""
-    if certificates.authority_of(token.authority.encode()) != certificates.authority_of(mine):
+    stored_ca = folder.tls.read().authority or b""
+    if certificates.authority_of(token.authority.encode()) != certificates.authority_of(stored_ca):
         raise ConfigError(
             f"{folder.path} holds an identity from a different federation than the join token; use a separate "
             f"state_dir for the new federation, or delete {folder.path} if the old one has finished"

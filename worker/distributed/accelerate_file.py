@@ -67,11 +67,13 @@ class _File(Said):
     dynamo_config: Any = None
 
     @model_validator(mode="after")
-    def _divides_in_one_way(self) -> Self:
+    def _check_parallelism(self) -> Self:
         sizes = {key: value for key, value in self.parallelism_config.others.items() if key.endswith("_size")}
-        if said := [key for key, value in sizes.items() if "dp_shard" not in key and str(value) not in ("1", "None")]:
+        if unsupported := [
+            key for key, value in sizes.items() if "dp_shard" not in key and str(value) not in ("1", "None")
+        ]:
             raise ValueError(
-                f"parallelism_config sets {', '.join(said)}; only the sharding strategies of fsdp_config are supported "
+                f"parallelism_config sets {', '.join(unsupported)}; only fsdp_config's sharding is supported "
                 "(for a full base model on each machine, set fsdp_sharding_strategy to HYBRID_SHARD)"
             )
         return self
@@ -93,7 +95,7 @@ class _Fsdp(Said):
     ignored_modules: str = ""
 
     @model_validator(mode="after")
-    def _can_be_done(self) -> Self:
+    def _check_supported(self) -> Self:
         one, other = self.reshard_after_forward, self.sharding_strategy
         if one and other and one != other:
             both = f"fsdp_reshard_after_forward ({one}) and fsdp_sharding_strategy ({other})"
@@ -124,21 +126,21 @@ def asked_of(launch: LaunchConfig) -> Asked:
             "asks for one process (distributed_type NO); remove launch.accelerate_config from worker.toml, or choose "
             "multi-GPU in `accelerate config`",
         )
-    asked = Asked()
+    options = Asked()
     if file.distributed_type == "DEEPSPEED":
-        asked = _of_deepspeed(path, file)
+        options = _of_deepspeed(path, file)
     elif file.distributed_type == "FSDP":
-        asked = _of_fsdp(path, file)
-    if launch.shard_base and asked.sharding is None:
+        options = _of_fsdp(path, file)
+    if launch.shard_base and options.sharding is None:
         if file.distributed_type == "FSDP":
             _refuse(path, "NO_SHARD does not shard the base model, but launch.shard_base = true does; remove one")
-        asked = replace(asked, sharding=FullyShard())
+        options = replace(options, sharding=FullyShard())
     dtype = _DTYPES[file.mixed_precision]
-    if dtype and asked.dtype not in ("", dtype):
-        both = f"mixed_precision is {file.mixed_precision}, but its DeepSpeed settings ask for {asked.dtype}"
+    if dtype and options.dtype not in ("", dtype):
+        both = f"mixed_precision is {file.mixed_precision}, but its DeepSpeed settings ask for {options.dtype}"
         _refuse(path, f"{both}; make them match")
-    unused = (*asked.unused, "dynamo_config") if file.dynamo_config else asked.unused
-    return replace(asked, processes=file.num_processes or 1, dtype=dtype or asked.dtype, unused=unused)
+    unused = (*options.unused, "dynamo_config") if file.dynamo_config else options.unused
+    return replace(options, processes=file.num_processes or 1, dtype=dtype or options.dtype, unused=unused)
 
 
 def settled(config: WorkerConfig) -> tuple[WorkerConfig, Asked]:
@@ -146,26 +148,26 @@ def settled(config: WorkerConfig) -> tuple[WorkerConfig, Asked]:
 
     Call this once, before profiling or loading. Raises ConfigError if the file contradicts worker.toml.
     """
-    asked = asked_of(config.launch)
+    options = asked_of(config.launch)
     model, batch_size = config.model, config.batch_size
-    if asked.dtype and model.dtype not in ("auto", asked.dtype):
+    if options.dtype and model.dtype not in ("auto", options.dtype):
         raise ConfigError(
-            f'model.dtype is "{model.dtype}", but {config.launch.accelerate_config} asks for {asked.dtype}; unset one '
-            'of the two (dtype = "auto", mixed_precision: "no"), or make them match'
+            f'model.dtype is "{model.dtype}", but {config.launch.accelerate_config} asks for {options.dtype}; unset '
+            'one of the two (dtype = "auto", mixed_precision: "no"), or make them match'
         )
-    if asked.sharding is not None and model.quantization != "none":
+    if options.sharding is not None and model.quantization != "none":
         raise ConfigError(
             f'model.quantization = "{model.quantization}": quantized weights cannot be sharded, which '
             f"{config.launch.accelerate_config or 'launch.shard_base'} asks for; remove one of the two settings"
         )
-    if asked.batch_size and batch_size not in (None, asked.batch_size):
+    if options.batch_size and batch_size not in (None, options.batch_size):
         raise ConfigError(
             f"batch_size is {batch_size}, but {config.launch.accelerate_config} has train_micro_batch_size_per_gpu "
-            f'{asked.batch_size}; unset one of the two ("auto" uses the value in worker.toml)'
+            f'{options.batch_size}; unset one of the two ("auto" uses the value in worker.toml)'
         )
-    found = {"dtype": asked.dtype, "gradient_checkpointing": asked.gradient_checkpointing}
+    found = {"dtype": options.dtype, "gradient_checkpointing": options.gradient_checkpointing}
     model = model.model_copy(update={key: value for key, value in found.items() if value})
-    return config.model_copy(update={"model": model, "batch_size": batch_size or asked.batch_size}), asked
+    return config.model_copy(update={"model": model, "batch_size": batch_size or options.batch_size}), options
 
 
 def _of_deepspeed(path: Path, file: _File) -> Asked:
@@ -178,10 +180,10 @@ def _of_deepspeed(path: Path, file: _File) -> Asked:
             "machines through launch.command",
         )
     named = block.get("deepspeed_config_file")
-    own = _read(Path(str(named)), json.loads, "DeepSpeed") if named else {}
-    speaking = Path(str(named)) if named else path
+    deepspeed_settings = _read(Path(str(named)), json.loads, "DeepSpeed") if named else {}
+    source = Path(str(named)) if named else path
     return asked_of_deepspeed(
-        sections_of(block, own, partial(_refuse, path)), str(speaking), partial(_refuse, speaking)
+        sections_of(block, deepspeed_settings, partial(_refuse, path)), str(source), partial(_refuse, source)
     )
 
 
@@ -222,14 +224,14 @@ def _yaml(text: str) -> Any:
         raise ValueError(error) from None
 
 
-def _read(path: Path, parse: Callable[[str], Any], whose: str) -> dict[str, Any]:
+def _read(path: Path, parse: Callable[[str], Any], tool: str) -> dict[str, Any]:
     try:
         content = parse(read_text(path.expanduser()))
     except FileNotFoundError:
-        advice = f"; `accelerate config --config_file {path}` creates one" if whose == "accelerate" else ""
+        advice = f"; `accelerate config --config_file {path}` creates one" if tool == "accelerate" else ""
         raise ConfigError(f"launch.accelerate_config: {path.absolute()}: there is no such file{advice}") from None
     except (OSError, ValueError) as error:
         _refuse(path, f"cannot be read: {error}")
     if not isinstance(content, dict):
-        _refuse(path, f"contains no {whose} settings")
+        _refuse(path, f"contains no {tool} settings")
     return content

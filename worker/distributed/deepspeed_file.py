@@ -59,7 +59,7 @@ class _Zero(Said):
     offload_optimizer: _Offload = _Offload()
 
     @model_validator(mode="after")
-    def _is_done_here(self) -> Self:
+    def _check_supported(self) -> Self:
         if self.stage < 3 and self.offload_param.device != "none":
             raise ValueError(f"offload_param with stage {self.stage}: only stage 3 offloads parameters; set it to none")
         for key in _OTHER_ENGINES:
@@ -80,9 +80,9 @@ class _Sections(Said):
     train_micro_batch_size_per_gpu: Annotated[int | None, Field(ge=1, strict=True), _NotAuto] = None
 
     @model_validator(mode="after")
-    def _is_the_federations_training(self) -> Self:
-        if slip := _slip_in(self.others, _KNOWN):
-            raise ValueError(slip)
+    def _check_supported_sections(self) -> Self:
+        if typo := _slip_in(self.others, _KNOWN):
+            raise ValueError(typo)
         for key in sorted(_ANOTHER_TRAINING & self.others.keys()):
             if not isinstance(self.others[key], dict) or self.others[key].get("enabled", True):
                 raise ValueError(f"{key}: training would differ from what the federation specifies; remove the section")
@@ -96,36 +96,36 @@ _KNOWN = _WITHOUT_EFFECT | _ANOTHER_TRAINING | {*_FEDERATIONS, *_Sections.model_
 
 def sections_of(block: Mapping[str, Any], own: Mapping[str, Any], refuse: Refuse) -> Mapping[str, Any]:
     """Return the settings in DeepSpeed's file layout: `own` if the block names a file, else built from the block."""
-    if slip := _slip_in(block, _KNOWN | _LAUNCHERS | {"zero_stage", *_OFFLOADS}):
-        refuse(slip)
-    said = {key: value for key, value in block.items() if key not in _LAUNCHERS and value is not None}
-    if own and said:
-        refuse(f"{BLOCK} names a DeepSpeed file and also sets {', '.join(sorted(said))}; remove these keys")
-    zero: dict[str, Any] = {"stage": said.pop("zero_stage", 2)}
+    if typo := _slip_in(block, _KNOWN | _LAUNCHERS | {"zero_stage", *_OFFLOADS}):
+        refuse(typo)
+    settings = {key: value for key, value in block.items() if key not in _LAUNCHERS and value is not None}
+    if own and settings:
+        refuse(f"{BLOCK} names a DeepSpeed file and also sets {', '.join(sorted(settings))}; remove these keys")
+    zero: dict[str, Any] = {"stage": settings.pop("zero_stage", 2)}
     for key, (section, name) in _OFFLOADS.items():
-        if str(value := said.pop(key, "none")).lower() != "none":
+        if str(value := settings.pop(key, "none")).lower() != "none":
             zero.setdefault(section, {})[name] = value
-    return own or {"zero_optimization": zero, **said}
+    return own or {"zero_optimization": zero, **settings}
 
 
 def asked_of_deepspeed(sections: Mapping[str, Any], file: str, refuse: Refuse) -> Asked:
     """Return the launch options in these DeepSpeed sections. `refuse` raises an error with the given reason."""
     try:
-        said = _Sections.model_validate(sections)
+        settings = _Sections.model_validate(sections)
     except ValidationError as error:
         refuse(explained(error, "", _Sections))
-    zero, others = said.zero_optimization, said.others
+    zero, others = settings.zero_optimization, settings.others
     # Tuning options for stages 1 and 2 have no effect. All options for stage 3 are passed on to DeepSpeed.
-    idle = set() if zero.stage == 3 else zero.others.keys() - _NOT_OF_THE_BASE - {*_OTHER_ENGINES}
+    ignored = set() if zero.stage == 3 else zero.others.keys() - _NOT_OF_THE_BASE - {*_OTHER_ENGINES}
     kept = zero.model_dump(exclude_defaults=True, exclude={*_NOT_OF_THE_BASE})
     return Asked(
-        sharding=Zero3(kept, said.aio, file) if zero.stage == 3 else None,
+        sharding=Zero3(kept, settings.aio, file) if zero.stage == 3 else None,
         zero_stage=zero.stage,
         offloads_optimizer=zero.offload_optimizer.device != "none",
-        dtype="bfloat16" if said.bf16.enabled else "float16" if said.fp16.enabled else "",
-        batch_size=said.train_micro_batch_size_per_gpu,
+        dtype="bfloat16" if settings.bf16.enabled else "float16" if settings.fp16.enabled else "",
+        batch_size=settings.train_micro_batch_size_per_gpu,
         federations={key: others[key] for key in _FEDERATIONS if _is_said(others.get(key, AUTO))},
-        unused=tuple(sorted((_WITHOUT_EFFECT & others.keys()) | {f"zero_optimization.{key}" for key in idle})),
+        unused=tuple(sorted((_WITHOUT_EFFECT & others.keys()) | {f"zero_optimization.{key}" for key in ignored})),
         unknown=tuple(sorted(others.keys() - _KNOWN)),
     )
 
@@ -133,8 +133,8 @@ def asked_of_deepspeed(sections: Mapping[str, Any], file: str, refuse: Refuse) -
 def _slip_in(keys: Iterable[str], known: Collection[str]) -> str:
     """Return an error message for a key that looks like a typo, which DeepSpeed would silently ignore; else ""."""
     for key in sorted({*keys} - {*known}):
-        if meant := get_close_matches(key, sorted(known), n=1, cutoff=_SLIP):
-            return f"{key}: there is no such key; did you mean {meant[0]}?"
+        if matches := get_close_matches(key, sorted(known), n=1, cutoff=_SLIP):
+            return f"{key}: there is no such key; did you mean {matches[0]}?"
     return ""
 
 

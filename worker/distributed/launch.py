@@ -42,7 +42,7 @@ class Meeting:
                 f"launch: the socket path {self.path} exceeds the Linux limit of {_LONGEST_SOCKET_PATH} bytes; "
                 "set TMPDIR to a folder with a shorter path"
             )
-        self._server = await asyncio.start_unix_server(self._take, self.path, limit=MAX_LINE_BYTES)
+        self._server = await asyncio.start_unix_server(self._accept, self.path, limit=MAX_LINE_BYTES)
 
     async def connection(self) -> Connection:
         """Wait for the connection. The caller sets the timeout."""
@@ -54,7 +54,7 @@ class Meeting:
             self._server.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    def _take(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._connected.done():
             writer.close()
         else:
@@ -116,12 +116,12 @@ def check_launch(launch: LaunchConfig) -> None:
 
 async def first_of(meeting: Meeting, ended: "asyncio.Task[int]", seconds: float) -> Connection | None:
     """Wait for the process group to connect. Return None if the launcher exits first. Raises TimeoutError."""
-    coming = asyncio.create_task(meeting.connection())
+    connecting = asyncio.create_task(meeting.connection())
     try:
         async with asyncio.timeout(seconds):
-            await asyncio.wait({coming, ended}, return_when=asyncio.FIRST_COMPLETED)
-        return coming.result() if coming.done() else None
+            await asyncio.wait({connecting, ended}, return_when=asyncio.FIRST_COMPLETED)
+        return connecting.result() if connecting.done() else None
     finally:
-        coming.cancel()
+        connecting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.gather(coming, return_exceptions=True)
+            await asyncio.gather(connecting, return_exceptions=True)

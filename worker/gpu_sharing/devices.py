@@ -48,7 +48,9 @@ async def devices_of(config: WorkerConfig) -> tuple[Device, ...]:
     place = _meeting_place(config)
     if not found:
         return (Device("CPU", "CPU", Queue(place / "cpu")),)
-    return tuple(Device("GPU", f"{name} ({own})", Queue(place / _ODD.sub("_", own))) for own, name in sorted(found))
+    return tuple(
+        Device("GPU", f"{name} ({gpu_id})", Queue(place / _ODD.sub("_", gpu_id))) for gpu_id, name in sorted(found)
+    )
 
 
 async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
@@ -61,8 +63,8 @@ async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
     )
     try:
         async with asyncio.timeout(ASK_SECONDS):
-            said, _ = await process.communicate()
-        return [(str(own), str(name)) for own, name in json.loads(said.splitlines()[-1])]
+            output, _ = await process.communicate()
+        return [(str(gpu_id), str(name)) for gpu_id, name in json.loads(output.splitlines()[-1])]
     except (TimeoutError, ValueError, IndexError):
         log.warning("which GPU this is cannot be told, so that no turns are taken", exit_code=process.returncode)
         return []

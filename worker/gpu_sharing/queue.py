@@ -40,11 +40,11 @@ def first_of(waiting: Sequence[Claim], now: float) -> Claim:
     feasible deadline goes first.
     """
     in_order = sorted(waiting, key=lambda claim: (claim.since, claim.worker))
-    ends_at, is_in_danger = now, False
+    ends_at, misses_deadline = now, False
     for claim in in_order:
         ends_at += claim.needs_seconds or UNKNOWN_SECONDS
-        is_in_danger = is_in_danger or (_can_make_it(claim, now) and ends_at > claim.deadline_at)
-    if not is_in_danger or now - in_order[0].since > LONGEST_OVERTAKEN_SECONDS:
+        misses_deadline = misses_deadline or (_can_make_it(claim, now) and ends_at > claim.deadline_at)
+    if not misses_deadline or now - in_order[0].since > LONGEST_OVERTAKEN_SECONDS:
         return in_order[0]
     return min((claim for claim in in_order if _can_make_it(claim, now)), key=lambda claim: claim.deadline_at)
 
@@ -80,11 +80,11 @@ class Ticket:
         self._claim = claim
         self._device: int | None = None
         queue.folder.mkdir(parents=True, exist_ok=True)
-        self._place, new = tempfile.mkstemp(prefix=_NEW, dir=queue.folder)
+        self._entry_descriptor, new = tempfile.mkstemp(prefix=_NEW, dir=queue.folder)
         self._path = Path(new)
         try:
-            fcntl.flock(self._place, fcntl.LOCK_EX)
-            _write(self._place, claim)
+            fcntl.flock(self._entry_descriptor, fcntl.LOCK_EX)
+            _write(self._entry_descriptor, claim)
             self._path = self._path.rename(queue.folder / (_WAITING + self._path.name.removeprefix(_NEW)))
         except OSError:  # a full disk, or a file system without locks
             self._leave_queue()
@@ -119,10 +119,10 @@ class Ticket:
             os.close(device)
 
     def _leave_queue(self) -> None:
-        if self._place >= 0:
+        if self._entry_descriptor >= 0:
             self._path.unlink(missing_ok=True)
-            os.close(self._place)
-            self._place = -1
+            os.close(self._entry_descriptor)
+            self._entry_descriptor = -1
 
 
 def _write(file: int, claim: Claim) -> None:

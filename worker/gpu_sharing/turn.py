@@ -46,8 +46,8 @@ class Turns:
         self._tickets: list[Ticket] = []
         self.has_turn = False  # true while a piece of work holds the devices
         self._working = asyncio.Lock()
-        self._giving_way: asyncio.Task[None] | None = None
-        self._took: dict[str, float] = {}  # last duration in seconds, by kind of work
+        self._release_task: asyncio.Task[None] | None = None
+        self._last_seconds: dict[str, float] = {}  # last duration in seconds, by kind of work
 
     @property
     def descriptors(self) -> tuple[int, ...]:
@@ -76,17 +76,17 @@ class Turns:
         `free` releases their memory. It is called once another worker is waiting: at the end of the work, or later.
         """
         async with self._working:
-            await self._take(wish, on_wait)
+            await self._lock_devices(wish, on_wait)
             began, self.has_turn = monotonic(), True
             try:
                 yield
-                self._took[wish.kind] = monotonic() - began
+                self._last_seconds[wish.kind] = monotonic() - began
             finally:
                 self.has_turn = False
                 if self._are_wanted() and wish.kind != LOAD:
-                    await self._pass_on(free)
-                elif self._tickets and self._giving_way is None:
-                    self._giving_way = asyncio.create_task(self._give_way(free))
+                    await self._release(free)
+                elif self._tickets and self._release_task is None:
+                    self._release_task = asyncio.create_task(self._release_when_wanted(free))
 
     one = acquire  # the name in release 0.3.0
 
@@ -101,11 +101,11 @@ class Turns:
         for ticket in self._tickets:
             ticket.give_back()
         self._tickets = []
-        giving_way, self._giving_way = self._giving_way, None
-        if giving_way is not None and giving_way is not asyncio.current_task():
-            giving_way.cancel()
+        release_task, self._release_task = self._release_task, None
+        if release_task is not None and release_task is not asyncio.current_task():
+            release_task.cancel()
 
-    async def _take(self, wish: DeviceRequest, on_wait: OnWait) -> None:
+    async def _lock_devices(self, request: DeviceRequest, on_wait: OnWait) -> None:
         if self._tickets or self._config is None:
             return
         if self._devices is None:
@@ -113,11 +113,11 @@ class Turns:
         now = monotonic()
         claim = Claim(
             worker=_name_of(self._config),
-            federation=plain(wish.federation, _LONGEST_NAME),
+            federation=plain(request.federation, _LONGEST_NAME),
             pid=os.getpid(),
             since=now,
-            deadline_at=now + wish.seconds_left if wish.seconds_left else 0.0,
-            needs_seconds=self._took.get(wish.kind, 0.0),
+            deadline_at=now + request.seconds_left if request.seconds_left else 0.0,
+            needs_seconds=self._last_seconds.get(request.kind, 0.0),
         )
         try:
             for device in self._devices:
@@ -131,17 +131,17 @@ class Turns:
             self.give_back()
             raise
 
-    async def _give_way(self, free: Callable[[], Awaitable[None]]) -> None:
+    async def _release_when_wanted(self, free: Callable[[], Awaitable[None]]) -> None:
         """While idle, release the devices as soon as another worker waits for them."""
         await asyncio.sleep(JOIN_SECONDS)
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             if self._are_wanted() and not self._working.locked():
                 async with self._working:
-                    await self._pass_on(free)
+                    await self._release(free)
                 return
 
-    async def _pass_on(self, free: Callable[[], Awaitable[None]]) -> None:
+    async def _release(self, free: Callable[[], Awaitable[None]]) -> None:
         await free()
         self.give_back()
 
@@ -154,15 +154,17 @@ def _name_of(config: WorkerConfig) -> str:
 
 
 async def _until_called(device: Device, ticket: Ticket, on_wait: OnWait) -> None:
-    began, is_told = monotonic(), False
+    began, is_logged = monotonic(), False
     while not ticket.is_called(monotonic()):
-        if not is_told:
-            is_told, holder = True, device.queue.holder()
-            has_it = {} if holder is None else {"federation_there": holder.federation, "worker_there": holder.worker}
-            log.info(f"waiting for the {device.kind}", device=device.name, **has_it)
+        if not is_logged:
+            is_logged, holder = True, device.queue.holder()
+            holder_fields = (
+                {} if holder is None else {"federation_there": holder.federation, "worker_there": holder.worker}
+            )
+            log.info(f"waiting for the {device.kind}", device=device.name, **holder_fields)
         on_wait(device.kind, monotonic() - began)
         await asyncio.sleep(LOOK_SECONDS)
-    if is_told:
+    if is_logged:
         log.info(f"has the {device.kind}", device=device.name, waited_seconds=round(monotonic() - began, 1))
 
 

@@ -82,7 +82,7 @@ def _cost_of(before: tuple[Steps, ...], steps: tuple[Steps, ...], delta: float) 
     """Return the epsilon of `before` and `steps` together. The work for `before` is cached across calls."""
     if not (before or steps):
         return 0.0
-    return max(_epsilon(before, steps, delta, has_more=has_more) for has_more in (True, False))
+    return max(_epsilon(before, steps, delta, with_record=with_record) for with_record in (True, False))
 
 
 def _merged(steps: Sequence[Steps]) -> tuple[Steps, ...]:
@@ -103,21 +103,23 @@ class _Losses:
     moments: Array  # [2, powers]; logarithms of the means of exp(-power * loss) and exp(power * loss)
 
 
-def _epsilon(before: tuple[Steps, ...], new: tuple[Steps, ...], delta: float, *, has_more: bool) -> float:
+def _epsilon(before: tuple[Steps, ...], new: tuple[Steps, ...], delta: float, *, with_record: bool) -> float:
     steps = (*before, *new)
     squares = sum(each.count * (each.sampling_rate / each.noise) ** 2 for each in steps)
     width = _FINENESS * math.sqrt(squares / sum(each.count for each in steps))
     width = 2 ** (math.floor(2 * math.log2(width)) / 2)  # round to a few values, so that cached results are reused
     while True:
-        if max(np.ptp(_bounds(each, has_more=has_more)) for each in steps) / width <= _MOST_POINTS:
-            losses = [_losses(each.noise, each.sampling_rate, width, has_more=has_more) for each in steps]
+        if max(np.ptp(_bounds(each, with_record=with_record)) for each in steps) / width <= _MOST_POINTS:
+            losses = [_losses(each.noise, each.sampling_rate, width, with_record=with_record) for each in steps]
             low, high = _range(steps, losses, log_outside=math.log(delta * _NEGLIGIBLE))
             if (high - low) / width <= _MOST_POINTS:
                 break
         width *= 2
     first = math.floor(low / width)
     size = 1 << (math.ceil(high / width) - first + 1).bit_length()
-    spectrum = _spectrum(before, width, size, has_more=has_more) * _spectrum(new, width, size, has_more=has_more)
+    spectrum = _spectrum(before, width, size, with_record=with_record) * _spectrum(
+        new, width, size, with_record=with_record
+    )
     sums = np.roll(np.fft.irfft(spectrum, size), -(first % size)).clip(min=0)
     infinite = 2 * delta * _NEGLIGIBLE + sum(
         each.count * loss.infinite for each, loss in zip(steps, losses, strict=True)
@@ -126,11 +128,11 @@ def _epsilon(before: tuple[Steps, ...], new: tuple[Steps, ...], delta: float, *,
 
 
 @lru_cache(maxsize=4)  # the spent steps and the candidate steps, each in both directions
-def _spectrum(steps: tuple[Steps, ...], width: float, size: int, *, has_more: bool) -> Spectrum:
+def _spectrum(steps: tuple[Steps, ...], width: float, size: int, *, with_record: bool) -> Spectrum:
     """Return the Fourier transform of the distribution of the steps' total loss."""
     found = np.ones(size // 2 + 1, dtype=np.complex128)
     for each in steps:
-        loss = _losses(each.noise, each.sampling_rate, width, has_more=has_more)
+        loss = _losses(each.noise, each.sampling_rate, width, with_record=with_record)
         found *= _power(np.fft.rfft(np.bincount(loss.places % size, loss.probabilities, size)), each.count)
     return found
 
@@ -161,10 +163,10 @@ def _epsilon_at(delta: float, losses: Array, probabilities: Array) -> float:
     return float(min(losses[last], most + math.log((above[last] - delta) / scaled[last])))
 
 
-def _bounds(steps: Steps, *, has_more: bool) -> tuple[float, float]:
+def _bounds(steps: Steps, *, with_record: bool) -> tuple[float, float]:
     """Return the range of one step's loss, ignoring the negligible tails."""
     ends = _loss(steps, -_TAIL * steps.noise), _loss(steps, 1 + _TAIL * steps.noise)
-    return ends if has_more else (-ends[1], -ends[0])
+    return ends if with_record else (-ends[1], -ends[0])
 
 
 def _loss(steps: Steps, seen: float) -> float:
@@ -174,16 +176,16 @@ def _loss(steps: Steps, seen: float) -> float:
 
 
 @lru_cache(maxsize=1024)
-def _losses(noise: float, sampling_rate: float, width: float, *, has_more: bool) -> _Losses:
+def _losses(noise: float, sampling_rate: float, width: float, *, with_record: bool) -> _Losses:
     """Discretize one step's loss. Each interval's mass is split between its ends, preserving it for both datasets."""
     steps = Steps(noise, sampling_rate, 1)
-    low, high = _bounds(steps, has_more=has_more)
+    low, high = _bounds(steps, with_record=with_record)
     places = _places(math.floor(low / width), math.ceil(high / width))
     grid = places.astype(np.float64) * width
-    edges = _seen(steps, grid if has_more else -grid[::-1])
+    edges = _seen(steps, grid if with_record else -grid[::-1])
     without = _between(edges / noise)
     with_it = (1 - sampling_rate) * without + sampling_rate * _between((edges - 1) / noise)
-    mine, other = (with_it, without) if has_more else (without[::-1], with_it[::-1])
+    mine, other = (with_it, without) if with_record else (without[::-1], with_it[::-1])
     upper = ((mine - np.exp(grid[:-1]) * other) / -np.expm1(-np.diff(grid))).clip(0, mine)
     probabilities = np.zeros(len(grid))
     probabilities[:-1] += mine - upper

@@ -71,23 +71,23 @@ async def propose(question: Question, measure: Measure) -> Answer:
     Raises CannotMeasure if the first measurement fails for a reason other than memory, and ConfigError if the adapted
     layers are too narrow for every rank level.
     """
-    bench = _Bench(question, measure)
+    search = _Bench(question, measure)
     best, rank = None, 0
     for quantization in question.quantizations:
         for is_checkpointed in question.checkpointings:
             setting = _Setting(quantization, is_checkpointed)
-            found = await bench.largest_rank(setting)
+            found = await search.largest_rank(setting)
             if found > rank:
                 best, rank = setting, found
-            if rank == bench.levels[-1]:
+            if rank == search.levels[-1]:
                 break
         if rank:
             break
     proposal = None
     if best is not None:
-        micro_batch = await bench.largest_micro_batch(best, rank)
-        proposal = await bench.proposal(best, rank, micro_batch)
-    return Answer(bench.first, bench.levels, tuple(bench.measurements), tuple(bench.failures), proposal)
+        micro_batch = await search.largest_micro_batch(best, rank)
+        proposal = await search.proposal(best, rank, micro_batch)
+    return Answer(search.first, search.levels, tuple(search.measurements), tuple(search.failures), proposal)
 
 
 def default_levels(global_rank: int) -> tuple[int, ...]:

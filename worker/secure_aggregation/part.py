@@ -51,8 +51,8 @@ class Part:
     @cached_property
     def plan(self) -> str:
         """The digest of the training plan, which must be the same for all members."""
-        told = {name: value for name, value in asdict(self.task.plan).items() if name != "seed"}
-        return sha256(json.dumps(told, sort_keys=True).encode()).hexdigest()
+        received = {name: value for name, value in asdict(self.task.plan).items() if name != "seed"}
+        return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
 
     def offer(self, update: str, num_examples: int) -> bytes:
         """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
@@ -104,14 +104,14 @@ class Part:
     @cached_property
     def roster(self) -> Roster:
         """The validated members of the sum. Raises PolicyRefused for a disallowed member, or InvalidRequest."""
-        members, told = [], self.asked.members
-        names = [member.client_id for member in told]
+        members, received = [], self.asked.members
+        names = [member.client_id for member in received]
         is_list = names == sorted(set(names)) and 0 < len(names) <= MAX_MEMBERS
-        if not is_list or any(member.lora_rank < 1 for member in told):
+        if not is_list or any(member.lora_rank < 1 for member in received):
             raise InvalidRequest(f"round {self.task.round}: an invalid roster of {len(names)} members")
         authority = None if self.papers is None else self.papers.authority
         is_signed = self.papers is not None and self.papers.certificate is not None
-        for member in told:
+        for member in received:
             offer = read_offer(member.keys, f"member {member.client_id!r}")
             signer = signer_of(offer, self.attempt, member.client_id, authority)
             if signer is None and is_signed:

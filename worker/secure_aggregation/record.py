@@ -48,11 +48,13 @@ def read(state_dir: Path) -> Record:
     """Read the state file. Raises RecordDamaged."""
     path = state_dir / FILE
     try:
-        told = json.loads(path.read_bytes())
-        if told["format"] != _FORMAT:
-            raise ValueError(f"format {told['format']!r} is unknown to this version")
-        present = told["present"]
-        past = tuple(Past(Attempt(manifest, number, again), update) for manifest, number, again, update in told["past"])
+        content = json.loads(path.read_bytes())
+        if content["format"] != _FORMAT:
+            raise ValueError(f"format {content['format']!r} is unknown to this version")
+        present = content["present"]
+        past = tuple(
+            Past(Attempt(manifest, number, again), update) for manifest, number, again, update in content["past"]
+        )
         return Record(None if present is None else _secrets_of(present), past)
     except FileNotFoundError:
         return Record()
@@ -99,11 +101,15 @@ def _write(state_dir: Path, record: Record) -> None:
 
 
 def _told(secrets: Secrets) -> dict[str, Any]:
-    told = asdict(secrets)
-    return {**told, **{name: told[name].hex() for name in _AS_HEX}, "seeds": [seed.hex() for seed in secrets.seeds]}
+    content = asdict(secrets)
+    return {
+        **content,
+        **{name: content[name].hex() for name in _AS_HEX},
+        "seeds": [seed.hex() for seed in secrets.seeds],
+    }
 
 
-def _secrets_of(told: dict[str, Any]) -> Secrets:
-    keys = {name: bytes.fromhex(told[name]) for name in _AS_HEX}
-    seeds = tuple(bytes.fromhex(seed) for seed in told["seeds"])
-    return Secrets(**{**told, **keys, "seeds": seeds, "attempt": Attempt(**told["attempt"])})
+def _secrets_of(content: dict[str, Any]) -> Secrets:
+    keys = {name: bytes.fromhex(content[name]) for name in _AS_HEX}
+    seeds = tuple(bytes.fromhex(seed) for seed in content["seeds"])
+    return Secrets(**{**content, **keys, "seeds": seeds, "attempt": Attempt(**content["attempt"])})

@@ -36,22 +36,23 @@ class _Changes:
 
     def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
         self._trained = trained
-        self._taken, self._taken_beside = np.ones(trained.layout.rank), 1.0  # clip factors: per rank index; tensors
+        self._clip_factors = np.ones(trained.layout.rank)  # one per rank index
+        self._tensor_clip_factor = 1.0  # shared by all fully trained tensors
         if trained.max_change:
             self._clip(segments)
-        self.are_clipped = bool(min(self._taken_beside, *self._taken) < 1.0)
+        self.are_clipped = bool(min(self._tensor_clip_factor, *self._clip_factors) < 1.0)
 
     def of_tensor(self, name: str) -> Numbers:
         """Return the change of a fully trained tensor."""
         ended, began = (read_tensor(path, self._trained.layout, name) for path in self._paths)
-        return self._taken_beside * (ended.astype(np.float64) - began)
+        return self._tensor_clip_factor * (ended.astype(np.float64) - began)
 
     def of_module(self, name: str) -> tuple[Numbers, Numbers]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
         ended, began = (read_module(path, self._trained.layout, name) for path in self._paths)
         lora_A = ended.lora_A.astype(np.float64) - began.lora_A
         lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
-        return self._taken[:, None] * lora_A, self._taken * lora_B
+        return self._clip_factors[:, None] * lora_A, self._clip_factors * lora_B
 
     @property
     def _paths(self) -> tuple[Path, Path]:
@@ -65,10 +66,10 @@ class _Changes:
         of_index = sum(module.in_features + module.out_features for module in spec.modules)
         of_tensors = sum(float(np.sum(self.of_tensor(tensor.name) ** 2)) for tensor in spec.tensors)
         for low, high in segments:
-            self._taken[low:high] = self._share(float(np.sum(squares[low:high])), of_index * (high - low))
-        self._taken_beside = self._share(of_tensors, sum(prod(tensor.shape) for tensor in spec.tensors))
+            self._clip_factors[low:high] = self._clip_factor(float(np.sum(squares[low:high])), of_index * (high - low))
+        self._tensor_clip_factor = self._clip_factor(of_tensors, sum(prod(tensor.shape) for tensor in spec.tensors))
 
-    def _share(self, squares: float, numbers: int) -> float:
+    def _clip_factor(self, squares: float, numbers: int) -> float:
         times = sqrt(squares / numbers) / self._trained.usual if squares else 0.0
         return 1.0 / times if times > self._trained.max_change else 1.0
 
@@ -101,7 +102,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     segments = [_Segment(kept, roster, sharers, s) for s in range(roster.segments_of(roster.member(kept.client_id)))]
     sizes = [segment_words(spec, segment.bounds) * WORD_BYTES for segment in segments]
     ends = [sum(sizes[:place]) for place in range(len(segments))]  # each segment's next write offset
-    trained_changes, cut, count = _Changes(trained, [segment.bounds for segment in segments]), 0, 0
+    trained_changes, num_clipped, count = _Changes(trained, [segment.bounds for segment in segments]), 0, 0
     target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
     with target.open("wb") as file:
 
@@ -113,18 +114,19 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
 
         for tensor in spec.tensors:
             changes = trained_changes.of_tensor(tensor.name)
-            cut, count = cut + _beyond(changes, roster.limit), count + changes.size
+            num_clipped, count = num_clipped + _beyond(changes, roster.limit), count + changes.size
             write(0, changes, roster.limit)
         for module in spec.modules:
             lora_A, lora_B = trained_changes.of_module(module.name)
-            cut += _beyond(lora_A, roster.limit) + _beyond(lora_B, roster.scaled_limit)
+            num_clipped += _beyond(lora_A, roster.limit) + _beyond(lora_B, roster.scaled_limit)
             count += lora_A.size + lora_B.size
             for place, segment in enumerate(segments):
                 low, high = segment.bounds
                 write(place, lora_A[low:high], roster.limit)
                 write(place, lora_B[:, low:high], roster.scaled_limit)
-        told, cut_share = trained.train_loss is not None, 1.0 if trained_changes.are_clipped else cut / count
-        for value, limit in zip((cut_share, trained.train_loss or 0.0, float(told)), METERS, strict=True):
+        has_loss = trained.train_loss is not None
+        clipped_fraction = 1.0 if trained_changes.are_clipped else num_clipped / count
+        for value, limit in zip((clipped_fraction, trained.train_loss or 0.0, float(has_loss)), METERS, strict=True):
             write(0, np.array([value]), limit)
     return trained_changes.are_clipped
 

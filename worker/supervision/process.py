@@ -101,9 +101,9 @@ class Running:
 
 async def start_alone(command: Sequence[str], held: Sequence[int] = ()) -> Running:
     """Start one process that communicates over standard input and output and inherits the descriptors in `held`."""
-    nursery = trainers_nursery() if command == DEFAULT_COMMAND else None
+    fork_server = trainers_nursery() if command == DEFAULT_COMMAND else None
     # The environment omits the join token, because the trainer runs third-party model libraries.
-    process, last_words, listening = await _spawned(through(nursery, command), environment_alone(), held)
+    process, last_words, listening = await _spawned(through(fork_server, command), environment_alone(), held)
     if process.stdin is None or process.stdout is None:
         raise RuntimeError("expected pipes for stdin and stdout")
     return Running(process.stdin, process.stdout, process, last_words, listening)
@@ -122,10 +122,10 @@ async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequen
 async def start_script(script: ScriptConfig, launch: LaunchConfig) -> Running:
     """Start a custom training script and wait until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(script.script), *script.arguments)
-    surroundings = group_environment(launch) if launch.is_group else environment_alone()
+    base_environment = group_environment(launch) if launch.is_group else environment_alone()
     return await _start_and_meet(
         lambda _: launched(launch, command) if launch.is_group else through(trainers_nursery(), command),
-        lambda socket: {**surroundings, SITE_VARIABLE: str(socket)},
+        lambda socket: {**base_environment, SITE_VARIABLE: str(socket)},
         MAX_SCRIPT_SECONDS,
     )
 
@@ -137,15 +137,15 @@ async def _start_and_meet(
     held: Sequence[int] = (),
 ) -> Running:
     """Start a process and wait for it to connect. Both callables receive the path of the agent's socket."""
-    meeting = Meeting()
+    rendezvous = Meeting()
     try:
-        await meeting.open()
+        await rendezvous.open()
         process, last_words, listening = await _spawned(
-            command_for(meeting.path), environment_for(meeting.path), held, by_pipes=False
+            command_for(rendezvous.path), environment_for(rendezvous.path), held, by_pipes=False
         )
         ended = asyncio.create_task(process.wait())
         try:
-            connection = await first_of(meeting, ended, limit_seconds)
+            connection = await first_of(rendezvous, ended, limit_seconds)
             if connection is None:
                 await asyncio.wait({listening}, timeout=_REAP_SECONDS)
                 raise TrainerDied(_how_it_ended(process.returncode, last_words))
@@ -159,7 +159,7 @@ async def _start_and_meet(
             ended.cancel()
         return Running(connection[1], connection[0], process, last_words, listening, is_group=True)
     finally:
-        meeting.close()
+        rendezvous.close()
 
 
 async def _spawned(
@@ -176,11 +176,11 @@ async def _spawned(
         env=environment,
         pass_fds=tuple(held),
     )
-    words = process.stderr or process.stdout
-    if words is None:
+    output = process.stderr or process.stdout
+    if output is None:
         raise RuntimeError("expected a pipe for the process's output")
     last_words: deque[str] = deque(maxlen=_REMEMBERED_LINES)
-    return process, last_words, asyncio.create_task(_pass_through(words, last_words))
+    return process, last_words, asyncio.create_task(_pass_through(output, last_words))
 
 
 def _how_it_ended(status: int | None, last_words: Sequence[str]) -> str:

@@ -121,7 +121,7 @@ class TrainerProcess:
         if self._running is None:
             self._running = await start_alone(self._command, self.turns.descriptors)
         try:
-            return await self._ask(request, DryRunDone, on_progress)
+            return await self._send_request(request, DryRunDone, on_progress)
         except TaskFailed:
             await self.stop()  # memory left over from an out-of-memory error would distort the next measurement
             raise
@@ -166,14 +166,14 @@ class TrainerProcess:
                 return await self._work(request, expected, on_progress)
         if self._running is None:
             await self._start(self._order)
-        return await self._ask(request, expected, on_progress)
+        return await self._send_request(request, expected, on_progress)
 
     async def _start(self, order: Load) -> Loaded:
         """Start a new trainer and load the model and data."""
         await self.stop()
         self._running = await self._begin()
         try:
-            loaded = await self._ask(order, Loaded, _ignore)
+            loaded = await self._send_request(order, Loaded, _ignore)
         except TaskFailed:
             await self.stop()  # the trainer is alive, but useless to the next task without a model
             raise
@@ -199,7 +199,7 @@ class TrainerProcess:
         """Handle a request that timed out."""
         await self.stop()
 
-    async def _ask(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
+    async def _send_request(self, request: Request, expected: type[Expected], on_progress: OnProgress) -> Expected:
         """Send one request and return its answer. Any error other than a reported failure stops the trainer."""
         running = self._running
         if running is None:
@@ -231,8 +231,8 @@ class TrainerProcess:
         """Return the time limit of a request. The site policy limits only the work that the coordinator assigns."""
         if isinstance(request, Load | DryRun):
             return MAX_LOAD_SECONDS
-        is_own = isinstance(request, Train) and request.keeps_steps
-        return MAX_OWN_SECONDS if is_own else self._max_task_seconds
+        is_personalization = isinstance(request, Train) and request.keeps_steps
+        return MAX_OWN_SECONDS if is_personalization else self._max_task_seconds
 
     async def _interrupt(self, running: Running, request: Request) -> None:
         """Tell the trainer to drop its current work, and kill it unless it confirms in time."""

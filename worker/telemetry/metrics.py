@@ -14,7 +14,7 @@ class Meter:
 
     def __init__(self, clock: Callable[[], float] = monotonic, *, tells_loss: bool = True) -> None:
         self._clock = clock
-        self._tells_loss = tells_loss  # false if the site policy withholds metrics
+        self._reports_loss = tells_loss  # false if the site policy withholds metrics
         self._now: tuple[int, int] = (0, 0)  # round and rank
         self._made = ProgressMade("", 0, 0, 0.0)
         self._made_at = 0.0
@@ -59,6 +59,6 @@ class Meter:
             counter("raflora_worker_training_seconds", "Seconds spent training since startup.", self._seconds),
             *(
                 [gauge("raflora_worker_train_loss", "Training loss of the last reported step.", made.train_loss)]
-                * self._tells_loss
+                * self._reports_loss
             ),
         ]

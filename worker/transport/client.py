@@ -111,7 +111,7 @@ class CoordinatorClient:
         self._number_bytes = 0  # bytes per value if uploads use byte planes; 0: chunks are sent uncompressed
         self._wire_dtype = ""
         self._tls = join_token or tls_of(where)
-        self._line = _Line(self.address, self._tls, self._addresses.keepalive)
+        self._connection = _Line(self.address, self._tls, self._addresses.keepalive)
 
     @property
     def address(self) -> str:
@@ -126,18 +126,18 @@ class CoordinatorClient:
     @property
     def papers(self) -> Pem | None:
         """The certificates that this client presents and trusts; None without TLS."""
-        return self._line.tls
+        return self._connection.tls
 
     async def close(self) -> None:
         """Close the connection."""
-        await self._line.channel.close()
+        await self._connection.channel.close()
 
     async def reconnect(self) -> None:
         """Open a new channel with the current certificate files. Calls in progress finish on the old channel.
 
         Raises ConfigError, and keeps the old channel, if the files cannot be read.
         """
-        before, self._line = self._line, _Line(self.address, self._tls, self._addresses.keepalive)
+        before, self._connection = self._connection, _Line(self.address, self._tls, self._addresses.keepalive)
         before.is_replaced = True
         if not before.calls:
             await before.channel.close()
@@ -145,13 +145,13 @@ class CoordinatorClient:
     async def enrol(self, request: bytes, worker: str) -> Issued:
         """Request the first certificate for this signing request. Raises BadJoinToken."""
         message = identity_pb2.EnrolRequest(signing_request=request, worker=worker)
-        answer = await self._answer(self._line.identity.Enrol(message, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.identity.Enrol(message, timeout=self._rpc_seconds))
         return Issued(answer.certificate, answer.authority)
 
     async def renew(self, request: bytes) -> Issued:
         """Request a renewed certificate. Raises Revoked or NotAuthenticated."""
         message = identity_pb2.RenewRequest(signing_request=request)
-        answer = await self._answer(self._line.identity.Renew(message, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.identity.Renew(message, timeout=self._rpc_seconds))
         return Issued(answer.certificate, answer.authority)
 
     async def handshake(self, *, is_joining: bool = True) -> Welcome:
@@ -165,13 +165,13 @@ class CoordinatorClient:
             software_version=self._software_version,
             client_id=self._me["client_id"] if is_joining else "",
         )
-        answer = await self._answer(self._line.federation.Handshake(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.Handshake(request, timeout=self._rpc_seconds))
         return wire.welcome_of(answer)
 
     async def join(self, enrolment: Enrolment) -> Place:
         """Join the federation. Raises BaseModelMismatch, SpecMismatch, IdentityConflict or Evicted."""
         request = wire.join_request(enrolment, self._me, self._software_version)
-        answer = await self._answer(self._line.federation.Join(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.Join(request, timeout=self._rpc_seconds))
         self._wire_dtype = answer.wire_dtype
         return wire.place_of(answer)
 
@@ -180,7 +180,9 @@ class CoordinatorClient:
         request = pb.PollTaskRequest(
             **self._me, wait_seconds=wait_seconds, session=self._session, wants_result=wants_result
         )
-        answer = await self._answer(self._line.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS))
+        answer = await self._answer(
+            self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
+        )
         tasks = (wire.task_of(answer.task),) if answer.HasField("task") else ()
         return Polled(tasks, answer.finished, answer.status_sentence, wire.result_of(answer))
 
@@ -198,7 +200,7 @@ class CoordinatorClient:
                 waiting_seconds=progress.waiting_seconds,
             ),
         )
-        answer = await self._answer(self._line.federation.Heartbeat(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.Heartbeat(request, timeout=self._rpc_seconds))
         return answer.directive != pb.LEASE_DIRECTIVE_STOP
 
     async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
@@ -223,13 +225,13 @@ class CoordinatorClient:
     async def locate(self, blob: Blob, offset: int) -> tuple[list[str], int]:
         """Return presigned URLs for reading a blob from an offset, and the piece size. Raises ProtocolTooOld."""
         request = pb.LocateAdapterRequest(**self._me, digest=blob.digest, offset=offset)
-        answer = await self._answer(self._line.federation.LocateAdapter(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.LocateAdapter(request, timeout=self._rpc_seconds))
         return list(answer.addresses), answer.piece_bytes
 
     async def begin_upload(self, lease_token: int, blob: Blob) -> int:
         """Announce an upload and return the number of bytes that are already durable."""
         request = pb.BeginUploadRequest(**self._me, lease_token=lease_token, blob=wire.blob(blob))
-        answer = await self._answer(self._line.federation.BeginUpload(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.BeginUpload(request, timeout=self._rpc_seconds))
         is_understood = pb.CONTENT_ENCODING_BYTE_PLANES in answer.encodings
         self._number_bytes = wire.number_bytes_of(self._wire_dtype) if self.wants_planes and is_understood else 0
         return answer.committed_bytes
@@ -241,7 +243,7 @@ class CoordinatorClient:
         """
         request = pb.CollectUploadRequest(**self._me, digest=blob.digest)
         seconds = _stream_seconds(min(blob.size_bytes, MAX_CALL_BYTES))
-        answer = await self._answer(self._line.federation.CollectUpload(request, timeout=seconds))
+        answer = await self._answer(self._connection.federation.CollectUpload(request, timeout=seconds))
         return answer.committed_bytes, list(answer.addresses), answer.piece_bytes
 
     async def upload(self, blob: Blob, offset: int, source: BufferedIOBase) -> int:
@@ -281,14 +283,14 @@ class CoordinatorClient:
             metrics=update.metrics,
             training_seconds=update.training_seconds,
         )
-        answer = await self._answer(self._line.federation.SubmitUpdate(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.SubmitUpdate(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)
 
     async def answer_step(self, task: Task, asked: MaskedTask, content: bytes) -> Outcome:
         """Answer a secure aggregation step. The call is idempotent."""
         request = wire.answer_to(task, asked, content)
         request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
-        answer = await self._answer(self._line.federation.AnswerStep(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.AnswerStep(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)
 
     async def submit_evaluation(self, evaluation: Evaluation) -> Outcome:
@@ -302,7 +304,7 @@ class CoordinatorClient:
             num_examples=evaluation.num_examples,
             metrics=evaluation.metrics,
         )
-        answer = await self._answer(self._line.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
+        answer = await self._answer(self._connection.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)
 
     async def fail_task(self, lease_token: int, reason: str, message: str, *, is_upload: bool = False) -> bool:
@@ -314,18 +316,18 @@ class CoordinatorClient:
             message=message,
             upload_timed_out=is_upload,
         )
-        return (await self._answer(self._line.federation.FailTask(request, timeout=self._rpc_seconds))).will_retry
+        return (await self._answer(self._connection.federation.FailTask(request, timeout=self._rpc_seconds))).will_retry
 
     async def report_gain(self, shares: Mapping[str, float], kept: str) -> None:
         """Report this site's gain over local-only training. Raises ProtocolTooOld if the coordinator is too old."""
         request = wire.gain_request(shares, kept)
         request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
-        await self._answer(self._line.federation.ReportGain(request, timeout=self._rpc_seconds))
+        await self._answer(self._connection.federation.ReportGain(request, timeout=self._rpc_seconds))
 
     async def leave(self, timeout_seconds: float, reason: str = "") -> None:
         """Leave the federation, or report why this site is not joining."""
         request = pb.LeaveRequest(**self._me, reason=reason)
-        await self._answer(self._line.federation.Leave(request, timeout=timeout_seconds))
+        await self._answer(self._connection.federation.Leave(request, timeout=timeout_seconds))
 
     async def _answer(self, call: Awaitable[Answer]) -> Answer:
         """Await the response to a call that was just started."""
@@ -335,33 +337,33 @@ class CoordinatorClient:
     @asynccontextmanager
     async def _calling(self) -> AsyncIterator[_Line]:
         """Yield the current channel and translate gRPC errors. The last call on a replaced channel closes it."""
-        line = self._line
+        line = self._connection
         line.calls += 1
         try:
             yield line
         except grpc.aio.AioRpcError as error:
-            meant = await self._meaning_of(error, line)
-            if isinstance(meant, Unavailable) and self._addresses.has_others and line is self._line:
+            translated = await self._translate(error, line)
+            if isinstance(translated, Unavailable) and self._addresses.has_others and line is self._connection:
                 self._addresses.go_on()
                 await self.reconnect()
-            raise meant from None
+            raise translated from None
         finally:
             line.calls -= 1
             if line.is_replaced and not line.calls:
                 await line.channel.close()
 
-    async def _meaning_of(self, error: grpc.aio.AioRpcError, line: _Line) -> RafloraError:
+    async def _translate(self, error: grpc.aio.AioRpcError, line: _Line) -> RafloraError:
         trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
-        meant = meaning_of(error.code().name, error.details() or "no details", trailing, self.address)
-        if REASON_KEY in trailing or not isinstance(meant, Unavailable) or proxy_for(self.address):
-            return meant
+        translated = meaning_of(error.code().name, error.details() or "no details", trailing, self.address)
+        if REASON_KEY in trailing or not isinstance(translated, Unavailable) or proxy_for(self.address):
+            return translated
         # gRPC reports little about certificate errors, and nothing when the server rejects ours. Without TLS, only a
         # closed connection is worth probing, because the server may require TLS.
-        if line.tls is not None or str(meant).endswith(("connection closed", "connection reset")):
+        if line.tls is not None or str(translated).endswith(("connection closed", "connection reset")):
             found = await asyncio.to_thread(probe, self.address, line.tls, _PROBE_SECONDS)
             if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:
                 return Unavailable(f"coordinator {self.address} cannot be reached: {found.cause}")
-        return meant
+        return translated
 
 
 def _stream_seconds(size_bytes: int) -> float:

@@ -32,9 +32,11 @@ class Transfers:
         """Create the router. `store` is the only origin that may be contacted; empty disables the object store."""
         self._client = client
         self._store = store.lower().rstrip("/")
-        self._rests_until, self._rest_seconds = 0.0, REST_SECONDS
-        self._read = ""  # digest last read from the store; a second request from offset 0 means that it was corrupt
-        self._said = ""
+        self._retry_at, self._backoff_seconds = 0.0, REST_SECONDS
+        self._last_digest = (
+            ""  # digest last read from the store; a second request from offset 0 means that it was corrupt
+        )
+        self._last_logged = ""
 
     @property
     def address(self) -> str:
@@ -43,8 +45,8 @@ class Transfers:
 
     async def download(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
         """Stream a blob like `CoordinatorClient.download`. The caller must close the iterator."""
-        is_suspect = blob.digest == self._read and not offset
-        if self._is_open and not is_suspect:
+        is_suspect = blob.digest == self._last_digest and not offset
+        if self._may_use_store and not is_suspect:
             try:
                 async with aclosing(self._from_store(blob, offset)) as chunks:
                     async for chunk in chunks:
@@ -59,7 +61,7 @@ class Transfers:
 
     async def upload(self, path: Path, blob: Blob, committed_bytes: int) -> int:
         """Send as much of an announced upload as possible through the store, and return the durable byte count."""
-        if not self._is_open or self._client.wants_planes:
+        if not self._may_use_store or self._client.wants_planes:
             return committed_bytes
         try:
             return await self._into_store(path, blob)
@@ -90,27 +92,27 @@ class Transfers:
                     piece.is_over.set()
 
     @property
-    def _is_open(self) -> bool:
-        return bool(self._store) and time.monotonic() >= self._rests_until
+    def _may_use_store(self) -> bool:
+        return bool(self._store) and time.monotonic() >= self._retry_at
 
     def _fall_back(self, error: RafloraError) -> None:
         if not isinstance(error, TooBusy):  # an overload is transient, so it needs no backoff
-            self._rests_until = time.monotonic() + self._rest_seconds
-            self._rest_seconds = min(2 * self._rest_seconds, MAX_REST_SECONDS)
+            self._retry_at = time.monotonic() + self._backoff_seconds
+            self._backoff_seconds = min(2 * self._backoff_seconds, MAX_REST_SECONDS)
         sentence = "adapters and updates go through the coordinator, not through its object store"
-        self._say(log.warning, sentence, why=str(error))
+        self._log_once(log.warning, sentence, why=str(error))
 
-    def _go_past(self) -> None:
-        self._rest_seconds = REST_SECONDS
+    def _note_success(self) -> None:
+        self._backoff_seconds = REST_SECONDS
         what = "adapters come from" if self._client.wants_planes else "adapters and updates go through"
-        self._say(log.info, f"{what} the object store", store=self._store)
+        self._log_once(log.info, f"{what} the object store", store=self._store)
 
     async def _from_store(self, blob: Blob, offset: int) -> AsyncGenerator[bytes | memoryview, None]:
         while offset < blob.size_bytes:
             addresses, piece_bytes = await self._client.locate(blob, offset)
             if not addresses or not piece_bytes:
                 return  # the blob was created by another process, or the federation has no object store
-            self._read, began_at = blob.digest, offset
+            self._last_digest, began_at = blob.digest, offset
             try:
                 for address in addresses:
                     self._check(address)
@@ -123,14 +125,14 @@ class Transfers:
                 if offset == began_at:
                     raise
                 # The presigned URLs may have expired; request new ones.
-        self._go_past()
+        self._note_success()
 
     def _check(self, address: str) -> None:
         parts = urlsplit(address)
         if (found := f"{parts.scheme}://{parts.netloc}".lower()) != self._store:
             raise StoreFailed(f"the presigned URLs point to {found[:200]!r}, but coordinator.store is {self._store}")
 
-    def _say(self, tell: Callable[..., None], sentence: str, **more: str) -> None:
-        if sentence != self._said:
-            tell(sentence, **more)
-        self._said = sentence
+    def _log_once(self, emit: Callable[..., None], sentence: str, **more: str) -> None:
+        if sentence != self._last_logged:
+            emit(sentence, **more)
+        self._last_logged = sentence

@@ -50,7 +50,7 @@ class Contact:
         self._state_dir = state_dir
         self._clock = clock
         self._lost_since: float | None = None
-        self._said_at = 0.0
+        self._logged_at = 0.0
         self._why = ""
         self._has_answered = False  # the last failure was a "too busy" response, not a lost connection
 
@@ -113,10 +113,10 @@ class Contact:
             await asyncio.gather(attempt, return_exceptions=True)
 
     def _until_reminder(self) -> float:
-        return self._said_at + REMIND_SECONDS - self._clock.now()
+        return self._logged_at + REMIND_SECONDS - self._clock.now()
 
     def _remind(self, advice: str = "") -> None:
-        self._said_at = self._clock.now()
+        self._logged_at = self._clock.now()
         log.warning(f"{self._why}; trying again{advice}")
 
 

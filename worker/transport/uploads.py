@@ -35,11 +35,11 @@ async def send(upload: Upload, client: CoordinatorClient, contact: Contact, tran
     Raises CorruptTransfer if the coordinator keeps rejecting the bytes, and LeaseSuperseded if it issued a newer lease.
     """
 
-    told: int | None = None  # offset from the last successful call; None: the upload must be announced (again)
+    last_offset: int | None = None  # offset from the last successful call; None: the upload must be announced (again)
 
-    async def go_on() -> int:
-        nonlocal told
-        committed, told = told, None
+    async def send_next() -> int:
+        nonlocal last_offset
+        committed, last_offset = last_offset, None
         if committed is None:
             committed = await _begun(upload, client, transfers)
             if committed >= upload.blob.size_bytes:
@@ -48,13 +48,13 @@ async def send(upload: Upload, client: CoordinatorClient, contact: Contact, tran
             source.seek(committed)
             committed = await client.upload(upload.blob, committed, source)
         reach("upload.sent")
-        told = committed
+        last_offset = committed
         return committed
 
     committed = furthest = stalls = damaged = 0
     while committed < upload.blob.size_bytes:
         try:
-            committed = await contact.insist(go_on)
+            committed = await contact.insist(send_next)
         except WrongOffset as error:  # a retried call whose first attempt did arrive
             committed = error.committed_bytes
         except UnknownBlob as error:  # the coordinator restarted between the announcement and the data

@@ -76,9 +76,9 @@ def result_of(answer: pb.PollTaskResponse) -> Result | None:
     """Return the final adapter in a poll response, if there is one."""
     if not answer.HasField("result"):
         return None
-    said = answer.result
-    remainder = _blob_of(said.remainder) if said.HasField("remainder") else None
-    return Result(_blob_of(said.adapter), remainder, said.lora_rank, said.scaling)
+    result = answer.result
+    remainder = _blob_of(result.remainder) if result.HasField("remainder") else None
+    return Result(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling)
 
 
 def place_of(answer: pb.JoinResponse) -> Place:
