@@ -1,6 +1,7 @@
-"""The reference of all settings of a role, made from its pydantic model so that it cannot be out of date.
+"""`raflora config`: the settings reference of the coordinator or the worker, as Markdown.
 
-A pure function from a model to Markdown; docs/configuration.md and `raflora config` print it.
+The reference is generated from the pydantic models, so it cannot go out of date. The same functions generate
+docs/reference/configuration.md.
 """
 
 import json
@@ -19,15 +20,15 @@ from pydantic_core import PydanticUndefined
 from raflora.common.settings import ENVIRONMENT_PREFIX, Section
 
 _WORDS_OF_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
-_LONG = 10_000  # from here on digits are grouped
-_FEW_KEYS = 3  # of a table in a list, told in the cell
+_LONG = 10_000  # integers from this size up are printed with digit separators
+_FEW_KEYS = 3  # a table in a list with at most this many keys is described inside its cell
 _SIGNS_OF_BOUNDS = {"ge": ">=", "gt": ">", "le": "<=", "lt": "<"}
 OVERRIDES = (
-    "Each key can also be given as `--set section.key=value`, which has the last word, or in the environment as\n"
-    f"`{ENVIRONMENT_PREFIX}SECTION__KEY` (at the top level `{ENVIRONMENT_PREFIX}KEY`)."
+    "Each key can also be set with `--set section.key=value`, which takes precedence, or with the environment\n"
+    f"variable `{ENVIRONMENT_PREFIX}SECTION__KEY` (`{ENVIRONMENT_PREFIX}KEY` for top-level keys)."
 )
-Told: TypeAlias = Mapping[type[Section], str]  # where a section's keys are explained, as Markdown
-app = App(name="config", help="Prints every setting of a role: key, type, default, meaning.")
+Told: TypeAlias = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
+app = App(name="config", help="Print the settings reference of the coordinator or worker.")
 
 
 @dataclass(frozen=True)
@@ -39,17 +40,17 @@ class _Row:
 
 
 def reference(model: type[Section]) -> str:
-    """One Markdown table a section, every key with its type, default and description; and how else to set one."""
+    """Return one Markdown table per section, followed by a note on how to override a key."""
     return f"{tables(model)}\n{OVERRIDES}\n"
 
 
 def tables(model: type[Section], told: Told = MappingProxyType({})) -> str:
-    """The tables alone; of sections that the reader has seen elsewhere, only where."""
+    """Return only the tables. Keys of the sections in `told` are replaced by a cross-reference."""
     return "\n\n".join(_tables(model, told, path=())) + "\n"
 
 
 def _tables(model: type[Section], told: Told, path: tuple[str, ...]) -> Iterator[str]:
-    """This section's table, then those of the sections inside it."""
+    """Yield the table of this section, then the tables of its subsections."""
     rows, inner = [], []
     elsewhere = {name: where for seen, where in told.items() if issubclass(model, seen) for name in seen.model_fields}
     for name, field in model.model_fields.items():
@@ -70,23 +71,23 @@ def _tables(model: type[Section], told: Told, path: tuple[str, ...]) -> Iterator
 
 
 def _also(elsewhere: Mapping[str, str], rows: list[_Row]) -> str:
-    """The keys that are explained elsewhere."""
+    """Return the cross-reference for keys that are documented elsewhere."""
     if not elsewhere:
         return ""
     where, names = next(iter(elsewhere.values())), ", ".join(f"`{name}`" for name in elsewhere)
-    return f"Also, as in {where}: {names}." if rows else f"The same keys as in {where}."
+    return f"Also accepts these keys of {where}: {names}." if rows else f"The same keys as in {where}."
 
 
 def _table(rows: list[_Row]) -> str:
     if not rows:
         return ""
-    lines = ["| Key | Type | Default | Meaning |", "|---|---|---|---|"]
+    lines = ["| Key | Type | Default | Description |", "|---|---|---|---|"]
     lines += [f"| `{r.key}` | {_cell(r.kind)} | {_cell(r.default)} | {_cell(r.description)} |" for r in rows]
     return "\n".join(lines)
 
 
 def _section_in(annotation: Any) -> type[Section] | None:
-    """The section that a field holds, also an optional one."""
+    """Return the section type of a field, which may be optional, or None if the field is not a section."""
     for option in _options(annotation):
         if isinstance(option, type) and issubclass(option, Section):
             return option
@@ -94,7 +95,7 @@ def _section_in(annotation: Any) -> type[Section] | None:
 
 
 def _listed_section_in(annotation: Any) -> type[Section] | None:
-    """The section that a field holds a list of, if it has too many keys to be told in one cell."""
+    """Return the item type of a list of sections, if it has too many keys to describe in one cell."""
     listed = _section_in(get_args(annotation)[0]) if get_origin(annotation) is tuple else None
     return listed if listed is not None and len(listed.model_fields) > _FEW_KEYS else None
 
@@ -144,7 +145,7 @@ def _type_in_words(annotation: Any) -> str:
 def _plural(words: str) -> str:
     if words.startswith("table"):
         return words.replace("table", "tables", 1)
-    return words if words.endswith("`") else f"{words}s"  # what may stand in it, one by one
+    return words if words.endswith("`") else f"{words}s"  # a list of literal choices has no plural
 
 
 def _default(field: FieldInfo) -> str:
@@ -168,15 +169,15 @@ def _cell(text: str) -> str:
 
 @app.command
 def coordinator() -> None:
-    """Prints the settings of `raflora coordinator`."""
-    from raflora.coordinator.config import CoordinatorConfig  # noqa: PLC0415 - the coordinator's reference needs no worker
+    """Print the settings of `raflora coordinator`."""
+    from raflora.coordinator.config import CoordinatorConfig  # noqa: PLC0415 - import only the requested role
 
     print(reference(CoordinatorConfig), end="")
 
 
 @app.command
 def worker() -> None:
-    """Prints the settings of `raflora worker`."""
-    from raflora.worker.config import WorkerConfig  # noqa: PLC0415 - and the other way round
+    """Print the settings of `raflora worker`."""
+    from raflora.worker.config import WorkerConfig  # noqa: PLC0415 - import only the requested role
 
     print(reference(WorkerConfig), end="")

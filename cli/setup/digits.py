@@ -1,4 +1,4 @@
-"""`raflora digits`: the built-in example as files, for workers that are to run like real ones."""
+"""`raflora digits`: writes the built-in example to files, so that regular workers can train on it."""
 
 import shutil
 from pathlib import Path
@@ -15,17 +15,18 @@ def digits(
     /,
     *,
     sample_for: Annotated[
-        str | None, Parameter(help="One worker's data, from its name alone (containers that are scaled).")
+        str | None, Parameter(help="Write one worker's sample, derived from this name (for scaled containers).")
     ] = None,
-    clients: Annotated[PositiveInt | None, Parameter(help="All the data, divided among so many workers.")] = None,
+    clients: Annotated[PositiveInt | None, Parameter(help="Split the full dataset among this many workers.")] = None,
 ) -> None:
-    """Writes handwritten digits, turned sideways and unequally divided, and the base model that learned upright ones.
+    """Write the example digits dataset and its base model.
 
-    FOLDER gets base-model/, test.jsonl and train.jsonl; with --clients a folder worker-1/, worker-2/ ... for each
-    train.jsonl. Needs scikit-learn (the extra `demo`); nothing is downloaded.
+    The dataset consists of rotated handwritten digits, split unevenly among the workers. The base model was trained on
+    upright digits. FOLDER receives base-model/, test.jsonl and train.jsonl. With --clients, each train.jsonl goes into
+    its own folder: worker-1/, worker-2/, and so on. Requires scikit-learn (the `demo` extra). Nothing is downloaded.
     """
     if (sample_for is None) == (clients is None):
-        raise ConfigError("raflora digits: give --sample-for NAME or --clients N, one of the two")
+        raise ConfigError("raflora digits: pass exactly one of --sample-for NAME and --clients N")
     try:
         from raflora.simulation.data import digits as example  # noqa: PLC0415 - needs an extra
 

@@ -1,4 +1,4 @@
-"""`raflora init`: an authority, the operator's identity and a settings file with certificates for everybody."""
+"""`raflora init`: creates a certificate authority (CA), the operator's identity and a mutual TLS settings file."""
 
 import json
 import re
@@ -33,67 +33,67 @@ _MOST_LETTERS = 40
 
 _SETTINGS = """\
 name = {name}
-state_dir = {state_dir}  # journal and adapters; a restart goes on from here
-export_dir = {export_dir}  # the newest adapter as a PEFT folder
+state_dir = {state_dir}  # journal and adapters; a restart resumes from here
+export_dir = {export_dir}  # the latest global adapter, in PEFT format
 
 [server]
-listen = {listen}  # one port for everybody; tokens and identities name it too, so choose it with `raflora init --port`
+listen = {listen}  # join tokens and identities contain this port, so set it with `raflora init --port`
 
-[server.identity]                 # mutual TLS: everybody shows a certificate of the authority in this folder
-folder = {folder}  # whoever reads it can let anybody in
-names = {names}  # by which workers reach this machine
+[server.identity]                 # mutual TLS: every caller needs a certificate from this certificate authority
+folder = {folder}  # keep private: anyone who can read it can issue certificates
+names = {names}  # host names that workers use to reach this machine
 
-{model}{ranks}wire_dtype = "bfloat16"                             # half the bytes, 1e-3 in the product
+{model}{ranks}wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1e-3 to the product B @ A
 
 [rounds]
 num_rounds = 40
 min_clients = {fewest}
-quorum = {fewest}                        # updates; a share such as 0.8 works too
+quorum = {fewest}                        # updates needed per round; a fraction such as 0.8 also works
 round_deadline_seconds = 1800
 
-[limits]                          # what a site may send: `raflora docs limits`
-# max_examples = 50_000           # num_examples are a site's weight in the merge and in the evaluation, and its
-                                  # own word: set this to about the largest number that you believe
+[limits]                          # limits on what a site can send; see `raflora docs limits`
+# max_examples = 50_000           # each site reports its own num_examples, which weights its updates and
+                                  # evaluations: set this to about the largest plausible dataset size
 
 [aggregation]
-{aggregation}max_change = 4.0                  # times what is usual; an update that changes more is clipped
+{aggregation}max_change = 4.0                  # clip updates larger than this multiple of the median update
 
 [training]
-learning_rate = {rate}              # decays linearly to a tenth over the rounds
+learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
 local_epochs = 1
 batch_size = 32
 {evaluation}"""
 
 _RANKS = """\
-global_rank = {rank:<37} # more than any site has to train: what all together can learn
-download = "whole"                                  # a site computes with the whole adapter, and trains its rank of it
-core = true                                         # and a small matrix that mixes all ranks, whatever its GPU
+global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
+download = "whole"                # each site downloads the full adapter and trains only its rank slice
+core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
 """
 _MASKED_RANKS = """\
 global_rank = {rank}
-download = "whole"                                  # a site computes with the whole adapter, and trains its rank of it
+download = "whole"                # each site downloads the full adapter and trains only its rank slice
 """
 _CORE_RANK = """\
-global_rank = {rank:<37} # every site trains a matrix of {rank} x {rank} for each layer
+global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
 """
 _OWN_EVALUATION = """
 [evaluation]
-metric = "eval_loss"              # or another that the sites' own code returns: what the best adapter is best in
+metric = "eval_loss"              # selects the best adapter; any metric that the training script returns
 """
 _MASKED = """\
-masked = true                     # the coordinator learns the sum of the updates alone: `raflora docs masked-sums`
+masked = true                     # the coordinator sees only the sum of updates; see `raflora docs secure-aggregation`
 """
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Updates:
-    """What sites train and send."""
+    """Options that determine what sites train and upload."""
 
     method: Literal["raflora", "core"] = "raflora"
-    """core: every site trains the same small matrix for each layer, whatever its GPU (`raflora docs ranks`)."""
+    """The aggregation method. With `core`, all sites train the same small matrix per layer (`raflora docs ranks`)."""
     masked: Annotated[bool, Parameter(name=("--secure-aggregation", "--masked"))] = False
-    """The coordinator shall learn sums of updates alone; for three organisations or more."""
+    """Use secure aggregation: the coordinator sees only the sum of the updates. Needs at least three organizations."""
 
 
 def init(
@@ -101,24 +101,26 @@ def init(
     /,
     *,
     name: Annotated[
-        tuple[str, ...], Parameter(help="HOST by which workers reach the coordinator; repeatable, the best first.")
+        tuple[str, ...],
+        Parameter(help="Host name that workers use to reach the coordinator. Repeatable, preferred first."),
     ] = (),
-    federation: Annotated[str, Parameter(help="What the federation is called; unless given, as FOLDER is.")] = "",
-    port: Annotated[UInt16, Parameter(help="Where the coordinator will listen.")] = 7070,
-    if_missing: Annotated[bool, Parameter(help="Make only what is not there yet.")] = False,
-    ask: Annotated[bool, Parameter(help="Ask for the model, and what it shall learn.")] = False,
+    federation: Annotated[str, Parameter(help="Name of the federation. Default: the name of FOLDER.")] = "",
+    port: Annotated[UInt16, Parameter(help="Port that the coordinator listens on.")] = 7070,
+    if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
+    ask: Annotated[bool, Parameter(help="Prompt for the base model and the task.")] = False,
     updates: Updates = Updates(),
     subject: Subject = Subject(),
 ) -> None:
-    """Makes FOLDER with an authority of the federation's own, the operator's identity and federation.toml.
+    """Create a federation: its settings and certificates.
 
-    Nothing that is there is overwritten. Keep FOLDER/authority to yourself: it can let anybody in.
+    Writes a certificate authority (CA), the operator's identity and federation.toml to FOLDER. Existing files are never
+    overwritten. Keep FOLDER/authority private: anyone who can read it can issue certificates for the federation.
     """
     given, folder = folder, folder.resolve()
     parts = authority, operator, settings = tuple(folder / p for p in ("authority", "operator", "federation.toml"))
     found = [part for part in parts if part.exists()]
     if found and not if_missing:
-        raise ConfigError(f"{found[0]} is there already, and nothing is overwritten; choose another folder")
+        raise ConfigError(f"{found[0]} already exists and will not be overwritten; choose another folder")
     if len(found) == len(parts):
         return
     if ask and not subject.model and settings not in found:
@@ -126,15 +128,15 @@ def init(
     model = "" if settings in found else model_settings(subject)
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
-    # Each part appears whole or not at all, so that after a crash --if-missing can go on where it ended.
+    # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
         _make_authority(authority, federation, ",".join(f"{host}:{port}" for host in hosts))
-    desk = open_authority(authority)
-    # A finished one that is not here was taken away to be kept elsewhere: a new one would end its life.
-    was_taken_away = desk.issuer.registry.person("operator") is not None and not _part_of(operator).exists()
-    if operator not in found and not was_taken_away:
+    access = open_authority(authority)
+    # A completed operator identity that is missing was moved elsewhere. Issuing a new one would invalidate it.
+    was_moved = access.issuer.registry.person("operator") is not None and not _part_of(operator).exists()
+    if operator not in found and not was_moved:
         with _appearing(operator) as part:
-            desk.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
+            access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
         text = _SETTINGS.format(
             name=json.dumps(federation),
@@ -151,19 +153,19 @@ def init(
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())
     settings = given / settings.name
-    missing = "your model" if model == EXAMPLE else "the model's new layers" if UNKNOWN_HEAD in model else ""
-    first = f"write {missing} into {settings}, then: " if missing else ""
+    missing = "your model" if model == EXAMPLE else "the model's head layers" if UNKNOWN_HEAD in model else ""
+    first = f"set {missing} in {settings}, then: " if missing else ""
     print(f"1. {first}raflora coordinator --config {settings}")
-    print(f"2. for every site:          raflora site add NAME --folder {given}")
-    print(f"3. to look and to operate:  raflora status --identity {given / operator.name}")
+    print(f"2. add each site:           raflora site add NAME --folder {given}")
+    print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
 
 
 def _by_method(updates: Updates, model: str) -> dict[str, str]:
-    """What of the settings depends on it, and on how narrow the model's layers are."""
+    """Return the template fields that depend on the method and on the model's narrowest layer."""
     masks, rate = _MASKED if updates.masked else "", "1e-3"
     if updates.method == "core":
         ranks, most, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
-        rate = "1e-2"  # its directions are fixed, so it has further to go than factors
+        rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
     elif updates.masked:
         ranks, most = _MASKED_RANKS, 64
         aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
@@ -174,11 +176,11 @@ def _by_method(updates: Updates, model: str) -> dict[str, str]:
 
 
 def _name_for(folder: Path, host: str) -> str:
-    """Of the federation whose state lies there, or else the folder's; one called "federation" says nothing."""
+    """Return the default name: that of existing state, else the folder's, or the host's if that is "federation"."""
     if (folder / _STATE / OWNER_FILE).is_file():
         return owner_of(folder / _STATE).federation
-    own = host if folder.name == _NAMELESS else folder.name
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", own)[:_MOST_LETTERS].strip("-") or _NAMELESS
+    name = host if folder.name == _NAMELESS else folder.name
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", name)[:_MOST_LETTERS].strip("-") or _NAMELESS
 
 
 def _make_authority(folder: Path, federation: str, address: str) -> None:
@@ -191,11 +193,11 @@ def _make_authority(folder: Path, federation: str, address: str) -> None:
 
 @contextmanager
 def _appearing(folder: Path) -> Iterator[Path]:
-    """A private folder to be filled; it gets its name at the end, so a half of it never has it."""
+    """Yield a private temporary folder and rename it to `folder` on exit, so `folder` is never incomplete."""
     part = _part_of(folder)
     part.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for left in part.iterdir():  # of an attempt that was cut off; the folder itself says that there was one
-        left.unlink()
+    for leftover in part.iterdir():  # from an interrupted attempt; the folder stays as the record of that attempt
+        leftover.unlink()
     yield part
     rename_durably(part, folder)
 

@@ -1,4 +1,4 @@
-"""What `raflora init` writes about the model: the user's, told by flags or asked for, or an example to be replaced."""
+"""The [model] and [adapter] sections that `raflora init` writes, from flags, prompts or a placeholder example."""
 
 import json
 import re
@@ -28,48 +28,49 @@ from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
 
 EXAMPLE = """\
-[model]                           # yours: see `raflora docs data-and-models`
-base_model = "distilbert/distilbert-base-uncased"   # a name for people; every worker says where its copy is
+[model]                           # replace this example with your model; see `raflora docs data-and-models`
+base_model = "distilbert/distilbert-base-uncased"   # a display name; each worker sets the path to its own copy
 task = "sequence-classification"
 labels = ["no", "yes"]
-# base_model_digest = "..."       # `raflora spec` prints it; without it the first worker's weights decide
+# base_model_digest = "..."       # printed by `raflora spec`; if unset, the first worker's weights define it
 
 [adapter]
-target_modules = ["q_lin", "v_lin"]                 # as in PEFT; `raflora spec` shows what they match
+target_modules = ["q_lin", "v_lin"]                 # as in PEFT; `raflora spec` lists the matching layers
 modules_to_save = ["pre_classifier", "classifier"]  # the new head
 """
 _WITHOUT_CLASSES = "causal-lm"
 _TASKS = {
-    "1": (TEXTS, "classes of texts"),
-    "2": (_WITHOUT_CLASSES, "answers of a language model"),
-    "3": (PICTURES, "classes of pictures"),
-    "4": (ENTITIES, "entities in texts"),
+    "1": (TEXTS, "text classification"),
+    "2": (_WITHOUT_CLASSES, "text generation"),
+    "3": (PICTURES, "image classification"),
+    "4": (ENTITIES, "named-entity recognition"),
 }
-# No layer is called so: the coordinator names the line and does not start, before any site could stop for it.
+# A placeholder that matches no layer. The coordinator reports this line and refuses to start, before any site fails.
 UNKNOWN_HEAD = 'modules_to_save = ["?"]'
 _EXAMPLES = """\
-# For classes of texts: "classifier" of BERT and RoBERTa, "pre_classifier" and "classifier" of DistilBERT, "score" of
-# Llama, Qwen and GPT-2. Where raflora[worker] is installed `raflora init` finds them."""
-_READS_ALONE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")  # classes of transformers
+# For text classification: "classifier" (BERT, RoBERTa), "pre_classifier" and "classifier" (DistilBERT), or "score"
+# (Llama, Qwen, GPT-2). If raflora[worker] is installed, `raflora init` detects these layers."""
+# Names of transformers classes that do not generate text.
+_READS_ALONE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Subject:
-    """What the sites fine-tune together."""
+    """The base model and task that the sites fine-tune."""
 
     model: str = ""
-    """The base model: a hub id, or a folder. Without it an example is written."""
+    """Base model: a Hugging Face Hub ID or a folder. If omitted, an example is written."""
     task: str = ""
-    """sequence-classification (with --labels the default), causal-lm, image-classification ..."""
+    """Task: sequence-classification (the default with --labels), causal-lm, image-classification, ..."""
     labels: tuple[str, ...] = ()
-    """The names of the classes, in their order: --labels no --labels yes, or --labels no,yes. Of entities the kinds."""
+    """Class labels, in order: --labels no --labels yes, or --labels no,yes. For NER, the entity types."""
     head: tuple[str, ...] = ()
-    """The new layers on the model (modules_to_save), where `init` does not know them: pre_classifier,classifier."""
+    """Head layers (modules_to_save), if `init` cannot detect them: pre_classifier,classifier."""
 
 
 def narrowest_layer_of(model: str) -> int:
-    """No rank can be higher; 0 if the model does not tell."""
+    """Return the width of the model's narrowest layer, which bounds the rank, or 0 if it is unknown."""
     try:
         return description_of(model).narrowest if model else 0
     except NotDescribed:
@@ -77,21 +78,21 @@ def narrowest_layer_of(model: str) -> int:
 
 
 def model_settings(subject: Subject) -> str:
-    """The sections [model] and [adapter], the latter without its end. Raises ConfigError."""
+    """Return the [model] section and the start of the [adapter] section. Raises ConfigError for invalid options."""
     if not subject.model and (subject.task or subject.labels or subject.head):
-        raise ConfigError("--task, --labels and --head say what a model shall learn; name it with --model")
+        raise ConfigError("--task, --labels and --head need a base model; name it with --model")
     if not subject.model:
         return EXAMPLE
     if subject.task and subject.task not in KNOWN_TASKS:
-        raise ConfigError(f"--task {subject.task}: there is no such task; they are {', '.join(KNOWN_TASKS)}")
-    with stderr_console().status(f"Looking at {plain(subject.model)}"):
+        raise ConfigError(f"--task {subject.task}: unknown task; expected one of {', '.join(KNOWN_TASKS)}")
+    with stderr_console().status(f"Inspecting {plain(subject.model)}"):
         return _settings_of(subject)
 
 
 def _settings_of(subject: Subject) -> str:
     labels = _split(subject.labels)
     task = subject.task or (TEXTS if labels else _WITHOUT_CLASSES)
-    if task == ENTITIES and labels and "O" not in labels:  # the kinds alone
+    if task == ENTITIES and labels and "O" not in labels:  # expand entity types to BIO tags
         labels = ("O", *(f"{letter}-{kind}" for kind in labels for letter in "BI"))
     if refused := refusal_of_labels(task, labels):
         raise ConfigError(f"--{refused}")
@@ -103,8 +104,8 @@ def _settings_of(subject: Subject) -> str:
             unknown = str(error)
     if not takes_lora(about.family):
         raise ConfigError(
-            f"--model {subject.model}: a {about.family} has no linear layer that LoRA could adapt; take a transformer, "
-            "such as google/vit-base-patch16-224 or facebook/dinov2-small"
+            f"--model {subject.model}: a {about.family} model has no linear layer that LoRA can adapt; use a "
+            "transformer, such as google/vit-base-patch16-224 or facebook/dinov2-small"
         )
     task = subject.task or _task_for(about, labels, subject.model)
     head = _spelled_head(subject, task, labels, about, unknown)
@@ -115,7 +116,7 @@ def _settings_of(subject: Subject) -> str:
         *([f"labels = {_spelled(labels)}"] if labels else []),
         "",
         "[adapter]",
-        'target_modules = ["all-linear"]   # every linear layer of the base; fewer are faster',
+        'target_modules = ["all-linear"]   # all linear layers of the base model; fewer layers train faster',
         *([head] if head else []),
     ]
     return "\n".join(lines) + "\n"
@@ -126,39 +127,39 @@ def _split(given: Sequence[str]) -> tuple[str, ...]:
 
 
 def _task_for(about: Description, labels: Sequence[str], model: str) -> str:
-    """What it shall learn if nobody says so. Raises ConfigError where that cannot be."""
-    sees = bool(head_of_family(PICTURES, about.family)) and not head_of_family(TEXTS, about.family)
+    """Infer the task when --task is omitted. Raises ConfigError if the model needs labels and none were given."""
+    is_vision = bool(head_of_family(PICTURES, about.family)) and not head_of_family(TEXTS, about.family)
     if labels:
-        return PICTURES if sees else TEXTS
-    if sees or any(_READS_ALONE.search(name) for name in about.classes):
-        own = f" Its own are {named(about.labels)}." if about.labels else ""
+        return PICTURES if is_vision else TEXTS
+    if is_vision or any(_READS_ALONE.search(name) for name in about.classes):
+        existing = f" The checkpoint's labels are {named(about.labels)}." if about.labels else ""
         raise ConfigError(
-            f"--model {model}: it writes no text, so it needs the names of the classes that it shall tell apart: "
-            f"--labels no,yes; for entities in texts with --task {ENTITIES}.{own}"
+            f"--model {model}: this model does not generate text, so it needs class labels: "
+            f"--labels no,yes; for named-entity recognition, add --task {ENTITIES}.{existing}"
         )
     return _WITHOUT_CLASSES
 
 
 def _name_of(model: str) -> str:
-    """What others call it: a folder is only here."""
+    """Return the model's display name. A local path means nothing to other sites, so only its last part is used."""
     return Path(model).resolve().name if Path(model).is_dir() else model
 
 
 def asked_for() -> Subject:
-    """What whoever sits before the screen answers."""
-    model = input("Which model do the sites fine-tune? A hub id or a folder, or nothing for an example: ").strip()
+    """Prompt the user for the base model, the task and the labels."""
+    model = input("Base model to fine-tune (Hub ID or folder; leave empty for an example): ").strip()
     if not model:
         return Subject()
     kinds = ", ".join(f"{number} {what}" for number, (_, what) in _TASKS.items())
-    task, _ = _TASKS.get(input(f"What shall it learn? {kinds} [1]: ").strip() or "1", ("", ""))
+    task, _ = _TASKS.get(input(f"Task ({kinds}) [1]: ").strip() or "1", ("", ""))
     if not task:
-        raise ConfigError("one of the numbers is expected; --task takes every kind by its name")
-    names = "" if task == _WITHOUT_CLASSES else input("The names of its classes, with commas between them: ")
+        raise ConfigError("expected one of the listed numbers; to select any task by name, use --task")
+    names = "" if task == _WITHOUT_CLASSES else input("Class labels, separated by commas: ")
     return Subject(model, task, (names,) if names else ())
 
 
 def _spelled_head(subject: Subject, task: str, labels: Sequence[str], about: Description, unknown: str) -> str:
-    """The line with the layers that are new for these classes, and what to know of them; empty: there are none."""
+    """Return the `modules_to_save` line with its comment, or an empty string if the task needs no new head."""
     line = "modules_to_save = {}  # the new head"
     if subject.head:
         return line.format(_spelled(_split(subject.head)))
@@ -169,12 +170,12 @@ def _spelled_head(subject: Subject, task: str, labels: Sequence[str], about: Des
         if find_spec("torch") is not None and find_spec("transformers") is not None:
             head = _head_by_torch(subject.model, task, labels)
             return line.format(_spelled(head)) if head else ""
-        why = unknown or f"raflora knows no head for {task} on a model of the family {about.family!r}"
-        return f"{UNKNOWN_HEAD}  # write the new layers here: {plain(why)}\n{_EXAMPLES}"
+        why = unknown or f"raflora does not know the {task} head of the model family {about.family!r}"
+        return f"{UNKNOWN_HEAD}  # list the head layers here: {plain(why)}\n{_EXAMPLES}"
     if needs_pooler(task, about.family) and not _has_pooler(subject.model):
-        return line.format(_spelled((POOLER, *head))) + ", and the pooler below it, which the checkpoint lacks"
+        return line.format(_spelled((POOLER, *head))) + ", and the pooler, which the checkpoint lacks"
     if about.labels == tuple(labels):
-        return line.format(_spelled(head)) + "; without this line the checkpoint's own stays as it is"
+        return line.format(_spelled(head)) + "; remove this line to keep the checkpoint's head frozen"
     return line.format(_spelled(head))
 
 
@@ -182,14 +183,14 @@ def _has_pooler(model: str) -> bool:
     try:
         return has_pooler(weights_of(model))
     except NotDescribed:
-        return True  # as nearly every checkpoint has; a worker says if this one does not
+        return True  # nearly every checkpoint has a pooler, and a worker reports a missing one
 
 
 def _head_by_torch(model: str, task: str, labels: Sequence[str]) -> tuple[str, ...]:
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
-    silence_libraries()  # before the others bring them
-    from raflora.worker.trainer.model.shapes import head_of  # noqa: PLC0415 - torch takes seconds
+    silence_libraries()  # must run before the import below loads the libraries
+    from raflora.worker.trainer.model.shapes import head_of  # noqa: PLC0415 - torch is slow to import
 
     order = ModelOrder(task, tuple(labels), ("all-linear",), (), lora_rank=1, seed=0)
     try:

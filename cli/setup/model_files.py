@@ -1,6 +1,6 @@
-"""What a model's own files say of it, read without transformers: its config.json, and the names of its weights.
+"""Reads a model's config.json and tensor names without transformers.
 
-They lie in a folder or on the hub, of which no more than these lines is read: never the weights, never as somebody.
+The files come from a local folder or the Hugging Face Hub. Hub requests are anonymous and never download weights.
 """
 
 import json
@@ -15,29 +15,29 @@ from urllib.request import urlopen
 
 from raflora.common.settings import hub_address
 
-HUB_SECONDS = 10.0  # for one answer of the hub
-_MOST_BYTES = 64 << 20  # of a description; a checkpoint's names take a few hundred kilobytes
-_LENGTH_BYTES = 8  # a safetensors file begins with its description's length
+HUB_SECONDS = 10.0  # timeout of one Hub request
+_MOST_BYTES = 64 << 20  # limit for a JSON file or header; a checkpoint's tensor names take a few hundred kilobytes
+_LENGTH_BYTES = 8  # a safetensors file starts with the length of its header
 _HUB_ID = re.compile(r"[\w.-]+(/[\w.-]+)?", re.ASCII)
 _UNNAMED = re.compile(r"LABEL_\d+")
 
 
 class NotDescribed(Exception):
-    """Why nothing could be read, as the end of a sentence."""
+    """The model's metadata could not be read. The message is a clause to embed in a longer sentence."""
 
 
 @dataclass(frozen=True)
 class Description:
-    """What config.json says."""
+    """The fields of config.json that `raflora init` uses."""
 
     family: str  # model_type, such as distilbert
-    classes: tuple[str, ...]  # of transformers: what the checkpoint was saved from
-    labels: tuple[str, ...]  # what its head tells apart; none if it has no head, or one without names
-    narrowest: int = 0  # how wide its narrowest linear layers are, as far as that is told; 0: it is not
+    classes: tuple[str, ...]  # the transformers classes that the checkpoint was saved from
+    labels: tuple[str, ...]  # labels of the head; empty if there is no head or its labels are unnamed
+    narrowest: int = 0  # width of the narrowest linear layer; 0 if unknown
 
 
 def description_of(model: str) -> Description:
-    """Of a folder or a hub id. Raises NotDescribed."""
+    """Read config.json from a folder or a Hub ID. Raises NotDescribed if it cannot be read."""
     content = _content_of(model, "config.json")
     family, classes, labels = (content.get(key) for key in ("model_type", "architectures", "id2label"))
     names = [str(name) for name in labels.values()] if isinstance(labels, dict) else []
@@ -51,12 +51,12 @@ def description_of(model: str) -> Description:
 
 
 def _narrowest(config: Mapping[str, Any]) -> int:
-    """Keys and values are narrower than the model where several heads of attention share them."""
-    of_texts = config.get("text_config")  # where a model also sees
-    told = of_texts if isinstance(of_texts, dict) else config
+    """Return the narrowest layer width. With grouped-query attention, keys and values are narrower than the model."""
+    text_config = config.get("text_config")  # present in multimodal models
+    fields = text_config if isinstance(text_config, dict) else config
 
     def number(*names: str) -> int:
-        return next((value for name in names if isinstance(value := told.get(name), int) and value > 0), 0)
+        return next((value for name in names if isinstance(value := fields.get(name), int) and value > 0), 0)
 
     width, heads = number("hidden_size", "dim", "d_model", "n_embd"), number("num_attention_heads", "n_heads", "n_head")
     shared = number("num_key_value_heads") * (number("head_dim") or (width // heads if heads else 0))
@@ -64,7 +64,7 @@ def _narrowest(config: Mapping[str, Any]) -> int:
 
 
 def weights_of(model: str) -> frozenset[str]:
-    """The names of the tensors in its checkpoint. Raises NotDescribed."""
+    """Return the names of the tensors in the model's checkpoint. Raises NotDescribed if they cannot be read."""
     try:
         return frozenset(_content_of(model, "model.safetensors"))
     except NotDescribed:
@@ -72,7 +72,7 @@ def weights_of(model: str) -> frozenset[str]:
 
 
 def _content_of(model: str, name: str) -> Mapping[str, Any]:
-    """What a file describes: the whole of a JSON file, the beginning of one with weights."""
+    """Parse a JSON file, or the header of a safetensors file."""
     try:
         with _opened(model, name) as file:
             is_json = name.endswith(".json")
@@ -80,13 +80,13 @@ def _content_of(model: str, name: str) -> Mapping[str, Any]:
             found = json.loads(file.read(min(length, _MOST_BYTES)))
     except HTTPError as error:
         why = f"{error.code} {error.reason}"
-        raise NotDescribed(f"without a login the hub shows no {name} of {model} ({why})") from None
+        raise NotDescribed(f"the Hub does not serve {name} of {model} without a login ({why})") from None
     except (HTTPException, OSError) as error:
         raise NotDescribed(f"{name} of {model} cannot be read ({getattr(error, 'reason', error)})") from None
     except ValueError:
         found = None
     if not isinstance(found, dict):
-        raise NotDescribed(f"{name} of {model} is not what transformers writes")
+        raise NotDescribed(f"{name} of {model} is not in the format that transformers writes")
     return found
 
 
@@ -96,6 +96,6 @@ def _opened(model: str, name: str) -> BinaryIO:
         return (folder / name).open("rb")
     hub = hub_address() if _HUB_ID.fullmatch(model) else ""
     if not hub:
-        raise NotDescribed(f"there is no folder {model} on this machine, and the hub cannot be asked for it")
-    found: BinaryIO = urlopen(f"{hub}/{model}/resolve/main/{name}", timeout=HUB_SECONDS)  # noqa: S310 - http(s) alone
+        raise NotDescribed(f"there is no folder {model} on this machine, and it cannot be looked up on the Hub")
+    found: BinaryIO = urlopen(f"{hub}/{model}/resolve/main/{name}", timeout=HUB_SECONDS)  # noqa: S310 - only http(s)
     return found

@@ -1,14 +1,15 @@
-"""Which layers on a base model are new for every task, by the model's family: known here without torch.
+"""The names of the head layers for each task and model family, available without torch.
 
-Read off the classes of transformers 5.23, against which tests/unit/test_model_heads.py holds every line. What depends
-on more than the family (DeiT has two heads) or needs more than texts and pictures has none.
+The tables follow the model classes of transformers 5.23, and tests/unit/test_model_heads.py checks every entry against
+them. A family is omitted if its head depends on more than the family (DeiT has two heads) or if it needs inputs other
+than text and images.
 """
 
 from collections.abc import Iterable, Mapping
 
 TEXTS, ENTITIES, PICTURES = "sequence-classification", "token-classification", "image-classification"
 POOLER = "pooler"
-# Of each task: the new layers, and the families (config.json's model_type) that call them so.
+# For each task: the head layers, and the families (`model_type` in config.json) that use these names.
 _FAMILIES: Mapping[str, Mapping[tuple[str, ...], str]] = {
     TEXTS: {
         ("classifier",): """
@@ -55,7 +56,7 @@ _FAMILIES: Mapping[str, Mapping[tuple[str, ...], str]] = {
     },
     "feature-classification": {("classifier",): "raflora-features"},
 }
-# Whose classifier stands on a pooler of the base, which the checkpoint of a masked language model may lack.
+# Families whose classifier uses the base model's pooler, which a masked language model checkpoint may lack.
 _POOLED = {
     TEXTS: """
         albert bert big_bird canine ernie fnet gte luke megatron-bert mobilebert nomic_bert rembert roc_bert
@@ -63,7 +64,7 @@ _POOLED = {
     ENTITIES: "big_bird canine fnet squeezebert",
     PICTURES: "beit data2vec-vision hiera",
 }
-# Of convolutions or quantised layers: LoRA's factors stand beside linear ones, of which these have but the head.
+# Families built from convolutions or quantized layers. LoRA adapts linear layers, and here only the head is linear.
 _WITHOUT_LINEAR_LAYERS = """
     bit efficientnet hgnet_v2 ibert mobilenet_v1 mobilenet_v2 mobilevitv2 poolformer pp_lcnet regnet resnet textnet"""
 _HEADS = {
@@ -75,20 +76,20 @@ _HEADS = {
 
 
 def head_of_family(task: str, family: str) -> tuple[str, ...]:
-    """The names of its new layers; none if they are not known."""
+    """Return the names of the family's head layers for a task, or an empty tuple if they are unknown."""
     return _HEADS.get((task, family), ())
 
 
 def takes_lora(family: str) -> bool:
-    """Whether a federation can adapt such a model, as far as that is known."""
+    """Return False if the family is known to have no layers that LoRA can adapt."""
     return family not in _WITHOUT_LINEAR_LAYERS.split()
 
 
 def needs_pooler(task: str, family: str) -> bool:
-    """Whether its classifier stands on the base's pooler."""
+    """Return whether the family's classifier uses the base model's pooler."""
     return family in _POOLED.get(task, "").split()
 
 
 def has_pooler(weights: Iterable[str]) -> bool:
-    """Whether a checkpoint with these tensors has one."""
+    """Return whether the tensor names of a checkpoint include a pooler."""
     return any(POOLER in name.split(".") for name in weights)

@@ -1,4 +1,4 @@
-"""`raflora spec`: what a federation must know of a base model, as JSON. Runs where torch is."""
+"""`raflora spec`: describes a base model as JSON for the coordinator. Requires torch."""
 
 import json
 from collections.abc import Mapping
@@ -15,41 +15,42 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import ModelOrder
 
-_SEED = 0  # shapes do not depend on it
+_SEED = 0  # shapes do not depend on the seed
 
 
 def spec(
-    model: Annotated[str, Parameter(help="A local folder or a hub id.")],
+    model: Annotated[str, Parameter(help="Local folder or Hugging Face Hub ID.")],
     /,
     *,
     target_modules: Annotated[
-        tuple[str, ...], Parameter(consume_multiple=True, help="The layers that get LoRA, as adapter.target_modules.")
+        tuple[str, ...], Parameter(consume_multiple=True, help="Layers to adapt, as in adapter.target_modules.")
     ],
-    task: Annotated[str, Parameter(help="What the model is for, as model.task: causal-lm, image-classification, ...")],
+    task: Annotated[str, Parameter(help="Task, as in model.task: causal-lm, image-classification, ...")],
     modules_to_save: Annotated[
-        tuple[str, ...], Parameter(consume_multiple=True, help="Layers trained whole, as adapter.modules_to_save.")
+        tuple[str, ...], Parameter(consume_multiple=True, help="Fully trained layers, as in adapter.modules_to_save.")
     ] = (),
     labels: Annotated[
         tuple[str, ...],
-        Parameter(consume_multiple=True, help="The classes, if the head is trained: it has their number."),
+        Parameter(consume_multiple=True, help="Class labels. Their number sets the size of a trained head."),
     ] = (),
-    revision: Annotated[str | None, Parameter(help="A hub commit of the model.")] = None,
-    offline: Annotated[bool, Parameter(help="Touch no network for the model.")] = False,
-    out: Annotated[Path | None, Parameter(help="A file for the JSON, instead of standard output.")] = None,
+    revision: Annotated[str | None, Parameter(help="Hub commit of the model.")] = None,
+    offline: Annotated[bool, Parameter(help="Load the model without network access.")] = False,
+    out: Annotated[Path | None, Parameter(help="Write the JSON to this file instead of standard output.")] = None,
 ) -> None:
-    """Describes MODEL: the digest of its weights, adapted modules, shapes.
+    """Describe a base model: digest, adapted modules and shapes.
 
-    The coordinator's settings take the file (adapter.spec), so that no worker has to be trusted with it.
+    Set adapter.spec in the coordinator's settings to the resulting file, so that the coordinator does not have to trust
+    a worker for this information.
     """
     if find_spec("torch") is None or find_spec("peft") is None:
         raise Failed('`raflora spec` needs torch and peft; install them with: pip install "raflora[worker]"')
-    silence_libraries()  # before the others bring them
-    from raflora.worker.trainer.model.adapter import describe_model  # noqa: PLC0415 - torch takes seconds and may not be installed
-    from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - likewise
+    silence_libraries()  # must run before the imports below load the libraries
+    from raflora.worker.trainer.model.adapter import describe_model  # noqa: PLC0415 - torch is optional and slow to import
+    from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - also imports torch
 
     order = ModelOrder(
         task=task,
-        # With commas between them, as `raflora init` takes them; a head of one class there is none.
+        # A single value is split at commas, as in `raflora init`. No head has only one class.
         labels=tuple(filter(None, map(str.strip, labels[0].split(",")))) if len(labels) == 1 else labels,
         target_modules=target_modules,
         modules_to_save=modules_to_save,
@@ -71,10 +72,10 @@ def spec(
 
 
 def spec_json(described: AdapterSpec, base_model_digest: str, base: Mapping[str, int | str] | None = None) -> str:
-    """The file's content: base_model_digest, modules by name with both sizes, tensors by name with their shape.
+    """Return the spec file's JSON: the base model digest, each module's sizes and each tensor's shape.
 
-    `base` is what `raflora plan` reads of the rest of the model (`worker/trainer/model/shapes.py`); no coordinator
-    needs it.
+    `base` describes the rest of the model for `raflora plan` (see `worker/trainer/model/shapes.py`). The coordinator
+    does not use it.
     """
     return json.dumps(
         {
