@@ -1,6 +1,6 @@
-"""`raflora access`: identities for people who look on or operate.
+"""`raflora access`: manages the identities of observers and operators.
 
-It works on the authority's folder; a coordinator that runs notices at once.
+The commands work on the certificate authority's folder. A running coordinator picks up changes immediately.
 """
 
 import json
@@ -15,7 +15,7 @@ from raflora.cli.admin.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFo
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.auth.identity import Role
 
-app = App(name="access", help="Lets people look on or operate: add, list, revoke.")
+app = App(name="access", help="Manage observers and operators: add, list, revoke.")
 
 
 @app.command
@@ -24,15 +24,19 @@ def add(
     out_folder: Path,
     /,
     *,
-    role: Annotated[Literal["observer", "operator"], Parameter(help="Looks on, or looks on and operates.")],
-    days: Annotated[PositiveFloat, Parameter(help="Until the certificate ends.")] = ACCESS_DAYS,
-    again: Annotated[bool, Parameter(help="A new identity in place of the earlier one of this name.")] = False,
+    role: Annotated[
+        Literal["observer", "operator"],
+        Parameter(help="An observer can monitor. An operator can also run admin commands."),
+    ],
+    days: Annotated[PositiveFloat, Parameter(help="Days until the certificate expires.")] = ACCESS_DAYS,
+    again: Annotated[bool, Parameter(help="Replace the existing identity of NAME with a new one.")] = False,
     folder: AuthorityFolder = DEFAULT_FOLDER,
     format: Format = "table",
 ) -> None:
-    """Makes OUT_FOLDER, with which NAME reaches the coordinator: raflora status --identity OUT_FOLDER.
+    """Create an identity for an observer or operator.
 
-    It holds a private key: hand it over as you would a password, and keep no copy.
+    NAME then connects with `raflora status --identity OUT_FOLDER`. The folder contains a private key: send it as you
+    would a password, and do not keep a copy.
     """
     open_authority(folder).write_identity(name, Role(role), days, out_folder, again=again)
     if format == "json":
@@ -43,7 +47,7 @@ def add(
 
 @app.command(name="list")
 def list_people(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -> None:
-    """Lists who may look on and who may operate."""
+    """List the observers and operators."""
     people = open_authority(folder).issuer.registry.people()
     if format == "json":
         listed = [{"name": p.name, "role": p.role, "is_revoked": p.is_revoked} for p in people]
@@ -51,12 +55,16 @@ def list_people(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "t
         return
     table = Table("name", "role", "state")
     for person in people:
-        table.add_row(person.name, person.role, "revoked" if person.is_revoked else "in")
-    print_screen(table if people else "nobody yet: raflora access add NAME OUT_FOLDER --role observer --folder FOLDER")
+        table.add_row(person.name, person.role, "revoked" if person.is_revoked else "active")
+    empty = "no identities yet: raflora access add NAME OUT_FOLDER --role observer --folder FOLDER"
+    print_screen(table if people else empty)
 
 
 @app.command
 def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
-    """Takes the identity of NAME back; a running coordinator ends their calls."""
+    """Revoke the identity of an observer or operator.
+
+    A running coordinator cancels the open calls of NAME.
+    """
     person = open_authority(folder).issuer.registry.revoke_person(name)
-    print(f"{person.role} {name} is shut out")
+    print(f"{person.role} {name} is revoked")

@@ -1,4 +1,4 @@
-"""The authority folder as the verbs init, site and access use it: found, opened, and described to its operator."""
+"""Access to the certificate authority (CA) folder for the `init`, `site` and `access` commands."""
 
 import os
 import stat
@@ -23,34 +23,36 @@ from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.identity.registry import Registry
 
-AuthorityFolder = Annotated[Path, Parameter(name="--folder", help="What `raflora init` made: authority, or around it.")]
+AuthorityFolder = Annotated[
+    Path, Parameter(name="--folder", help="Folder created by `raflora init`, or its `authority` subfolder.")
+]
 DEFAULT_FOLDER = Path("authority")
 ACCESS_DAYS = 365.0
-_BEGUN_KEY_FILE = "key.pem.begun"  # until the registry knows it
+_BEGUN_KEY_FILE = "key.pem.begun"  # name of a new key until it is registered
 
 
 @dataclass(frozen=True)
 class AuthorityAccess:
-    """Where an operator lets others in."""
+    """An open CA folder and the issuer that creates join tokens and identities from it."""
 
     folder: Path
     issuer: Issuer
 
     @property
     def address(self) -> str:
-        """Every HOST:PORT that may lead to the coordinator, with commas between them, as far as the operator said."""
+        """The coordinator's HOST:PORT addresses given to `raflora init`, separated by commas."""
         path = self.folder / ADDRESS_FILE
         return path.read_text(encoding="utf-8").strip() if path.exists() else ""
 
     def write_identity(self, name: str, role: Role, days: float, out: Path, *, again: bool = False) -> None:
-        """Makes an identity folder for a person. Raises ConfigError if there is one, or the name is taken."""
+        """Create a person's identity folder. Raises ConfigError if `out` has an identity or the name is taken."""
         folder = IdentityFolder(out)
         if folder.is_complete and not again:
-            raise ConfigError(f"{out} holds an identity already; choose another folder, or replace it with --again")
+            raise ConfigError(f"{out} already holds an identity; choose another folder, or replace it with --again")
         key = b"" if folder.is_complete else self._key_begun_in(folder, name)
         if not key:
             self.issuer.registry.check_is_new(name, again=again)
-            # Durable before the registry knows it: after a crash the same command goes on with the same key.
+            # Write the key durably before registering it, so that a rerun after a crash resumes with the same key.
             key = new_key()
             folder.write(_BEGUN_KEY_FILE, key)
         certificate, _ = self.issuer.give_access(name, role, days, again=again, key=key)
@@ -61,9 +63,9 @@ class AuthorityAccess:
         folder.write(CERTIFICATE_FILE, certificate)
 
     def _key_begun_in(self, folder: IdentityFolder, name: str) -> bytes:
-        """The key of an attempt that was cut off after the registry knew it; empty if there was none.
+        """Return the registered key that an interrupted attempt left in the folder, or empty bytes if there is none.
 
-        Raises ConfigError for any other key: whoever put it there would come in by this name.
+        Raises ConfigError if the folder holds any other key, because that key's owner would gain access as `name`.
         """
         person = self.issuer.registry.person(name)
         known = person.key_digest if person and not person.is_revoked else ""
@@ -74,32 +76,34 @@ class AuthorityAccess:
                     return key
         if os.path.lexists(folder.path / KEY_FILE):
             raise ConfigError(
-                f"{folder.path / KEY_FILE} is there, and is not the key that {name} was given; take it away, or "
+                f"{folder.path / KEY_FILE} exists but is not the key issued to {name}; remove it, or "
                 "choose another folder"
             )
         return b""
 
 
 def open_authority(folder: Path) -> AuthorityAccess:
-    """The authority in this folder or in its subfolder `authority`. Raises ConfigError."""
+    """Open the CA in `folder` or in its `authority` subfolder. Raises ConfigError if there is none."""
     inner = folder / "authority"
     if not (folder / AUTHORITY_CERTIFICATE).exists() and (inner / AUTHORITY_CERTIFICATE).exists():
         folder = inner
     if not folder.is_dir():
         where = folder if folder.is_absolute() else f"./{folder}"
-        raise ConfigError(f"no authority in {where}; say --folder FOLDER, which `raflora init FOLDER` made")
+        raise ConfigError(
+            f"no certificate authority in {where}; pass --folder FOLDER, as created by `raflora init FOLDER`"
+        )
     authority = load_authority(folder, time.time)
     days: float = IdentityConfig.model_fields["certificate_days"].default
     return AuthorityAccess(folder, Issuer(authority, Registry(folder), days * DAY_SECONDS))
 
 
 def operator_beside(folder: Path) -> Path:
-    """The operator's identity, where `raflora init` puts it: beside the authority in this folder, or that this is."""
+    """Return where `raflora init` puts the operator's identity. `folder` is the CA folder or its parent."""
     return (folder.resolve().parent if (folder / AUTHORITY_CERTIFICATE).exists() else folder) / "operator"
 
 
 def _is_private(path: Path, is_kind: Callable[[int], bool]) -> bool:
-    """Whether it is there, ours, and nobody else's to read or change."""
+    """Return whether the path exists, is owned by this user, and is inaccessible to other users."""
     try:
         found = path.lstat()
     except OSError:
@@ -108,7 +112,7 @@ def _is_private(path: Path, is_kind: Callable[[int], bool]) -> bool:
 
 
 def _digest_of(key: bytes) -> str:
-    """As the registry keeps it; empty if it is no key."""
+    """Return the key's digest as the registry stores it, or an empty string if the key is invalid."""
     try:
         return digest_of_key(private_key(key).public_key())
     except (*MALFORMED, NotAuthenticated):
@@ -116,5 +120,5 @@ def _digest_of(key: bytes) -> str:
 
 
 def hint(sentence: str) -> None:
-    """Beside what a script reads from standard output."""
+    """Print a note to standard error, so that standard output stays machine-readable."""
     print(sentence, file=sys.stderr)

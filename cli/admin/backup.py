@@ -1,6 +1,7 @@
-"""`raflora backup` and `raflora restore`: a federation's state as a folder, made beside a running coordinator.
+"""`raflora backup` and `raflora restore`: copy a federation's state to and from a folder.
 
-Neither asks the coordinator: they work on its files, its database and its object store.
+Both commands work directly on the coordinator's files, database and object store, without calling the coordinator.
+A backup can be taken while the coordinator is running.
 """
 
 import json
@@ -34,15 +35,16 @@ def backup(
     /,
     *,
     without_authority: Annotated[
-        bool, Parameter(help="Leave the folder of [server.identity] out; its key can issue every certificate.")
+        bool, Parameter(help="Omit the certificate authority folder, whose key can issue any certificate.")
     ] = False,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
-    format: Annotated[Format, Parameter(help="table or json.")] = "table",
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
+    format: Annotated[Format, Parameter(help="Output format.")] = "table",
 ) -> None:
-    """Copies a federation's state into DESTINATION, which must not exist; the coordinator may go on meanwhile.
+    """Back up a federation's state to a new folder.
 
-    STATE_OR_CONFIG is the coordinator's state folder or its settings file. With the settings file the authority's
-    folder comes along. Keep the copy as safe as the original: it holds what only the operator may know.
+    DESTINATION must not exist. The coordinator can keep running during the backup. STATE_OR_CONFIG is the coordinator's
+    state folder or settings file. With the settings file, the certificate authority folder ([server.identity]) is
+    included. Protect the backup like the original: it contains the operator's secrets.
     """
     source = _source_of(state_or_config, set_, with_authority=not without_authority)
     with _bar("copying", format) as on_progress:
@@ -56,18 +58,18 @@ def restore(
     /,
     *,
     authority: Annotated[
-        Path | None, Parameter(help="Also restore the authority's folder, to here (see server.identity.folder).")
+        Path | None, Parameter(help="Also restore the certificate authority to this folder (server.identity.folder).")
     ] = None,
     config: Annotated[
         Path | None,
-        Parameter(help="The settings file: the journal goes into the PostgreSQL that it names."),
+        Parameter(help="Settings file. If it names a PostgreSQL database, the journal is restored there."),
     ] = None,
-    format: Annotated[Format, Parameter(help="table or json.")] = "table",
+    format: Annotated[Format, Parameter(help="Output format.")] = "table",
 ) -> None:
-    """Makes the state folder STATE_DIR from a backup, after checking every byte of it; never over an existing one.
+    """Restore a state folder from a backup.
 
-    Then start the coordinator on it as ever. Workers go on by themselves: what they sent after the backup was made,
-    they are asked for again.
+    Verifies every file of the backup, then creates STATE_DIR. Existing state is never overwritten. Afterwards, start
+    the coordinator as usual. Workers resume automatically and are asked again for anything they sent after the backup.
     """
     with _bar("checking", format) as on_progress:
         store = load_settings(CoordinatorConfig, config).store if config is not None else StoreConfig()
@@ -76,13 +78,13 @@ def restore(
     _tell(restored, format, f"{plain(str(state_dir))}: restored, {_sentence(restored)}")
     if store.blobs:
         hint(
-            f"if {plain(store.blobs)} is the prefix of the coordinator that was backed up, give store.blobs another, "
-            f"or remove {plain(store.blobs)}/{OWNER_FILE} if that one is gone for good: the two cannot share it"
+            f"if the backed-up coordinator also uses {plain(store.blobs)}, set store.blobs to another prefix, or, if "
+            f"it is permanently gone, remove {plain(store.blobs)}/{OWNER_FILE}: two coordinators cannot share a prefix"
         )
     if authority is not None:
         hint(
-            "the authority is as it was then: revoke again what was revoked after the backup (`raflora site revoke "
-            f"NAME --folder {plain(str(authority))}`), and add again what was added"
+            "the certificate authority is restored to the time of the backup: repeat all later revocations (`raflora "
+            f"site revoke NAME --folder {plain(str(authority))}`) and additions"
         )
 
 
@@ -91,7 +93,7 @@ def _source_of(path: Path, overrides: tuple[str, ...], *, with_authority: bool) 
         if overrides:
             raise ConfigError(f"--set changes settings, but {path} is a folder; name the settings file instead")
         if not (path / OWNER_FILE).is_file():
-            raise ConfigError(f"{path}: no coordinator's state folder ({OWNER_FILE} is not there)")
+            raise ConfigError(f"{path}: not a coordinator's state folder ({OWNER_FILE} is missing)")
         owner = owner_of(path)
         if owner.journal:
             raise ConfigError(f"{path}: its journal is elsewhere ({owner.journal}); name the settings file instead")

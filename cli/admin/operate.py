@@ -1,6 +1,6 @@
-"""The operator's verbs: pause, resume, close-round, abort-round, evict, set-rank.
+"""Operator commands: pause, resume, close-round, abort-round, evict and set-rank.
 
-Each is one call of AdminService and prints how the federation stands after it.
+Each command makes one AdminService call and prints the resulting state of the federation.
 """
 
 from collections.abc import AsyncIterator
@@ -16,47 +16,47 @@ from raflora.v1 import admin_pb2, admin_pb2_grpc
 
 
 async def pause(*, connection: Connection = Connection()) -> None:
-    """Opens no further round; the open one goes on."""
+    """Stop opening new rounds; the open round continues."""
     async with _admin(connection) as stub:
         _print(await stub.Pause(admin_pb2.PauseRequest(), timeout=connection.timeout_seconds))
 
 
 async def resume(*, connection: Connection = Connection()) -> None:
-    """Takes a pause back."""
+    """Resume a paused federation."""
     async with _admin(connection) as stub:
         _print(await stub.Resume(admin_pb2.ResumeRequest(), timeout=connection.timeout_seconds))
 
 
 async def close_round(round: UInt32, /, *, connection: Connection = Connection()) -> None:
-    """Closes the open round ROUND now, with the updates that are here."""
+    """Close the open round now, with the updates received so far."""
     request = admin_pb2.CloseRoundRequest(round=round)
     async with _admin(connection) as stub:
         _print(await stub.CloseRound(request, timeout=connection.timeout_seconds))
 
 
 async def abort_round(round: UInt32, /, *, connection: Connection = Connection()) -> None:
-    """Throws the updates of the open round ROUND away and opens it anew."""
+    """Discard the updates of the open round and restart it."""
     request = admin_pb2.AbortRoundRequest(round=round)
     async with _admin(connection) as stub:
         _print(await stub.AbortRound(request, timeout=connection.timeout_seconds))
 
 
 async def evict(client_id: str, /, *, reason: str = "", connection: Connection = Connection()) -> None:
-    """Shuts a client out; its update of the open round is dropped."""
+    """Evict a client and drop its update for the open round."""
     request = admin_pb2.EvictClientRequest(client_id=client_id, reason=reason)
     async with _admin(connection) as stub:
         _print(await stub.EvictClient(request, timeout=connection.timeout_seconds))
 
 
 async def set_rank(client_id: str, lora_rank: UInt32, /, *, connection: Connection = Connection()) -> None:
-    """Grants a client another rank from the next round on."""
+    """Change a client's rank, starting with the next round."""
     request = admin_pb2.SetClientRankRequest(client_id=client_id, lora_rank=lora_rank)
     async with _admin(connection) as stub:
         _print(await stub.SetClientRank(request, timeout=connection.timeout_seconds))
 
 
 class _Explained(Protocol):
-    """Every answer of AdminService."""
+    """Any AdminService response."""
 
     explanation: str
 

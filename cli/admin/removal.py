@@ -1,4 +1,4 @@
-"""`raflora site remove`: a site leaves for good. Says what is deleted, and honestly what cannot be."""
+"""`raflora site remove`: removes a site permanently, and reports what is deleted and what cannot be."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -20,14 +20,17 @@ async def remove(
     name: str,
     /,
     *,
-    preview: Annotated[bool, Parameter(help="Only say what would remain; nothing is changed.")] = False,
-    folder: Annotated[Path | None, Parameter(help="What `raflora init` made: --identity FOLDER/operator.")] = None,
+    preview: Annotated[bool, Parameter(help="Show what would be deleted and kept, without changing anything.")] = False,
+    folder: Annotated[
+        Path | None, Parameter(help="Folder created by `raflora init`. Short for --identity FOLDER/operator.")
+    ] = None,
     format: Format = "table",
     connection: Connection = Connection(),
 ) -> None:
-    """Takes the site NAME out of the federation for good, deletes what it left here, and says what remains.
+    """Remove a site permanently and delete its data.
 
-    There is no way back: invited again (`raflora site add`), it begins as a new one. Asks the running coordinator.
+    Reports what is deleted from the coordinator and what remains. This cannot be undone: if you invite the site again
+    with `raflora site add`, it joins as a new site. The coordinator must be running.
     """
     if folder is not None and connection.identity is None:
         connection = replace(connection, identity=operator_beside(folder))
@@ -41,7 +44,7 @@ async def remove(
         return
     site = plain(removed.site)
     if not removed.had_identity and withdrawn.issuperset(client.client_id for client in removed.clients):
-        print(f"site {site} was removed before, and nothing more of it can be")
+        print(f"site {site} was already removed; there is nothing more to delete")
         return
     print(f"site {site} would be removed; nothing was changed" if preview else f"site {site} was removed")
     for line in report_of(removed):
@@ -49,24 +52,24 @@ async def remove(
 
 
 def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
-    """What goes, what stays, and what can be done about it."""
-    gone = ["its profile, uploads and results by name"] if removed.clients else []
+    """Yield the report lines: what is deleted, what remains, and how to get an adapter without the site."""
+    deleted = ["its profile, uploads and per-site results"] if removed.clients else []
     if removed.had_identity:
-        gone.insert(0, "its join token and certificates")
+        deleted.insert(0, "its join token and certificates")
     if removed.dropped_round:
-        gone.append(f"its update of round {removed.dropped_round}")
-    yield f"goes: {', '.join(gone) or 'nothing more was here'}"
+        deleted.append(f"its update for round {removed.dropped_round}")
+    yield f"deleted: {', '.join(deleted) or 'nothing was left to delete'}"
     rounds = [number for client in removed.clients for number in client.rounds]
     if not rounds:
-        yield "stays: its name in journal and log; no adapter was made with it"
+        yield "kept: its name in the journal and the log; it contributed to no adapter"
         return
     first = min(rounds)
     yield (
-        f"stays: its part in every adapter since round {first} ({counted(len(rounds), 'update')}), here and wherever "
-        "copies are; training cannot be taken back"
+        f"kept: its contribution to every adapter since round {first} ({counted(len(rounds), 'update')}), including "
+        "all copies; training cannot be undone"
     )
-    yield "stays: its name, and what was recorded of its rounds, in the journal and in backups"
+    yield "kept: its name and the records of its rounds, in the journal and in backups"
     yield (
-        f"without it: restore a backup from before round {first} was published, if there is one, and go on from there; "
-        "or begin another federation (raflora docs security)"
+        f"to train without it: restore a backup from before round {first} was published, if you have one, "
+        "or start a new federation (raflora docs access-control)"
     )

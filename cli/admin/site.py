@@ -1,6 +1,7 @@
-"""`raflora site`: lets organisations with workers in, lists them, shuts them out.
+"""`raflora site`: invites, lists, revokes and removes sites (organizations that run workers).
 
-All but `remove` work on the authority's folder; a coordinator that runs notices at once.
+All commands except `remove` work on the certificate authority's folder. A running coordinator picks up changes
+immediately.
 """
 
 import json
@@ -20,7 +21,7 @@ from raflora.common.text.timestamps import moment
 from raflora.common.transport.channel import addresses_of
 from raflora.coordinator.identity.registry import MAX_WORKERS, Organisation
 
-app = App(name="site", help="Lets organisations with workers in: add, list, revoke, remove.")
+app = App(name="site", help="Manage sites: add, list, revoke, remove.")
 app.command("raflora.cli.admin.removal:remove")
 
 
@@ -29,73 +30,80 @@ def add(
     name: str,
     /,
     *,
-    workers: Annotated[PositiveInt, Parameter(help="That may join with the token, each with a key of its own.")] = 1,
-    days: Annotated[PositiveFloat, Parameter(help="Until the token is worth nothing.")] = 7.0,
-    again: Annotated[bool, Parameter(help="A new token for a site that is known; its workers stay.")] = False,
-    if_missing: Annotated[bool, Parameter(help="Do nothing if the site is known, and --out written.")] = False,
+    workers: Annotated[PositiveInt, Parameter(help="Number of workers that can enroll, each with its own key.")] = 1,
+    days: Annotated[PositiveFloat, Parameter(help="Days until the token expires.")] = 7.0,
+    again: Annotated[
+        bool, Parameter(help="Issue a new token for an existing site. Its workers stay enrolled.")
+    ] = False,
+    if_missing: Annotated[bool, Parameter(help="Do nothing if the site and the --out file already exist.")] = False,
     coordinator: Annotated[
-        str, Parameter(help="HOST:PORT for this site, if `raflora init` said another; of several coordinators A,B.")
+        str,
+        Parameter(
+            help="HOST:PORT for this site, if not the one from `raflora init`. Use A,B for several coordinators."
+        ),
     ] = "",
-    out: Annotated[Path | None, Parameter(help="Write the token to this file, for its owner alone.")] = None,
+    out: Annotated[Path | None, Parameter(help="Write the token to this file, readable only by its owner.")] = None,
     folder: AuthorityFolder = DEFAULT_FOLDER,
     format: Format = "table",
 ) -> None:
-    """Prints a join token for the site NAME: one line that lets its workers in. Send it as you would a password.
+    """Invite a site and print its join token.
 
-    A new token takes the place of the site's earlier one. A revoked site that is added again begins anew.
+    The token is a single line that lets the workers of site NAME enroll. Send it as you would a password. A new token
+    replaces the site's previous one. A revoked site that is added again starts over as a new site.
     """
     if workers > MAX_WORKERS:
         raise ConfigError(f"--workers {workers}: at most {MAX_WORKERS}")
-    desk = open_authority(folder)
-    known = desk.issuer.registry.site(name)
-    is_in = known is not None and not known.is_revoked
-    if if_missing and is_in and (out is None or out.exists()):
-        hint(f"site {name} is known; nothing was changed")
+    access = open_authority(folder)
+    known = access.issuer.registry.site(name)
+    is_active = known is not None and not known.is_revoked
+    if if_missing and is_active and (out is None or out.exists()):
+        hint(f"site {name} already exists; nothing was changed")
         return
-    address = coordinator or addresses_of(desk.address)[0]  # an older worker knows what to do with one
-    site, token = desk.issuer.invite(name, workers=workers, days=days, again=again or if_missing, address=address)
+    address = coordinator or addresses_of(access.address)[0]  # older workers accept only a single address
+    site, token = access.issuer.invite(name, workers=workers, days=days, again=again or if_missing, address=address)
     if out is not None:
         sweep_parts(out.parent, of=out.name)
         write_durably(out, f"{token.text}\n".encode(), mode=0o600)
-        token_said = str(out)
+        token_or_path = str(out)
     else:
-        token_said = token.text
+        token_or_path = token.text
     if format == "json":
         key = "join_token_file" if out else "join_token"
-        print(json.dumps({**_as_json(site), "coordinator": token.address, key: token_said}, indent=2))
+        print(json.dumps({**_as_json(site), "coordinator": token.address, key: token_or_path}, indent=2))
         return
-    print(token_said)
-    ends = moment(site.token.expires_at)
-    who = f"{counted(workers, 'worker')} of {name}"
-    hint(f"good for {who} until {ends}. There: raflora worker --join {out or 'TOKEN'} --data FILE")
+    print(token_or_path)
+    expiry = moment(site.token.expires_at)
+    holders = f"{counted(workers, 'worker')} of {name}"
+    hint(f"valid for {holders} until {expiry}. At the site, run: raflora worker --join {out or 'TOKEN'} --data FILE")
 
 
 @app.command(name="list")
 def list_sites(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -> None:
-    """Lists the sites: what is left of their tokens, and the workers that came in."""
+    """List the sites, their token usage and enrolled workers."""
     sites = open_authority(folder).issuer.registry.sites()
     if format == "json":
         print(json.dumps({"sites": [_as_json(site) for site in sites]}, indent=2))
         return
-    table = Table("site", "state", "token", "until", "workers")
+    table = Table("site", "state", "token", "expires", "workers")
     for site in sites:
         if site.has_withdrawn:
             table.add_row(site.name, "withdrawn", NOTHING, NOTHING, NOTHING)
             continue
         used = f"{len(site.token.keys)} of {site.token.workers} used"
-        state = "revoked" if site.is_revoked else "in"
+        state = "revoked" if site.is_revoked else "active"
         table.add_row(site.name, state, used, moment(site.token.expires_at), "\n".join(sorted(site.keys)) or "none yet")
     print_screen(table if sites else "no sites yet: raflora site add NAME --folder FOLDER")
 
 
 @app.command
 def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
-    """Takes back the token and the identities of all workers of the site NAME; a running coordinator ends their calls.
+    """Revoke a site's join token and all its worker identities.
 
-    What they have contributed to finished rounds stays. It comes in again with: raflora site add NAME --folder FOLDER.
+    A running coordinator cancels the workers' open calls. Their contributions to finished rounds remain. To invite the
+    site again, run `raflora site add NAME --folder FOLDER`.
     """
     site = open_authority(folder).issuer.registry.revoke_site(name)
-    print(f"site {name} is shut out, with {counted(len(site.keys), 'worker')}")
+    print(f"site {name} is revoked, with {counted(len(site.keys), 'worker')}")
 
 
 def _as_json(site: Organisation) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""`raflora coordinator`: runs the coordinator of one federation until a signal."""
+"""`raflora coordinator`: runs the coordinator of one federation until a signal stops it."""
 
 import asyncio
 import os
@@ -29,18 +29,22 @@ if TYPE_CHECKING:
     from raflora.coordinator.publishing import PublishedAdapter
 
 log = structlog.get_logger()
-_TURN_SECONDS = 5e-4  # for which a thread that merges keeps the interpreter while callers wait for their answers
-_BEST_FOLDER = "best"  # within export_dir, whose own files are the newest adapter's
+_TURN_SECONDS = 5e-4  # how long an aggregating thread holds the GIL while callers wait for responses
+_BEST_FOLDER = "best"  # subfolder of export_dir; the top level holds the latest adapter
 
 
 async def coordinator(
     *,
     config: Annotated[
-        Path | None, Parameter(help="The settings file; `raflora config coordinator` lists the keys.")
+        Path | None, Parameter(help="Settings file. `raflora config coordinator` lists the keys.")
     ] = None,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
 ) -> None:
-    """Opens rounds, hands out rank slices, merges what comes back; a restart goes on where it was."""
+    """Run the coordinator of a federation.
+
+    The coordinator opens rounds, distributes rank slices and aggregates the updates. After a restart, it resumes where
+    it stopped.
+    """
     arm_as_planned(failpoints_plan())
     settings = settings_of(CoordinatorConfig, config, overrides=set_)
     keep_memory_flat()
@@ -48,7 +52,7 @@ async def coordinator(
     sys.setswitchinterval(_TURN_SECONDS)
     raise_limit()
     set_up_logs(settings.log_format, settings.log_level, role="coordinator", federation=settings.name)
-    folder, is_begun_anew = settings.export_dir, take_anew()
+    folder, is_restarted = settings.export_dir, take_anew()
     try:
         await run_coordinator(
             settings,
@@ -56,25 +60,25 @@ async def coordinator(
             on_best=partial(_export, folder / _BEST_FOLDER) if folder else None,
         )
     except (NotFirst, TooBusy, Unavailable) as error:
-        if not (is_begun_anew or isinstance(error, NotFirst)):  # at a first start the settings may be wrong
+        if not (is_restarted or isinstance(error, NotFirst)):  # on the first start, the settings may be wrong
             raise (DatabaseAway(str(error)) if isinstance(error, Unavailable) else error) from None
         for kind in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(kind, signal.SIG_DFL)  # nobody hears the coordinator's own handlers any more
+            signal.signal(kind, signal.SIG_DFL)  # the coordinator's own handlers no longer have any effect
         log.warning("beginning anew, to wait for the first place", why=str(error))
         await asyncio.to_thread(wait_for_server, settings.store.journal)
         begin_anew()
 
 
 def begin_anew() -> NoReturn:
-    """The same command in the same process; what its threads were about ends here."""
+    """Re-execute the same command in this process, abandoning the work of all threads."""
     sys.stdout.flush()
     os.execve(sys.executable, sys.orig_argv, environment_anew())  # noqa: S606 - our own command line
 
 
 def _export(folder: Path, published: "PublishedAdapter") -> None:
-    """An adapter as a stock PEFT folder, in place of the one before; `raflora export --from` goes on from it."""
+    """Write an adapter as a standard PEFT folder, replacing the previous one. `raflora export --from` can read it."""
     manifest = published.manifest
-    sweep_parts(folder)  # of an export that a crash interrupted
+    sweep_parts(folder)  # left by an export that a crash interrupted
     write_peft_folder(
         folder,
         published.adapter,

@@ -1,4 +1,4 @@
-"""`raflora home`: a site's own adapter, at any time after a round, and whether the federation is worth it there."""
+"""`raflora personalize`: trains a site's personalized adapter and compares it with local-only training."""
 
 import json
 from dataclasses import asdict, replace
@@ -21,27 +21,27 @@ from raflora.worker.personalization.on_demand import ask_for_own
 from raflora.worker.personalization.progress import PersonalizationProgress
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
-_WAITS = "the worker that runs here makes it whenever its rounds leave it time, else when the federation is over"
+_WAITS = "the running worker will train it between rounds if there is time, or else when the federation finishes"
 _BAR_WIDTH = 24
 _MINUTE = 60.0
 
 
 async def personalize(
-    state: Annotated[Path | None, Parameter(help="A worker's state_dir, if its settings are not at hand.")] = None,
+    state: Annotated[Path | None, Parameter(help="The worker's state_dir, as an alternative to --config.")] = None,
     /,
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
 ) -> None:
-    """Says what the federation gained this site over training alone, and writes the site's own adapter.
+    """Train a personalized adapter and measure the site's gain.
 
-    It trains the federation's newest adapter on for some steps on this site's records, which gives a first answer, and
-    then an adapter alone, for as long as the site has trained in the federation. A worker that runs does it between its
-    rounds. Nothing of it leaves the site. Ctrl-C loses little: the same command goes on.
+    Fine-tunes the latest global adapter for some steps on this site's data, which gives a first result. Then trains a
+    local-only baseline for as long as the site has trained in the federation, and compares the two. A running worker
+    does this between rounds. Nothing leaves the site. After Ctrl-C, run the same command to resume.
     """
     if (state is None) == (config is None):
-        raise ConfigError("raflora home: name the worker's settings with --config, or its state folder")
+        raise ConfigError("raflora personalize: pass either the worker's state folder or its settings with --config")
     set_up_logs("text", "warning")
     settings = None if state else _checked(site_settings_of(config, set_))
     folder = folder_there("state_dir", settings.state_dir if settings else state or Path(), config)
@@ -49,15 +49,15 @@ async def personalize(
         with _Screen() as screen:
             gain = await ask_for_own(folder, screen.wait, screen.show, settings.data if settings else None)
     except (TaskFailed, TrainerDied) as error:
-        raise Failed(f"the trainer could not do it: {error}") from None
+        raise Failed(f"the trainer failed: {error}") from None
     if format == "json":
         print(json.dumps({**asdict(gain), "folder": str(folder / HOME)}, indent=2, allow_nan=False))
     else:
-        print(f"{gain.sentence}\nThis site's own adapter, a PEFT folder that stays here: {plain(str(folder / HOME))}")
+        print(f"{gain.sentence}\nPersonalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
 
 
 class _Screen(LiveScreen):
-    """How far it is, on standard error: a bar on a terminal, else a line for each part of the work."""
+    """Progress on standard error: a bar on a terminal, otherwise one line per stage."""
 
     def __init__(self) -> None:
         columns = (
@@ -72,32 +72,32 @@ class _Screen(LiveScreen):
         self._last = PersonalizationProgress()
 
     def wait(self) -> None:
-        """Another process does it."""
+        """Report that the running worker will do the work."""
         hint(_WAITS)
         self._progress.update(self._bar, description="waiting for the worker")
 
-    def show(self, standing: PersonalizationProgress) -> None:
-        """What is new."""
-        for answer in standing.answers[len(self._last.answers) :]:
+    def show(self, progress: PersonalizationProgress) -> None:
+        """Print new results and update the progress bar."""
+        for answer in progress.answers[len(self._last.answers) :]:
             self._console.print(answer, soft_wrap=not self._console.is_terminal)
-        left = f"step {standing.step} of {standing.steps}, about {_about(standing.seconds_left)} left"
-        if standing.doing and standing.doing != self._last.doing and not self._console.is_terminal:
-            self._console.print(f"... {standing.doing}: {left}", soft_wrap=True)
-        if standing.doing:
+        left = f"step {progress.step} of {progress.steps}, about {_about(progress.seconds_left)} left"
+        if progress.doing and progress.doing != self._last.doing and not self._console.is_terminal:
+            self._console.print(f"... {progress.doing}: {left}", soft_wrap=True)
+        if progress.doing:
             self._progress.update(
-                self._bar, description=standing.doing, total=standing.steps, completed=standing.step, left=left
+                self._bar, description=progress.doing, total=progress.steps, completed=progress.step, left=left
             )
-        # A task of the federation breaks the work off; what was said by then is said again afterwards, but not here.
-        self._last = standing if standing.doing else replace(self._last, doing="")
+        # After a federation task interrupts the work, earlier results are reported again. Do not print them twice.
+        self._last = progress if progress.doing else replace(self._last, doing="")
 
 
 def _about(seconds: float) -> str:
-    """Whole seconds, or minutes."""
+    """Format a duration without fractions of a second."""
     return human_seconds(seconds) if seconds >= _MINUTE else f"{seconds:.0f} s"
 
 
 def _checked(settings: WorkerConfig) -> WorkerConfig:
-    """Raises ConfigError for a site that has no adapter of its own."""
+    """Return the settings. Raises ConfigError for an evaluator, which has no personalized adapter."""
     if settings.evaluator:
-        raise ConfigError("this worker is an evaluator: it trains nothing, so the federation gains it nothing")
+        raise ConfigError("this worker is an evaluator: it does not train, so there is nothing to personalize")
     return settings

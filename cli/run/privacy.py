@@ -1,4 +1,4 @@
-"""`raflora privacy`: what has left a site, under which epsilon, and what no epsilon covers."""
+"""`raflora privacy`: reports what a site has sent, the epsilon it has spent, and what epsilon does not cover."""
 
 import json
 from dataclasses import asdict
@@ -18,29 +18,30 @@ from raflora.common.text.formatting import human_bytes
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.privacy.report import PrivacyReport, report_on
 
-_SHOWN = 20  # rounds, the newest
+_SHOWN = 20  # number of most recent rounds in the table
 
 
 def privacy(
-    state: Annotated[Path | None, Parameter(help="A worker's state_dir, if its settings are not at hand.")] = None,
+    state: Annotated[Path | None, Parameter(help="The worker's state_dir, as an alternative to --config.")] = None,
     /,
     *,
     config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
 ) -> None:
-    """Says what has left this site, how much of its privacy budget is spent, and what the budget does not cover.
+    """Report what this site has sent and its privacy budget.
 
-    Reads the worker's own files alone, and changes nothing.
+    Shows how much of the privacy budget is spent and what the budget does not cover. Reads only the worker's local
+    files and changes nothing.
     """
     if (state is None) == (config is None):
-        raise ConfigError("raflora privacy: name the worker's settings with --config, or its state folder")
+        raise ConfigError("raflora privacy: pass either the worker's state folder or its settings with --config")
     if state is not None:
         if not state.is_dir():
             raise ConfigError(f"{state.absolute()}: there is no such folder; a worker's state_dir is expected")
         report = report_on(state, None)
     else:
-        set_up_logs("text", "error")  # who reads a policy file says so, which is no part of our answer
+        set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings = with_policy_file(site_settings_of(config, set_))
         state = folder_there("state_dir", settings.state_dir, config)
         report = report_on(state, settings.policy.privacy)
@@ -56,15 +57,15 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
         Text(_standing(report), style="bold"),
         Text(),
         Text(
-            f"Left so far: {counted(left.private_updates + left.other_updates, 'update')} "
+            f"Sent so far: {counted(left.private_updates + left.other_updates, 'update')} "
             f"({human_bytes(left.update_bytes)} of trained factors), {counted(left.evaluations, 'evaluation')}. "
-            "No record ever leaves."
+            "Records never leave the site."
         ),
-        Text(f"By the files in {plain(str(folder))}."),
+        Text(f"Based on the files in {plain(str(folder))}."),
     ]
     if report.trainings:
         table = open_table()
-        for heading in ("time", "federation", "round", "steps", "records", "chance a step", "noise"):
+        for heading in ("time", "federation", "round", "steps", "records", "sampling rate", "noise"):
             table.add_column(heading, justify="left" if heading in {"time", "federation"} else "right")
         for each in report.trainings[-_SHOWN:]:
             rate = f"{100 * each.sampling_rate:.1f} %"
@@ -77,9 +78,9 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
 
 def _standing(report: PrivacyReport) -> str:
     if not report.budget:
-        return "No differential privacy: policy.privacy is not set, and nothing was trained under it."
+        return "No differential privacy: policy.privacy is not set, and nothing was trained with DP-SGD."
     return (
-        f"Differential privacy for each record: epsilon {report.spent:.2f} of {report.budget:g} is spent"
+        f"Record-level differential privacy: epsilon {report.spent:.2f} of {report.budget:g} is spent"
         + (f" at delta {report.delta:.2g}" if report.delta else "")
-        + f", in {counted(len(report.trainings), 'training')}."
+        + f", in {counted(len(report.trainings), 'training run')}."
     )

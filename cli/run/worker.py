@@ -1,4 +1,4 @@
-"""`raflora worker`: takes part in a federation, or in several, until they are finished."""
+"""`raflora worker`: takes part in one or more federations until they finish."""
 
 from pathlib import Path
 from typing import Annotated
@@ -23,24 +23,23 @@ async def worker(
     *,
     config: Annotated[
         tuple[Path, ...],
-        Parameter(
-            help="The settings file; `raflora config worker` lists the keys. Repeatable, and a folder is all in it."
-        ),
+        Parameter(help="Settings file, or a folder of them. Repeatable. `raflora config worker` lists the keys."),
     ] = (),
-    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="KEY=VALUE overrides one key; repeatable.")] = (),
+    set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
     joining: Joining = Joining(),
 ) -> int:
-    """Trains this site's data at this site's rank, for the coordinator that the settings name.
+    """Run a worker that trains on this site's data.
 
-    With several settings files it takes part in as many federations, which take turns on a GPU.
-    The first time `--join TOKEN --data FILE` does without settings: it shows what it understood, and writes them.
+    The worker trains at this site's rank for the coordinator named in its settings. With several settings files, it
+    takes part in one federation per file, with GPU time-sharing. To join for the first time, pass
+    `--join TOKEN --data FILE` instead: the worker shows the settings it inferred and writes them to a file.
     """
-    keep_memory_flat()  # of this process, the agent; the trainer is another one and decides for itself
+    keep_memory_flat()  # applies only to this process; the trainer process has its own setting
     arm_as_planned(failpoints_plan())
     files = files_of(config)
     if joining != Joining():
         if files:
-            raise ConfigError("--config has settings, and --join writes them; leave one out")
+            raise ConfigError("--config reads settings and --join writes them; pass only one of the two")
         files = (await settings_by(joining, set_),)
     if len(files) > 1:
         return await run_together(files, lambda file: _settings_in(file, set_))
@@ -49,9 +48,9 @@ async def worker(
 
 
 def _settings_in(file: Path | None, overrides: tuple[str, ...]) -> WorkerConfig:
-    """Raises ConfigError, also if model, data or script are not there.
+    """Load a worker's settings. Raises ConfigError if they are invalid or the model, data or script is missing.
 
-    Before anybody is asked: a worker that cannot load must not use a join token up.
+    This runs before the coordinator is contacted, so that a worker that cannot load does not use up a join token.
     """
     settings = settings_of(WorkerConfig, file, overrides=overrides)
     script = settings.trainer.script

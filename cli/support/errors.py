@@ -1,6 +1,6 @@
-"""How an error ends the command: one line that says what and what to do next, and a stable exit code.
+"""Maps an error to a one-line message with advice and to a stable exit code.
 
-The codes are documented in cli/main.py. Nothing here catches an error that has no name.
+The exit codes are documented in cli/main.py. Only RafloraError and its subclasses are handled here.
 """
 
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ from raflora.common.errors import (
 
 
 class ExitCode(IntEnum):
-    """What a script can act on."""
+    """Exit codes that scripts can rely on."""
 
     OK = 0
     FAILED = 1
@@ -38,7 +38,7 @@ class ExitCode(IntEnum):
 
 
 class Failed(RafloraError):
-    """The verb could not do its work, and nobody refused anything."""
+    """The command failed for a reason other than a rejected request."""
 
     reason = "failed"
 
@@ -46,12 +46,12 @@ class Failed(RafloraError):
 _ADVICE: Mapping[type[RafloraError], str] = {
     Unavailable: "is the coordinator running there? Name it with --coordinator HOST:PORT or RAFLORA_COORDINATOR",
     OnStandby: (
-        "name all coordinators with commas between them, or the other one alone: --coordinator HOST:PORT. If you have, "
-        "that one does not answer: try again in 15 s, when this one may have taken over"
+        "pass the other coordinator, or all of them separated by commas: --coordinator HOST:PORT. If you did, "
+        "the leader is not responding: try again in 15 s, when this standby may have taken over"
     ),
-    NotUnderstood: "--coordinator HOST:PORT or RAFLORA_COORDINATOR names another one",
+    NotUnderstood: "set another address with --coordinator HOST:PORT or RAFLORA_COORDINATOR",
     DatabaseAway: "start it, or correct store.journal",
-    NothingPublished: "`raflora status` says what the federation waits for",
+    NothingPublished: "`raflora status` shows what the federation is waiting for",
     StaleRound: "`raflora status` shows the open round",
     UnknownClient: "`raflora clients` lists them",
     WrongRank: "choose a rank in that range",
@@ -61,11 +61,11 @@ _ADVICE: Mapping[type[RafloraError], str] = {
 }
 
 
-_OF_THIS_SITE = ("data_error", "model_error")  # this worker's own settings name what cannot be used
+_OF_THIS_SITE = ("data_error", "model_error")  # reasons caused by this worker's own settings
 
 
 def exit_code_of(error: RafloraError) -> ExitCode:
-    """The exit code that an error stands for."""
+    """Return the exit code for an error."""
     match error:
         case ConfigError() | StateInUse():
             return ExitCode.USAGE
@@ -82,7 +82,7 @@ def exit_code_of(error: RafloraError) -> ExitCode:
 
 
 def sentence_of(error: RafloraError) -> str:
-    """What happened and, where it is known, what to do next."""
+    """Return the error's message, followed by advice if there is any."""
     what = str(error) or error.reason
     advice = _ADVICE.get(type(error))
     return f"{what}; {advice}" if advice else what

@@ -1,6 +1,6 @@
-"""Numbers and remote strings as people read them: seconds, shares, names.
+"""Human-readable formatting of durations, percentages, counts and untrusted strings.
 
-Pure functions from a value to a string; nothing here knows a terminal.
+All functions are pure and independent of the terminal.
 """
 
 import math
@@ -8,18 +8,18 @@ from collections.abc import Sequence
 
 from raflora.common.text.timestamps import DAY_SECONDS
 
-NOTHING = "-"  # a value that does not exist (an accuracy that nobody measured)
+NOTHING = "-"  # placeholder for a missing value, such as an accuracy that was not measured
 
 _MINUTE, _HOUR, _DAY = 60.0, 3600.0, DAY_SECONDS
 
 
 def plain(text: str) -> str:
-    """The text on one line without control characters: a client's name must not steer the operator's terminal."""
+    """Replace line breaks and control characters, so that a remote string cannot control the operator's terminal."""
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
 
 
 def human_seconds(seconds: float) -> str:
-    """3.21 -> "3.2 s", 75 -> "1 min 15 s", 4000 -> "1 h 6 min"."""
+    """Format a duration: 3.21 -> "3.2 s", 75 -> "1 min 15 s", 4000 -> "1 h 6 min"."""
     if not math.isfinite(seconds):
         return NOTHING
     if seconds < _MINUTE:
@@ -32,7 +32,7 @@ def human_seconds(seconds: float) -> str:
 
 
 def percent(share: float) -> str:
-    """0.412 -> "41.2 %"; a share that is small but not zero never reads as zero: 2e-7 -> "<0.0001 %"."""
+    """Format a fraction: 0.412 -> "41.2 %". A positive value never shows as zero: 2e-7 -> "<0.0001 %"."""
     if not math.isfinite(share):
         return NOTHING
     hundredths = round(100 * share, 4)
@@ -42,21 +42,21 @@ def percent(share: float) -> str:
 
 
 def decimals(value: float) -> str:
-    """A loss or a ratio with three significant places."""
+    """Format a loss or a ratio with three decimal places."""
     return f"{value:.3f}" if math.isfinite(value) else NOTHING
 
 
 def rank_range(low: int, high: int) -> str:
-    """Rank indices [low, high) as people count them: (0, 2) -> "1-2", (4, 5) -> "5"."""
+    """Format the rank indices [low, high) as a 1-based range: (0, 2) -> "1-2", (4, 5) -> "5"."""
     return f"{low + 1}-{high}" if high > low + 1 else f"{high}"
 
 
 def counted(number: int, noun: str) -> str:
-    """(1, "client") -> "1 client", (2, "client") -> "2 clients"."""
+    """Format a count with its noun: (1, "client") -> "1 client", (2, "client") -> "2 clients"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def named(names: Sequence[str], most: int = 3) -> str:
-    """The first of them: ("a", "b", "c", "d") -> "a, b, c and 1 more"."""
+    """List the first `most` names: ("a", "b", "c", "d") -> "a, b, c and 1 more"."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(map(plain, names[:most])) + more

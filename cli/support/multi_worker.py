@@ -1,6 +1,6 @@
-"""`raflora worker` for several settings files: one service, with a worker for each federation of the site.
+"""`raflora worker` with several settings files: one service that runs a worker for each of the site's federations.
 
-They are in one process and one log, and each is on its own: what ends one does not end the others.
+The workers share a process and a log, but fail independently: an error in one does not stop the others.
 """
 
 import asyncio
@@ -17,31 +17,29 @@ from raflora.worker.auth.identity import holding
 from raflora.worker.config import WorkerConfig
 from raflora.worker.run import work
 
-FIRST_PAUSE_SECONDS = 30.0  # before a worker that failed is started again; twice as long after each failure
+FIRST_PAUSE_SECONDS = 30.0  # delay before a failed worker restarts; doubles after each failure
 LONGEST_PAUSE_SECONDS = 600.0
-_FINAL = (ExitCode.USAGE, ExitCode.REFUSED)  # what no retry mends
+_FINAL = (ExitCode.USAGE, ExitCode.REFUSED)  # failures that a retry cannot fix
 _STAYS = "this worker stays down until the service is started again; the others go on"
 
 log = structlog.get_logger()
 
 
 def files_of(named: Sequence[Path]) -> tuple[Path, ...]:
-    """The settings files, with those in a folder in its place. Raises ConfigError for a folder without any."""
+    """Return the settings files, expanding each folder. Raises ConfigError if a folder contains none."""
     found: list[Path] = []
     for path in named:
         inside = sorted(path.glob("*.toml")) if path.is_dir() else [path]
         if not inside:
-            raise ConfigError(
-                f"{path.absolute()}: holds no settings; a file that ends in .toml for each worker is expected"
-            )
+            raise ConfigError(f"{path.absolute()}: contains no settings; expected one .toml file per worker")
         found += inside
     return tuple(found)
 
 
 async def run_together(files: Sequence[Path], settings_in: Callable[[Path], WorkerConfig]) -> ExitCode:
-    """Runs a worker for each file until all have ended, or SIGTERM comes; the exit code is that of the first failure.
+    """Run one worker per file until all have exited or SIGTERM arrives. Return the first failure's exit code.
 
-    Raises ConfigError if none of them can run, or if two cannot run beside each other.
+    Raises ConfigError if no file is valid, or if two workers conflict.
     """
     workers, wrong = _settings_of_all(files, settings_in)
     if not workers:
@@ -71,7 +69,7 @@ async def run_together(files: Sequence[Path], settings_in: Callable[[Path], Work
 def _settings_of_all(
     files: Sequence[Path], settings_in: Callable[[Path], WorkerConfig]
 ) -> tuple[Mapping[Path, WorkerConfig], Mapping[Path, ConfigError]]:
-    """Those that can be used, and what is wrong with the others."""
+    """Return the valid settings and the errors of the invalid ones, each by file."""
     workers, wrong = {}, {}
     for file in files:
         try:
@@ -82,7 +80,7 @@ def _settings_of_all(
 
 
 def _check_apart(workers: Mapping[Path, WorkerConfig]) -> None:
-    """Raises ConfigError that names both files if two workers would use the same folder or port."""
+    """Raise ConfigError, naming both files, if two workers would use the same folder or port."""
     seen: dict[tuple[str, str], Path] = {}
     for file, config in workers.items():
         port = config.metrics.listen.rpartition(":")[2].lstrip("0")
@@ -93,7 +91,7 @@ def _check_apart(workers: Mapping[Path, WorkerConfig]) -> None:
 
 
 async def _kept_running(file: Path, config: WorkerConfig) -> ExitCode:
-    """One worker, started again after what may pass; how it ended."""
+    """Run one worker, restart it after transient failures, and return its exit code."""
     structlog.contextvars.bind_contextvars(settings=str(file))
     pause_seconds = FIRST_PAUSE_SECONDS
     while True:
@@ -107,7 +105,7 @@ async def _kept_running(file: Path, config: WorkerConfig) -> ExitCode:
                 return exit_code_of(error)
             why = sentence_of(error)
         except Exception as error:
-            # A bug or a full disk must cost one worker, not the others.
+            # A bug or a full disk in one worker must not stop the others.
             log.exception("unexpected")
             why = type(error).__name__
         log.error(f"{why}; this worker is started again", in_seconds=pause_seconds)

@@ -1,4 +1,4 @@
-"""What a verb prints on standard output: screens for people, JSON for machines, never both."""
+"""Command output: either screens and borderless tables for people, or JSON for scripts, never both."""
 
 import json
 from types import TracebackType
@@ -13,12 +13,12 @@ from rich.table import Table
 
 Format = Literal["table", "json"]
 
-_WIDTH_WITHOUT_TERMINAL = 120  # a pipe or a log has no width; tables stay readable in either
-GAP = 2  # columns of the terminal between two of a table
+_WIDTH_WITHOUT_TERMINAL = 120  # pipes and logs have no width; this one keeps tables readable
+GAP = 2  # spaces between table columns
 
 
 def stdout_console() -> Console:
-    """The console for screens; markup, highlighting and emoji codes in remote strings stay what they are."""
+    """Return the console for standard output. It prints markup and emoji codes in remote strings literally."""
     console = Console(markup=False, highlight=False, emoji=False)
     if not console.is_terminal:
         console.width = max(console.width, _WIDTH_WITHOUT_TERMINAL)
@@ -26,12 +26,12 @@ def stdout_console() -> Console:
 
 
 def stderr_console() -> Console:
-    """The console for screens beside a result that goes to standard output."""
+    """Return the console for standard error, used for progress and notes alongside a result."""
     return Console(stderr=True, markup=False, highlight=False, emoji=False)
 
 
 class LiveScreen:
-    """A screen with a region that moves, on a terminal only. Use as a context: it gives the terminal back."""
+    """A context manager for a live-updating region, shown only on a terminal. Restores the terminal on exit."""
 
     def __init__(self, console: Console, region: Live | Progress) -> None:
         self._console = console
@@ -50,20 +50,20 @@ class LiveScreen:
 
 
 def print_screen(screen: RenderableType) -> None:
-    """Prints one screen."""
+    """Print a screen to standard output."""
     stdout_console().print(screen)
 
 
 def print_json(message: Message, *, indent: int | None = 2) -> None:
-    """Prints a message as JSON with the names of the .proto files; 64-bit integers are strings, as protobuf has it.
+    """Print a message as JSON with the .proto field names. 64-bit integers are strings, as in protobuf's JSON mapping.
 
-    With `indent` None it is one line, for streams of them.
+    With `indent=None`, the output is a single line, for streams of messages.
     """
     print(json.dumps(to_json(message), indent=indent), flush=True)
 
 
 def to_json(message: Message) -> dict[str, object]:
-    """The message as plain values, every field present, so that a script need not ask whether a key exists."""
+    """Convert a message to plain values. Default-valued fields are included, so scripts need not check for keys."""
     found: dict[str, object] = MessageToDict(
         message, preserving_proto_field_name=True, always_print_fields_with_no_presence=True
     )
@@ -71,6 +71,6 @@ def to_json(message: Message) -> dict[str, object]:
 
 
 def open_table(*, shows_header: bool = True, below: int = 0) -> Table:
-    """An empty table with a dim heading and no lines; `below` is the number of blank lines after each row."""
+    """Return an empty borderless table with a dim header. `below` is the number of blank lines after each row."""
     padding = (0, GAP, below, 0)
     return Table(box=None, pad_edge=False, header_style="dim", show_header=shows_header, padding=padding)

@@ -1,4 +1,4 @@
-"""Whose settings a file has: a worker's or a coordinator's. Who takes the one for the other is told so."""
+"""Loads worker or coordinator settings, and detects a settings file that belongs to the other role."""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -13,7 +13,7 @@ Role = Literal["worker", "coordinator"]
 Settings = TypeVar("Settings", WorkerConfig, CoordinatorConfig)
 _OF_A_COORDINATOR = frozenset({"rounds", "training", "adapter", "server"})
 _OF_A_WORKER = frozenset({"data", "rank", "coordinator", "policy"})
-YOUR_SCRIPT = "(your script)"  # the trainer.script of settings for one that calls raflora.federate or raflora.join
+YOUR_SCRIPT = "(your script)"  # placeholder trainer.script for a script that calls raflora.federate or raflora.join
 
 
 def settings_of(
@@ -23,7 +23,7 @@ def settings_of(
     overrides: Iterable[str] = (),
     environ: Mapping[str, str] | None = None,
 ) -> Settings:
-    """One role's settings. Raises ConfigError: for the other role's file one sentence, no list of its keys."""
+    """Load one role's settings. Raises ConfigError; for the other role's file, a single sentence says so."""
     try:
         return load_settings(model, path, overrides=overrides, environ=environ)
     except ConfigError as error:
@@ -32,12 +32,12 @@ def settings_of(
         if found in (None, wanted):
             raise
         raise ConfigError(
-            f"{path}: has the settings of a {found} (`raflora {found} --config` takes them); a {wanted}'s are expected"
+            f"{path}: contains {found} settings (for `raflora {found} --config`); expected {wanted} settings"
         ) from error
 
 
 def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> WorkerConfig:
-    """A site's settings, also those for a script, which brings model and data. Raises ConfigError."""
+    """Load a site's settings, including those of a custom script that supplies model and data. Raises ConfigError."""
     given = tuple(overrides)
     try:
         return settings_of(WorkerConfig, path, overrides=given)
@@ -49,21 +49,21 @@ def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> Worker
 
 
 def folder_there(key: str, named: Path, path: Path | None) -> Path:
-    """The whole path of a folder that settings name. Raises ConfigError if it is not there: that is no empty one."""
+    """Return the absolute path of a configured folder. Raises ConfigError if it is missing (not treated as empty)."""
     folder = named.absolute()
     if folder.is_dir():
         return folder
     advice = "nothing has run here yet, or it was started in another folder"
-    if path is not None and (home := path.absolute().parent).joinpath(named).is_dir():
-        advice = f"a relative one is looked for where a command is started; start this one in {home}"
+    if path is not None and (config_dir := path.absolute().parent).joinpath(named).is_dir():
+        advice = f"relative paths are resolved against the working directory; run this command in {config_dir}"
     raise ConfigError(f"{key}: {folder}: there is no such folder; {advice}")
 
 
 def role_of(path: Path | None) -> Role:
-    """Whose settings a file looks like. Raises ConfigError."""
+    """Infer the role of a settings file from its keys. Raises ConfigError if the role is ambiguous."""
     keys = set(read_toml(path)) if path else set()
     if len(keys & _OF_A_WORKER) == len(keys & _OF_A_COORDINATOR):
-        raise ConfigError(f"{path}: neither clearly a worker's nor a coordinator's; say --role worker or coordinator")
+        raise ConfigError(f"{path}: cannot infer the role of these settings; pass --role worker or --role coordinator")
     return "worker" if len(keys & _OF_A_WORKER) > len(keys & _OF_A_COORDINATOR) else "coordinator"
 
 
@@ -71,4 +71,4 @@ def _clear_role_of(path: Path | None) -> Role | None:
     try:
         return role_of(path)
     except ConfigError:
-        return None  # who reads it has said what is wrong
+        return None  # the caller already has a more specific error to raise
