@@ -1,4 +1,4 @@
-"""What survives the coordinator's process: the journal of events, blobs by content, uploads in progress."""
+"""The coordinator's durable storage: the event journal, content-addressed blobs and uploads in progress."""
 
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 

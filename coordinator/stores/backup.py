@@ -1,12 +1,12 @@
-"""A federation's state as a folder that can be carried away, made beside a running coordinator, and back again.
+"""Backup and restore of a federation's state. A backup can be taken while the coordinator is running.
 
-    BACKUP/journal.sqlite, journal.sqlite-head-NAME   the journal as of one moment
-    BACKUP/blobs/ab/abcd...                           every adapter and update that this moment needs
-    BACKUP/authority/...                              the folder of [server.identity], unless it was left out
-    BACKUP/backup.json                                a digest for every file; written last: without it, no backup
+    BACKUP/journal.sqlite, journal.sqlite-head-NAME   a point-in-time copy of the journal
+    BACKUP/blobs/ab/abcd...                           every adapter and update that this copy refers to
+    BACKUP/authority/...                              the certificate authority (CA) folder, unless omitted
+    BACKUP/backup.json                                a digest of every file; written last to mark the backup complete
 
-Uploads that have not been submitted stay behind: nobody was promised anything about them. Nothing here changes a
-state folder that exists, and no file is believed before its digest is checked.
+Uploads that have not been submitted are not copied, because they were never acknowledged. An existing state folder is
+never modified, and every file's digest is verified before the file is used.
 """
 
 import hashlib
@@ -37,60 +37,60 @@ from raflora.coordinator.stores.replay import replay
 MANIFEST_FILE = "backup.json"
 JOURNAL_FILE = "journal.sqlite"
 FORMAT = 1
-ATTEMPTS = 10  # the running coordinator may sweep what was about to be copied; each time there is a newer moment
-LOCK_SECONDS = 10.0  # for a journal that another process holds
-SKIPPED_LEASES = 1 << 32  # more than any federation hands out between a backup and its restoration
+ATTEMPTS = 10  # the running coordinator may sweep a blob before it is copied; each retry copies a newer journal
+LOCK_SECONDS = 10.0  # how long to wait for a journal that another process has locked
+SKIPPED_LEASES = 1 << 32  # more leases than any federation grants between a backup and its restore
 
-Progress = Callable[[int, int], None]  # bytes done, bytes in all
+Progress = Callable[[int, int], None]  # bytes done, total bytes
 
 
 @dataclass(frozen=True)
 class Source:
-    """Where a federation lives."""
+    """The locations of a federation's state."""
 
     federation: str
     state_dir: Path
     journal: Path | str  # the SQLite file, or the URL of a database server
-    keep_rounds: int = 1  # older adapters that are taken along if they are still there
+    keep_rounds: int = 1  # adapters of this many recent rounds are included if they still exist
     authority: Path | None = None
-    bucket: Bucket | None = None  # that has what the state folder lacks
+    bucket: Bucket | None = None  # provides the blobs that the state folder lacks
 
 
 @dataclass(frozen=True)
 class Backup:
-    """What a backup folder holds."""
+    """The contents of a backup folder."""
 
     folder: Path
     federation: str
-    round: int  # the newest published one
-    sequence: int  # of the newest journal entry
-    files: Mapping[str, tuple[str, int]]  # path below the folder -> SHA-256, bytes
+    round: int  # the latest published round
+    sequence: int  # sequence number of the latest journal entry
+    files: Mapping[str, tuple[str, int]]  # relative path -> (SHA-256, size in bytes)
 
     @property
     def has_authority(self) -> bool:
-        """Whether the authority's folder came along."""
+        """Whether the backup includes the CA folder."""
         return any(name.startswith("authority/") for name in self.files)
 
     @property
     def size_bytes(self) -> int:
-        """Of all files."""
+        """The total size of all files."""
         return sum(size for _, size in self.files.values())
 
 
 class _Swept(Exception):
-    """A blob went while it was about to be copied."""
+    """A blob was deleted before it could be copied."""
 
 
 def back_up(source: Source, destination: Path, on_progress: Progress = lambda _, __: None) -> Backup:
-    """Copies the state as of one moment; the coordinator may run meanwhile and is not held up.
+    """Take a point-in-time backup without blocking a running coordinator.
 
-    Raises ConfigError if the destination exists or there is no state, CorruptStore if the state is damaged, TooBusy if
-    the destination's disk is full or the coordinator always was faster.
+    Raises ConfigError if the destination exists or there is no state, CorruptStore if the state is damaged, and TooBusy
+    if the destination disk is full or the coordinator deleted needed blobs during every attempt.
     """
     if isinstance(source.journal, Path) and not source.journal.is_file():
         raise ConfigError(f"{source.journal}: there is no journal here, so there is nothing to back up")
     if destination.exists():
-        raise ConfigError(f"{destination}: exists already; name a folder that does not")
+        raise ConfigError(f"{destination}: already exists; choose a new folder")
     destination.parent.mkdir(parents=True, exist_ok=True)
     destination.mkdir(mode=0o700)
     try:
@@ -99,21 +99,21 @@ def back_up(source: Source, destination: Path, on_progress: Progress = lambda _,
                 return _copy_moment(source, destination, on_progress)
             except _Swept:
                 _remove_all_but_blobs(destination)
-        hint = "" if source.bucket else "; with store.blobs name the settings file"
-        raise TooBusy(f"{destination}: the rounds were faster than they could be copied; try again{hint}")
+        hint = "" if source.bucket else "; if store.blobs is set, pass the settings file"
+        raise TooBusy(f"{destination}: rounds finished faster than they could be copied; try again{hint}")
     except BaseException:
-        shutil.rmtree(destination, ignore_errors=True)  # half a backup must not be taken for one
+        shutil.rmtree(destination, ignore_errors=True)  # a partial backup must not be mistaken for a complete one
         raise
 
 
 def read_backup(folder: Path, on_progress: Progress = lambda _, __: None) -> Backup:
-    """The backup, after reading every byte of it. Raises ConfigError without one, CorruptStore naming what is wrong."""
+    """Verify every file and return the backup. Raises ConfigError if there is none, CorruptStore if it is damaged."""
     backup = _manifest_of(folder)
     done = 0
     for name, (digest, size_bytes) in backup.files.items():
         file = folder / name
         if not file.is_file() or file.stat().st_size != size_bytes or digest_of_file(file) != digest:
-            raise CorruptStore(f"{file}: missing, or not what was backed up; use another backup")
+            raise CorruptStore(f"{file}: missing or changed since the backup; use another backup")
         done += size_bytes
         on_progress(done, backup.size_bytes)
     return backup
@@ -127,20 +127,20 @@ def restore(
     *,
     journal: str = "",
 ) -> Backup:
-    """Makes a state folder (and, if asked to, the authority's) from a backup. Never over something that is there.
+    """Create a state folder, and optionally the CA folder, from a backup. Existing data is never overwritten.
 
-    Leases that the lost time may have given are skipped, so no worker of that time is taken for one of this. The
-    journal goes into the folder, or to the database server that `journal` names.
-    Raises ConfigError if something is in the way, CorruptStore if the backup is not whole.
+    Lease tokens that may have been granted after the backup are skipped, so that a stale lease is never mistaken for a
+    current one. The journal is restored into the state folder, or to the database server named by `journal`.
+    Raises ConfigError if a target is not empty, and CorruptStore if the backup is incomplete or damaged.
     """
     backup = read_backup(folder, on_progress)
     if authority is not None and not backup.has_authority:
-        raise ConfigError(f"{folder}: this backup was made without the authority's folder")
+        raise ConfigError(f"{folder}: this backup does not include the certificate authority")
     if authority is not None and _is_restored(backup, authority):
-        authority = None  # by a restore that was cut off before the state, which comes last
+        authority = None  # restored by an earlier attempt that was interrupted before the state, which comes last
     for target in (state_dir, *([authority] if authority else [])):
         if target.exists() and (not target.is_dir() or any(target.iterdir())):
-            raise ConfigError(f"{target}: something is there already; nothing is ever restored over it")
+            raise ConfigError(f"{target}: exists and is not empty; a restore never overwrites anything")
     begun = [made := _sibling(state_dir)]
     try:
         _copy_files(backup, "", made, skip="authority/")
@@ -158,7 +158,7 @@ def restore(
             _put_in_place(kept, authority)
         _put_in_place(made, state_dir)
     except BaseException:
-        for half_made in begun:  # also of the authority's key; what is in its place the next try finds there
+        for half_made in begun:  # includes any copy of the CA key; a retry recognizes a CA that is already in place
             shutil.rmtree(half_made, ignore_errors=True)
         raise
     return backup
@@ -179,14 +179,14 @@ def _copy_moment(source: Source, destination: Path, on_progress: Progress) -> Ba
         target = destination / "blobs" / digest[:2] / digest
         if not target.exists() and source.bucket is not None and not blobs.is_here(digest):
             _fetch(source.bucket, digest, target)
-        elif not target.exists():  # from an attempt before
+        elif not target.exists():  # an earlier attempt may have copied it
             _copy(_open(blobs, digest), target)
         if digest_of_file(target) != digest:
             raise CorruptStore(f"blob {digest}: its bytes changed on disk, so it cannot be backed up")
         done += target.stat().st_size
         on_progress(done, total)
     for copied in list((destination / "blobs").glob("*/*")):
-        if copied.name not in wanted:  # of the moment before
+        if copied.name not in wanted:  # needed only by an earlier attempt
             copied.unlink()
     if source.authority is not None:
         for file in _files_below(source.authority):
@@ -201,7 +201,7 @@ def _copy_moment(source: Source, destination: Path, on_progress: Progress) -> Ba
 
 
 def _copy_journal(source: Source, destination: Path) -> tuple[State, int]:
-    """The state and the sequence of the copy, which is checked to its last entry."""
+    """Copy the journal, verify every entry, and return the copy's state and last sequence number."""
     copy, where = destination / JOURNAL_FILE, source.journal
     if isinstance(where, str):
         with named_failures(copy):
@@ -209,13 +209,13 @@ def _copy_journal(source: Source, destination: Path) -> tuple[State, int]:
         where = public_name(where)
     else:
         head = head_file(where, source.federation)
-        if head.is_file():  # before the journal: it may only be older
+        if head.is_file():  # copy the head first: it must never be ahead of the journal
             _copy(head, head_file(copy, source.federation))
         with named_failures(copy):
             copy_file(where, copy, LOCK_SECONDS)
     state, sequence = _replayed(copy, source.federation)
     if not state.manifest_digest:
-        raise ConfigError(f"{where}: federation {source.federation!r} is not founded; nothing to back up")
+        raise ConfigError(f"{where}: federation {source.federation!r} is not initialized; nothing to back up")
     _sync_file(copy)
     return state, sequence
 
@@ -224,7 +224,7 @@ def _replayed(journal_file: Path, federation: str) -> tuple[State, int]:
     journal = SqlJournal(f"sqlite:///{journal_file}")
     try:
         for _ in journal.read(federation):
-            pass  # from the first entry: a snapshot would leave the older ones unread
+            pass  # verify every entry: a replay from a snapshot would skip the older ones
         state, sequence, _ = replay(federation, journal)
         return state, sequence
     finally:
@@ -238,7 +238,7 @@ def _older_adapters(state: State, keep_rounds: int, blobs: FileBlobs) -> list[st
 
 
 def _remove_all_but_blobs(destination: Path) -> None:
-    """What a further attempt makes anew; blobs never change, so those that are copied need not be copied again."""
+    """Clear the destination for another attempt. Blobs are immutable, so those already copied are kept."""
     for path in destination.iterdir():
         if path.name == "authority":
             shutil.rmtree(path)
@@ -322,7 +322,7 @@ def _manifest(backup: Backup) -> bytes:
 def _manifest_of(folder: Path) -> Backup:
     file = folder / MANIFEST_FILE
     if not file.is_file():
-        raise ConfigError(f"{folder}: not a finished backup ({MANIFEST_FILE} is written last, and is not there)")
+        raise ConfigError(f"{folder}: not a complete backup ({MANIFEST_FILE}, which is written last, is missing)")
     try:
         fields = json.loads(file.read_bytes())
         checksum = fields.pop("checksum")
@@ -331,9 +331,9 @@ def _manifest_of(folder: Path) -> Backup:
         files = {str(name): (str(digest), int(size)) for name, (digest, size) in fields["files"].items()}
         backup = Backup(folder, str(fields["federation"]), int(fields["round"]), int(fields["sequence"]), files)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise CorruptStore(f"{file}: not what was written: {error!r}; use another backup") from None
+        raise CorruptStore(f"{file}: corrupt: {error!r}; use another backup") from None
     if checksum != _checksum(fields) or any(not _is_inside(name) for name in files):
-        raise CorruptStore(f"{file}: not what was written (checksum); use another backup")
+        raise CorruptStore(f"{file}: corrupt (checksum mismatch); use another backup")
     return backup
 
 
@@ -350,7 +350,7 @@ def _checksum(fields: Mapping[str, object]) -> str:
 
 
 def _sibling(target: Path) -> Path:
-    """A new folder of the same file system, so that it can be renamed into place."""
+    """Create a temporary folder on the target's file system, so that it can be renamed into place."""
     target.parent.mkdir(parents=True, exist_ok=True)
     made = target.absolute().with_name(f"{target.name}.restoring-{os.getpid()}")
     made.mkdir(mode=0o700)
@@ -358,7 +358,7 @@ def _sibling(target: Path) -> Path:
 
 
 def _is_restored(backup: Backup, authority: Path) -> bool:
-    """Whether this folder holds the backup's authority and nothing else."""
+    """Return whether the folder contains exactly the backup's CA files."""
     held = {f"authority/{file}": _described(authority / file) for file in _files_below(authority)}
     return held == {name: described for name, described in backup.files.items() if name.startswith("authority/")}
 
@@ -370,7 +370,7 @@ def _copy_files(backup: Backup, below: str, target: Path, skip: str = "\0") -> N
 
 
 def _skip_leases(federation: str, state_dir: Path) -> None:
-    """Checks the journal to its end and appends to it. Raises CorruptStore."""
+    """Verify the restored journal and its blobs, then append a LeasesSkipped event. Raises CorruptStore."""
     journal = SqlJournal(f"sqlite:///{state_dir / JOURNAL_FILE}")
     try:
         for _ in journal.read(federation):
@@ -382,7 +382,7 @@ def _skip_leases(federation: str, state_dir: Path) -> None:
         skipped = LeasesSkipped(state.last_lease_token + SKIPPED_LEASES, uuid4().hex)
         journal.append(federation, [entry_of(skipped, sequence + 1, at)])
     except UnknownBlob as error:
-        raise CorruptStore(f"the backup lacks what its journal needs: {error}") from None
+        raise CorruptStore(f"the backup lacks a blob that its journal needs: {error}") from None
     finally:
         journal.close()
 
@@ -390,6 +390,6 @@ def _skip_leases(federation: str, state_dir: Path) -> None:
 def _put_in_place(made: Path, target: Path) -> None:
     _sync_folders(made)
     with named_failures(target):
-        os.replace(made, target)  # onto nothing or an empty folder
+        os.replace(made, target)  # the target is missing or an empty folder
     reach("backup.restored")
     sync_folder(target.absolute().parent)

@@ -1,6 +1,6 @@
-"""Blobs: immutable bytes under the name of their SHA-256, durable before the name is given out.
+"""Content-addressed storage: immutable blobs named by their SHA-256, durable before the digest is returned.
 
-Nothing here knows what the bytes mean. Four verbs, so that an object store can take the place of the folder.
+Blobs are opaque bytes here. The interface is small so that an object store can replace the local folder.
 """
 
 import hashlib
@@ -27,77 +27,77 @@ from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import WRITE_BACK_BYTES, check_digest
 from raflora.coordinator.stores.delivery import Delivery
 
-Trace: TypeAlias = tuple[int, ...]  # see trace_of
-_SHARD_CHARS = 2  # of a digest name the folder that it is in
+Trace: TypeAlias = tuple[int, ...]  # see fingerprint_of
+_SHARD_CHARS = 2  # leading characters of a digest that name its subfolder
 
 
 class BlobStore(Protocol):
-    """Bytes by content. Safe to call from several threads."""
+    """A thread-safe, content-addressed store."""
 
     def put(self, content: bytes) -> str:
-        """Stores the bytes and returns their digest; durable when it returns."""
+        """Store the bytes durably and return their digest."""
 
     def put_pieces(self, pieces: Sequence[bytes | memoryview]) -> str:
-        """Like put, of bytes that lie in pieces."""
+        """Like `put`, for content that is split into pieces."""
 
     def open(self, digest: str) -> Path:
-        """A local file with the bytes, to be read only. Raises UnknownBlob."""
+        """Return a local file with the blob, for reading only. Raises UnknownBlob if there is no such blob."""
 
     def verify(self, digest: str) -> Path:
-        """Like open, after reading every byte. Raises CorruptStore if they are not those that were stored."""
+        """Like `open`, but verify the digest first. Raises CorruptStore if it does not match."""
 
     def delete(self, digest: str) -> None:
-        """Forgets the bytes; does nothing if they are not here."""
+        """Delete the blob if it exists."""
 
 
 class FileBlobs:
-    """Blobs as files `ROOT/ab/abcd...`, all in one file system.
+    """Blobs stored as files `ROOT/ab/abcd...` on one file system.
 
-    `CachedBlobs` keeps them in an object store besides; what is said of that here has no meaning for files alone.
+    The methods that concern an object store do nothing in this class. `CachedBlobs` overrides them.
     """
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._shards: set[Path] = set()  # whose names are durable
+        self._shards: set[Path] = set()  # subfolders whose directory entries are durable
         root.mkdir(parents=True, exist_ok=True)
         sync_folder(root.parent)
 
     @property
     def trouble(self) -> str:
-        """Why the object store does not do what it should, and what to do about it."""
+        """The object store's current problem and how to fix it, or an empty string."""
         return ""
 
     @property
     def is_behind(self) -> bool:
-        """Whether the object store has something to delete, and it is time to ask it."""
+        """Whether deletions from the object store are pending and due."""
         return False
 
     def settle(self, required: Iterable[str]) -> None:
-        """Brings the object store in line at a start, with what the journal needs."""
+        """Synchronize the object store at startup with the blobs that the journal needs."""
 
     def send_ahead(self, path: Path, digest: str) -> None:
-        """Lets the object store have a checked file that may soon be adopted."""
+        """Upload a verified file to the object store ahead of a likely `adopt`."""
 
     def expect_delivery(self, digest: str, size_bytes: int) -> Delivery | None:  # noqa: ARG002
-        """Where a site may put an upload into the object store."""
+        """Prepare a site's direct upload to the object store. Return None if there is no object store."""
         return None
 
     def keep_delivery(self, delivery: Delivery) -> None:
-        """Counts as stored what a site has put there, once all of it has been read and is what was announced."""
+        """Record a direct upload as stored. Call this only after all of it was read and verified."""
 
     def drop_delivery(self, delivery: Delivery) -> None:
-        """Forgets what a site has put there, and what may still come."""
+        """Discard a direct upload, including pieces that may still arrive."""
 
     def addresses(self, digest: str, offset: int) -> tuple[list[str], int]:  # noqa: ARG002
-        """Where the object store gives these bytes to anybody for a while, from an offset, and the size of a piece."""
+        """Return presigned URLs for the blob's pieces, starting at an offset, and the size of a piece."""
         return [], 0
 
     def put(self, content: bytes) -> str:
-        """See BlobStore. Bytes that are here but damaged are written anew."""
+        """See BlobStore. A damaged existing copy is rewritten."""
         digest = digest_of(content)
         path = self._path(digest)
         if path.is_file() and digest_of_file(path) == digest:
-            sync_folder(path.parent)  # whoever wrote it may have died before this step
+            sync_folder(path.parent)  # the process that wrote the file may have crashed before this step
         else:
             self._make_shard(path.parent)
             write_durably(path, content)
@@ -105,8 +105,8 @@ class FileBlobs:
         return digest
 
     def put_pieces(self, pieces: Sequence[bytes | memoryview]) -> str:
-        """Like put, of bytes that lie in pieces: hashed while they are written, and never copied into one."""
-        # Its name is not known yet: a thread stores one blob at a time, and a start sweeps what a dead one left.
+        """See BlobStore. The pieces are hashed while they are written and are never concatenated in memory."""
+        # The digest is not known yet. A thread stores one blob at a time, and startup removes leftover part files.
         part = self._root / f"{os.getpid()}-{threading.get_ident()}.part"
         try:
             with ThreadPoolExecutor(1) as hashing:
@@ -119,7 +119,7 @@ class FileBlobs:
                 digest = hashed.result()
             path = self._path(digest)
             self._make_shard(path.parent)
-            rename_durably(part, path)  # over bytes that are here already: they are the same, or damaged
+            rename_durably(part, path)  # an existing file is identical or damaged, so it is safe to replace
         except (TooBusy, MemoryError):
             with suppress(OSError):
                 part.unlink(missing_ok=True)
@@ -128,7 +128,7 @@ class FileBlobs:
         return digest
 
     def is_here(self, digest: str) -> bool:
-        """Whether `open` waits for nobody."""
+        """Return whether the blob is on the local disk, so that `open` does not have to fetch it."""
         return self._path(digest).is_file()
 
     def open(self, digest: str) -> Path:
@@ -149,9 +149,9 @@ class FileBlobs:
             sync_folder(path.parent)
 
     def set_aside(self, digests: Iterable[str]) -> list[Path]:
-        """Forgets these bytes at once; the files that are left are for `remove`, since freeing much room takes long.
+        """Remove blobs from the store immediately and return their files for `remove`, since freeing space is slow.
 
-        Not durable: what a crash brings back is found by the next sweep.
+        This is not durable: the next sweep finds any blob that a crash brings back.
         """
         aside = []
         for path in filter(Path.is_file, map(self._path, digests)):
@@ -162,15 +162,15 @@ class FileBlobs:
         return aside
 
     def remove(self, aside: Iterable[Path]) -> None:
-        """Frees the room of what was set aside."""
+        """Delete the files returned by `set_aside`."""
         for path in aside:
             path.unlink(missing_ok=True)
             reach("stray.unlinked")
 
     def adopt(self, path: Path, digest: str) -> None:
-        """Takes in a durable, checked file of the same file system, without a copy; the source keeps its name.
+        """Add a durable, verified file on the same file system as a blob, using a hard link instead of a copy.
 
-        Both names mean the same bytes from now on, so nobody may write to the source.
+        The source stays in place and shares its content with the blob, so it must never be written again.
         """
         target = self._path(digest)
         self._make_shard(target.parent)
@@ -179,7 +179,7 @@ class FileBlobs:
             try:
                 os.link(path, target)
             except FileExistsError:
-                if digest_of_file(target) != digest:  # sent again because what was here is damaged
+                if digest_of_file(target) != digest:  # the existing copy is damaged and was uploaded again
                     part = target.with_name(f"{digest}.{os.getpid()}-{threading.get_ident()}.part")
                     part.unlink(missing_ok=True)
                     os.link(path, part)
@@ -196,12 +196,12 @@ class FileBlobs:
         return path
 
     def digests(self) -> set[str]:
-        """The names of all blobs. Quick, for the event loop asks: a glob would take several times as long."""
+        """Return the digests of all blobs. This runs on the event loop, so it avoids glob, which is much slower."""
         shards = [entry.path for entry in os.scandir(self._root) if len(entry.name) == _SHARD_CHARS]
         return {name for shard in shards for name in os.listdir(shard) if not name.endswith(".part")}
 
     def sweep(self) -> None:
-        """Removes what a crash left half written. Only at start: nobody may be writing."""
+        """Remove partial files left by a crash. Call this only at startup, while nothing is being written."""
         for part in (*self._root.glob("*.part"), *self._root.glob("??/*.part")):
             part.unlink(missing_ok=True)
             reach("stray.unlinked")
@@ -218,12 +218,12 @@ class FileBlobs:
                 reach("shard.making")
                 folder.mkdir(exist_ok=True)
             reach("shard.made")
-        sync_folder(self._root)  # whoever made it may have died before this step
+        sync_folder(self._root)  # the process that created the folder may have crashed before this step
         self._shards.add(folder)
 
 
 def trace_of(path: Path | None) -> Trace:
-    """What the kernel changes with every write to a file, and what no other file has; empty if there is none."""
+    """Return a stat fingerprint that identifies the file and changes with every write. Empty if there is no file."""
     try:
         found = os.stat(path) if path is not None else None
     except FileNotFoundError:
@@ -232,7 +232,7 @@ def trace_of(path: Path | None) -> Trace:
 
 
 def _write(file: FileIO, pieces: Iterable[bytes | memoryview]) -> None:
-    begun = 0  # up to where the disk has begun: it is not to wait for the last piece
+    begun = 0  # offset up to which write-back has started, so that the disk does not wait for the last piece
     for piece in pieces:
         left = memoryview(piece)
         while left:
@@ -250,6 +250,6 @@ def _digest_of_pieces(pieces: Iterable[bytes | memoryview]) -> str:
 
 
 def digest_of_file(path: Path) -> str:
-    """SHA-256 of all its bytes, in hexadecimal digits."""
+    """Return the file's SHA-256 as a hex string."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -1,8 +1,8 @@
-"""Bytes in an object store: `PREFIX/DIGEST/COPY/00000-00003`, chunks that are created once and never written again.
+"""Blobs in an object store, as write-once chunks named `PREFIX/DIGEST/COPY/00000-00003`.
 
-A copy is there when all its chunks are. Every time that bytes are sent they are a new copy with a name of its own, and
-what is deleted are objects by their names: so a coordinator that wrongly believes to be the first cannot delete what
-another one has stored since.
+A copy is complete when all of its chunks exist. Every upload creates a new copy with a unique name, and objects are
+deleted by their full names. A coordinator that wrongly believes it is still the leader therefore cannot delete what
+its successor has stored.
 """
 
 import math
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
     from obstore import GetOptions
     from obstore.store import S3Store
 
-CHUNK_BYTES = 8 << 20  # held in memory by each transfer; at 140 kB/s one comes through within a request's time
+CHUNK_BYTES = 8 << 20  # held in memory by each transfer; at 140 kB/s, one chunk fits within the request timeout
 REQUEST_SECONDS = 60.0
-SLOW_SECONDS = 10.0  # from then on the status says so
-REST_SECONDS = 2.0  # after a failure to reach it nobody asks: or every thread would wait for a store that is gone
+SLOW_SECONDS = 10.0  # a request that takes longer is reported in the status
+REST_SECONDS = 2.0  # fail fast for this long after a connection failure, so that threads do not all block on the store
 _CONNECT_SECONDS = 5.0
-_RETRIES = 2  # by obstore; those who wait for the store try again by themselves
+_RETRIES = 2  # retries within obstore; callers also retry
 _OBJECT = re.compile(r"(?P<digest>[0-9a-f]{64})/[0-9a-f]{32}/\d{5}-(?P<count>\d{5})")
-_CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})")  # the second where one of several objects is not deleted
-_REFUSED = re.compile("Denied|Signature|AccessKey|Token")  # obstore does not tell when it lists or deletes
+_CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})")  # the second form appears when a bulk delete partly fails
+_REFUSED = re.compile("Denied|Signature|AccessKey|Token")  # obstore raises no permission error for list and delete
 _UNREACHED = (
-    "cannot be reached or is too slow: look at it, at the network, at AWS_ENDPOINT_URL (without TLS it needs "
-    "AWS_ALLOW_HTTP=true, too) and at AWS_ACCESS_KEY_ID (without it the machine's role is asked for keys)"
+    "cannot be reached or is too slow: check the store, the network, AWS_ENDPOINT_URL (without TLS, also set "
+    "AWS_ALLOW_HTTP=true) and AWS_ACCESS_KEY_ID (if unset, the instance role's credentials are used)"
 )
 
 T = TypeVar("T")
@@ -46,31 +46,31 @@ log = structlog.get_logger()
 
 
 class Bucket:
-    """One prefix of a bucket. Blocking, and safe to call from several threads.
+    """One prefix of a bucket. The methods are blocking and thread-safe.
 
-    Whatever keeps the store from answering is a StoreAway: it may be back the next time.
+    Any failed request raises StoreAway, since the store may be available again on the next attempt.
     """
 
     def __init__(self, url: str, *, logs: bool = True, is_patient: bool = True) -> None:
-        """Of a command that tells its errors itself, `logs` is False; who is not patient asks once, and briefly."""
+        """Pass `logs=False` if the caller reports errors, and `is_patient=False` for a short timeout and no retries."""
         self.url = url
-        self.trouble = ""  # why the store did not do what it was asked last, and what to do about it
+        self.trouble = ""  # why the last request failed, and how to fix it
         self._logs = logs
         self._is_patient = is_patient
-        self._rests_until = 0.0
-        self._asked_at: dict[int, float] = {}  # by thread: since when it waits for an answer
+        self._fail_fast_until = 0.0
+        self._requested_at: dict[int, float] = {}  # thread -> start time of its pending request
 
     def __reduce__(self) -> tuple[type["Bucket"], tuple[str]]:
-        """A helper process connects by itself."""
+        """Pickle only the URL, so that a helper process opens its own connection."""
         return Bucket, (self.url,)
 
     @cached_property
     def _store(self) -> "S3Store":
         try:
-            import botocore  # noqa: F401, PLC0415 - both are an extra, and nobody else is to wait for them
+            import botocore  # noqa: F401, PLC0415 - both are optional and slow to import
             from obstore.store import S3Store  # noqa: PLC0415
         except ImportError:
-            raise ConfigError('store.blobs needs more: pip install "raflora[store]"') from None
+            raise ConfigError('store.blobs needs the `store` extra: pip install "raflora[store]"') from None
         name, _, prefix = self.url.removeprefix("s3://").partition("/")
         # Credentials, region and endpoint come from the environment, which obstore reads itself.
         seconds, retries = (REQUEST_SECONDS, _RETRIES) if self._is_patient else (SLOW_SECONDS, 0)
@@ -79,23 +79,23 @@ class Bucket:
 
     @cached_property
     def signer(self) -> Signer:
-        """Gives its objects to others."""
+        """The signer that creates presigned URLs for this bucket."""
         return Signer(self._store)
 
     @property
     def delay(self) -> str:
-        """That it takes long to answer, before the time for it is over."""
-        waited = time.monotonic() - min(list(self._asked_at.values()), default=math.inf)
+        """A warning if a pending request is slow but has not timed out yet, or an empty string."""
+        waited = time.monotonic() - min(list(self._requested_at.values()), default=math.inf)
         if waited < SLOW_SECONDS:
             return ""
-        return f"the object store {self.url} has not answered for {waited:.0f} s: look at it and at the network"
+        return f"the object store {self.url} has not answered for {waited:.0f} s: check the store and the network"
 
     def connect(self) -> None:
-        """Raises ConfigError if there can be no connection, whatever the store says."""
+        """Create the client without contacting the store. Raises ConfigError if that is not possible."""
         _ = self._store
 
     def create(self, name: str, content: bytes) -> bool:
-        """Whether there was no such object; then it has this content."""
+        """Create an object unless it exists, and return whether it was created."""
         from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
 
         def put() -> bool:
@@ -105,10 +105,10 @@ class Bucket:
                 return False
             return True
 
-        return self._ask(put)
+        return self._request(put)
 
     def read(self, name: str, *, most_bytes: int | None = None) -> bytes:
-        """An object's bytes, or its first ones; none if it is not there."""
+        """Return an object's content, or its first `most_bytes` bytes. The result is empty if the object is missing."""
         options: GetOptions = {} if most_bytes is None else {"range": (0, most_bytes)}
 
         def get() -> bytes:
@@ -119,64 +119,64 @@ class Bucket:
                     raise
                 return b""
 
-        return self._ask(get)
+        return self._request(get)
 
     def send(self, path: Path, digest: str, names: Sequence[str]) -> None:
-        """Stores a file's bytes under names from `new_copy`. Raises CorruptStore if they are not of this digest."""
+        """Upload a file under the names from `new_copy`. Raises CorruptStore if the file does not match the digest."""
         read = sha256()
         with path.open("rb") as file:
             for name in names:
                 chunk = file.read(CHUNK_BYTES)
                 read.update(chunk)
                 if name == names[-1] and read.hexdigest() != digest:
-                    raise CorruptStore(f"blob {path}: its bytes changed on disk before they were stored elsewhere")
-                self.create(name, chunk)  # it is there already if an answer was lost: the name is ours alone
+                    raise CorruptStore(f"blob {path}: its bytes changed on disk before the upload to the object store")
+                self.create(name, chunk)  # the name is unique, so it exists only if an earlier response was lost
 
     def objects(self, digest: str = "") -> dict[str, set[str]]:
-        """The names of all objects, or of one blob's, by digest."""
+        """Return the object names of all blobs, or of one blob, grouped by digest."""
         found = defaultdict(set)
-        for name in self._ask(lambda: [each["path"] for page in self._store.list(digest or None) for each in page]):
+        for name in self._request(lambda: [each["path"] for page in self._store.list(digest or None) for each in page]):
             if match := _OBJECT.fullmatch(name):
                 found[match["digest"]].add(name)
         return found
 
     def delete(self, names: Iterable[str]) -> None:
-        """Forgets objects; does nothing about those that are not there."""
-        self._ask(lambda: self._store.delete(sorted(names)))
+        """Delete objects, ignoring those that do not exist."""
+        self._request(lambda: self._store.delete(sorted(names)))
 
-    def _ask(self, request: Callable[[], T]) -> T:
+    def _request(self, request: Callable[[], T]) -> T:
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
-        if time.monotonic() < self._rests_until:
+        if time.monotonic() < self._fail_fast_until:
             raise StoreAway(self.trouble)
-        self._asked_at[threading.get_ident()] = time.monotonic()
+        self._requested_at[threading.get_ident()] = time.monotonic()
         try:
             answer = request()
         except (BaseError, OSError) as error:
             meaning = _meaning_of(error)
-            trouble = f"the object store {self.url} {meaning}; nothing is lost, and it goes on once that is mended"
+            trouble = f"the object store {self.url} {meaning}; nothing is lost, and work resumes once this is fixed"
             if self._logs and trouble != self.trouble:
                 log.error("the object store does not do what it should", why=trouble)
             self.trouble = trouble
             if meaning == _UNREACHED:
-                self._rests_until = time.monotonic() + REST_SECONDS
-            raise StoreAway(trouble) from None  # what obstore says may name keys
+                self._fail_fast_until = time.monotonic() + REST_SECONDS
+            raise StoreAway(trouble) from None  # obstore's message may contain credentials
         finally:
-            del self._asked_at[threading.get_ident()]
+            del self._requested_at[threading.get_ident()]
         if self.trouble and self._logs:
             log.info("the object store is back", store=self.url)
-        self.trouble, self._rests_until = "", 0.0  # an answer may come while it rests
+        self.trouble, self._fail_fast_until = "", 0.0  # a pending request may succeed during the fail-fast period
         return answer
 
 
 def new_copy(digest: str, size_bytes: int) -> list[str]:
-    """Names for the chunks of another copy of so many bytes."""
+    """Return unique chunk names for a new copy of a blob of this size."""
     copy, count = uuid4().hex, max(1, -(-size_bytes // CHUNK_BYTES))
     return [f"{digest}/{copy}/{index:05d}-{count:05d}" for index in range(count)]
 
 
 def whole_copies(names: Iterable[str]) -> list[list[str]]:
-    """The copies of which every chunk is there, each in its order."""
+    """Return the copies that have all their chunks, each as an ordered list of names."""
     copies = defaultdict(list)
     for name in sorted(names):
         copies[name.rpartition("/")[0]].append(name)
@@ -184,20 +184,20 @@ def whole_copies(names: Iterable[str]) -> list[list[str]]:
 
 
 def _meaning_of(error: Exception) -> str:
-    """What happened, and what to do about it."""
+    """Describe an error and how to fix it."""
     from obstore.exceptions import PermissionDeniedError, UnauthenticatedError  # noqa: PLC0415
 
     code = _code_in(error)
     if code == "NoSuchBucket":
-        return "is not there: make the bucket"
+        return "does not exist: create the bucket"
     if isinstance(error, PermissionDeniedError | UnauthenticatedError) or _REFUSED.search(code):
-        # Who may not list all buckets is refused a missing one, too.
-        keys = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which are read at the start"
-        return f"refuses the coordinator ({code or 'no reason'}): see its policy, its name, and {keys}"
+        # Without permission to list all buckets, a missing bucket is also reported as access denied.
+        keys = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which are read at startup"
+        return f"refuses the coordinator ({code or 'no reason'}): check its policy, its name, and {keys}"
     if re.search("Full|Quota|Insufficient", code):
-        return f"is full ({code}): make room there"
+        return f"is full ({code}): free up space there"
     if code:
-        return f"answers {code}: look at its own log"
+        return f"returned {code}: check its log"
     return _UNREACHED
 
 

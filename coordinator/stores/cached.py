@@ -1,6 +1,7 @@
-"""Blobs in an object store, with the state folder as a cache that fills itself.
+"""Blobs in an object store, with the state folder as a read-through cache.
 
-A blob counts as stored when both have it, so a coordinator on another machine goes on with the same journal.
+A blob counts as stored only when it is in both places, so a coordinator on another machine can resume from the same
+journal.
 """
 
 import json
@@ -22,14 +23,14 @@ from raflora.coordinator.stores.bucket import CHUNK_BYTES, Bucket, new_copy, who
 from raflora.coordinator.stores.delivery import Delivery
 from raflora.coordinator.stores.owner import OWNER_FILE, Owner
 
-MAX_ADDRESSES = 16  # in one answer: a slow reader asks again before they end
-DELETE_PAUSE_SECONDS = 60.0  # after a delete that failed: a policy may never allow it
+MAX_ADDRESSES = 16  # presigned URLs per response; a slow reader requests more before they expire
+DELETE_PAUSE_SECONDS = 60.0  # delay after a failed delete, which the bucket policy may never allow
 
 log = structlog.get_logger()
 
 
 class CachedBlobs(FileBlobs):
-    """See FileBlobs. What the store cannot do now is a TooBusy, as on a full disk."""
+    """FileBlobs backed by an object store. A store failure raises TooBusy, like a full disk."""
 
     def __init__(
         self,
@@ -39,9 +40,9 @@ class CachedBlobs(FileBlobs):
         manifest_digest: str,
         check_first: Callable[[], None] = lambda: None,
     ) -> None:
-        """`manifest_digest` is what the journal says at the start; empty: the federation is not founded.
+        """`manifest_digest` comes from the journal at startup, and is empty if the federation is not initialized.
 
-        Of several coordinators, `check_first` raises Unavailable unless this one is the first.
+        With several coordinators, `check_first` raises Unavailable unless this coordinator is the leader.
         """
         super().__init__(root)
         self._bucket = bucket
@@ -49,16 +50,16 @@ class CachedBlobs(FileBlobs):
         self._manifest_digest = manifest_digest
         self._check_first = check_first
         self._is_claimed = False
-        self._lock = threading.Lock()  # guards what follows; never held while waiting for the store
-        self._objects: dict[str, set[str]] = {}  # by digest: what is known to lie in the store
-        # The copies that this process has sent: another one may delete its own at any time.
+        self._lock = threading.Lock()  # guards the fields below; never held during a store request
+        self._objects: dict[str, set[str]] = {}  # digest -> objects known to be in the store
+        # Copies uploaded by this process. Another process may delete its own copies at any time.
         self._sent: dict[str, list[str]] = {}
-        self._doomed: set[str] = set()  # objects that nobody needs
-        self._dropped: list[Delivery] = []  # doomed as soon as nothing more can come
-        self._deletes_at = 0.0  # the next time, by the monotonic clock
+        self._to_delete: set[str] = set()  # objects to delete
+        self._dropped: list[Delivery] = []  # deliveries to delete once no more pieces can arrive
+        self._deletes_at = 0.0  # earliest time of the next delete, on the monotonic clock
 
     def __getstate__(self) -> dict[str, Any]:
-        """A helper process only reads."""
+        """Pickle only what a helper process needs for reading."""
         return {"_root": self._root, "_shards": set(), "_bucket": self._bucket}
 
     @property
@@ -70,10 +71,10 @@ class CachedBlobs(FileBlobs):
     def is_behind(self) -> bool:
         """See FileBlobs."""
         now = time.monotonic()
-        return now >= self._deletes_at and (bool(self._doomed) or any(now >= one.ends_at for one in self._dropped))
+        return now >= self._deletes_at and (bool(self._to_delete) or any(now >= one.ends_at for one in self._dropped))
 
     def claim(self) -> None:
-        """Notes in the store whose blobs these are. Raises ConfigError if they are another federation's."""
+        """Record the owner in the object store. Raises ConfigError if the prefix belongs to another federation."""
         if self._is_claimed:
             return
         if not self._bucket.create(OWNER_FILE, json.dumps(asdict(self._owner)).encode()):
@@ -81,13 +82,13 @@ class CachedBlobs(FileBlobs):
         self._is_claimed = True
 
     def settle(self, required: Iterable[str]) -> None:
-        """Learns what the store holds, and sends it what this federation needs and only the folder has.
+        """List the object store, and upload the required blobs that exist only in the local folder.
 
-        Raises ConfigError if it holds another federation's blobs.
+        Raises ConfigError if the store holds another federation's blobs.
         """
         self.claim()
         listed = self._bucket.objects()
-        # After the listing: what is known here and not needed gets deleted, and a successor's objects must not be.
+        # Confirm leadership after listing: unneeded listed objects get deleted, and a successor's must not be.
         self._check_first()
         with self._lock:
             for digest, names in listed.items():
@@ -110,12 +111,12 @@ class CachedBlobs(FileBlobs):
         self._send(digest)
 
     def send_ahead(self, path: Path, digest: str) -> None:
-        """See FileBlobs. What does not succeed now, `adopt` does, or says why it cannot."""
+        """See FileBlobs. Errors are ignored here, because `adopt` retries the upload and raises them."""
         with suppress(TooBusy, CorruptStore, FileNotFoundError):
             self._send(digest, path)
 
     def open(self, digest: str) -> Path:
-        """See BlobStore. Fetches the bytes if the folder has none."""
+        """See BlobStore. Fetches the blob if it is not in the local folder."""
         if not self.is_here(digest):
             self._fetch(digest)
         return super().open(digest)
@@ -123,7 +124,8 @@ class CachedBlobs(FileBlobs):
     def verify(self, digest: str) -> Path:
         """See BlobStore.
 
-        Raises TooBusy after it has put the store's bytes in the place of damaged ones: somebody may be reading these.
+        A damaged local copy is replaced from the object store. That raises TooBusy, because a reader may already be
+        using the damaged file.
         """
         try:
             return super().verify(digest)
@@ -133,7 +135,7 @@ class CachedBlobs(FileBlobs):
             except UnknownBlob:
                 raise damage from None
             log.warning("a damaged blob was fetched anew", why=str(damage))
-            raise TooBusy(f"{damage}; the object store's took their place, so try again") from None
+            raise TooBusy(f"{damage}; it was restored from the object store, so try again") from None
 
     def expect_delivery(self, digest: str, size_bytes: int) -> Delivery:
         """See FileBlobs."""
@@ -147,23 +149,23 @@ class CachedBlobs(FileBlobs):
             self._sent[delivery.digest] = delivery.names
 
     def drop_delivery(self, delivery: Delivery) -> None:
-        """See FileBlobs. Deleted when no address is good any more, or a late piece would stay for ever."""
+        """See FileBlobs. Deletion waits until all URLs have expired, or a late piece would never be deleted."""
         with self._lock:
             self._dropped.append(delivery)
 
     def addresses(self, digest: str, offset: int) -> tuple[list[str], int]:
-        """See FileBlobs. None of what another process has stored."""
+        """See FileBlobs. Returns no URLs for a blob that another process stored."""
         first = offset // CHUNK_BYTES
         names = self._sent.get(digest, [])[first : first + MAX_ADDRESSES]
         return self._bucket.signer.to_read(names) if names else [], CHUNK_BYTES
 
     def digests(self) -> set[str]:
-        """The names of all blobs, wherever they lie."""
+        """Return the digests of all blobs, whether local or in the object store."""
         with self._lock:
             return super().digests() | self._objects.keys()
 
     def delete(self, digest: str) -> None:
-        """See BlobStore. The store forgets it with the next `remove`."""
+        """See BlobStore. The next `remove` deletes the blob from the object store."""
         self._forget([digest])
         super().delete(digest)
 
@@ -174,31 +176,31 @@ class CachedBlobs(FileBlobs):
         return super().set_aside(digests)
 
     def remove(self, aside: Iterable[Path]) -> None:
-        """See FileBlobs. What the store cannot delete now is tried again after a pause."""
+        """See FileBlobs. A failed delete in the object store is retried after a delay."""
         super().remove(aside)
         with self._lock:
             now = time.monotonic()
-            self._doomed.update(name for one in self._dropped if now >= one.ends_at for name in one.names)
+            self._to_delete.update(name for one in self._dropped if now >= one.ends_at for name in one.names)
             self._dropped = [one for one in self._dropped if now < one.ends_at]
-            doomed = set(self._doomed) if self.is_behind else set()
-        if not doomed:
+            to_delete = set(self._to_delete) if self.is_behind else set()
+        if not to_delete:
             return
         try:
-            self._bucket.delete(doomed)
+            self._bucket.delete(to_delete)
         except TooBusy:
             self._deletes_at = time.monotonic() + DELETE_PAUSE_SECONDS
             return
         with self._lock:
-            self._doomed -= doomed
+            self._to_delete -= to_delete
 
     def _forget(self, digests: Iterable[str]) -> None:
         with self._lock:
             for digest in digests:
                 self._sent.pop(digest, None)
-                self._doomed |= self._objects.pop(digest, set())
+                self._to_delete |= self._objects.pop(digest, set())
 
     def _send(self, digest: str, path: Path | None = None) -> str:
-        """Returns the digest when the store has the bytes; they lie in the folder, or in this file."""
+        """Upload a blob from the local folder, or from `path`, and return its digest."""
         if digest in self._sent:
             return digest
         self.claim()
@@ -208,7 +210,7 @@ class CachedBlobs(FileBlobs):
             self._bucket.send(path, digest, names)
         except BaseException:
             with self._lock:
-                self._doomed.update(names)  # as far as they are there
+                self._to_delete.update(names)  # some of the chunks may have been created
             raise
         with self._lock:
             self._objects.setdefault(digest, set()).update(names)
@@ -225,27 +227,28 @@ class CachedBlobs(FileBlobs):
             fields = json.loads(content)
             found = Owner(str(fields["federation"]), str(fields["journal"]), str(fields.get("copy_id", "")))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise CorruptStore(f"{self._bucket.url}/{OWNER_FILE}: not what raflora wrote: {error!r}") from None
+            raise CorruptStore(f"{self._bucket.url}/{OWNER_FILE}: not a valid raflora owner file: {error!r}") from None
         if found == self._owner:
             return
         if found.federation == self._owner.federation and found.copy_id != self._owner.copy_id:
             raise ConfigError(
-                f"store.blobs: {self._bucket.url} holds the adapters of {found}, and its journal or this one was "
-                "restored from a backup, so neither knows what the other needs; give this one a prefix of its own, "
-                f"or, if the other coordinator is gone for good, remove {self._bucket.url}/{OWNER_FILE}"
+                f"store.blobs: {self._bucket.url} holds the adapters of {found}, and one of the two journals was "
+                "restored from a backup, so they need different blobs; give this coordinator a prefix of its own, "
+                f"or, if the other coordinator is permanently gone, remove {self._bucket.url}/{OWNER_FILE}"
             )
         if self._manifest_digest and self._bucket.objects(self._manifest_digest):
-            return  # it has moved here, with its journal
+            return  # the same federation, moved here with its journal
         raise ConfigError(
             f"store.blobs: {self._bucket.url} holds the adapters of {found}, but this is {self._owner}; give every "
-            "federation a prefix of its own, or start this one with the journal of the one that lives there"
+            "federation a prefix of its own, or start this coordinator with the journal of that federation"
         )
 
 
 def fetch(bucket: Bucket, digest: str, path: Path) -> None:
-    """Makes the store's bytes a file, durably, in a folder that is there.
+    """Download a blob durably to `path`, whose folder must exist.
 
-    Raises UnknownBlob if the store has no whole copy, CorruptStore if it has none with the right bytes, TooBusy.
+    Raises UnknownBlob if the store has no complete copy, CorruptStore if no copy matches the digest, and TooBusy if the
+    store is unavailable or the disk is full.
     """
     copies = whole_copies(bucket.objects(digest).get(digest, ()))
     if not copies:
@@ -261,10 +264,10 @@ def fetch(bucket: Bucket, digest: str, path: Path) -> None:
             if digest_of_file(part) == digest:
                 rename_durably(part, path)
                 return
-            is_damaged |= all(sizes)  # else it was deleted after it was listed
+            is_damaged |= all(sizes)  # an empty chunk means that the copy was deleted after the listing
     finally:
         with suppress(OSError):
             part.unlink(missing_ok=True)
     if not is_damaged:
         raise UnknownBlob(f"blob {digest[:12]}: deleted from {bucket.url} while it was read")
-    raise CorruptStore(f"blob {digest[:12]}: what lies in {bucket.url} is not what was stored there")
+    raise CorruptStore(f"blob {digest[:12]}: the copy in {bucket.url} does not match its digest")

@@ -1,6 +1,6 @@
-"""The database under a journal: its URL, its settings, its tables and their versions, its failures by name.
+"""The journal's database layer: URLs, connection settings, tables, schema versions and error translation.
 
-Nothing here decides which entry may follow which, and nothing here knows what an entry means.
+This module neither orders entries nor interprets them.
 """
 
 import logging
@@ -23,7 +23,7 @@ from raflora.common.errors import ConfigError, CorruptStore, RafloraError, Stora
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.entry import Entry, digest_of_text, first_link, link_of, text_of
 
-SCHEMA_VERSION = 2  # 1: a checksum covers its own entry; 2: it covers all entries before too
+SCHEMA_VERSION = 2  # in version 1 a checksum covers one entry; in version 2 it also covers all earlier entries
 _METADATA = sql.MetaData()
 _SCHEMA = sql.Table("raflora_schema", _METADATA, sql.Column("version", sql.Integer, primary_key=True))
 ENTRIES = sql.Table(
@@ -44,56 +44,56 @@ SNAPSHOTS = sql.Table(
     sql.Column("body", sql.Text, nullable=False),
     sql.Column("checksum", sql.Text, nullable=False),
 )
-# Who writes to a journal in PostgreSQL, where several may want to (`seat.py`).
+# The current leader of each federation in PostgreSQL, where several coordinators may run (see `leader_lock.py`).
 _OF_SEVERAL = sql.MetaData()
 SEATS = sql.Table(
     "coordinator_seat",
     _OF_SEVERAL,
     sql.Column("federation", sql.Text, primary_key=True),
-    sql.Column("term", sql.BigInteger, nullable=False),  # counted up by whoever becomes the first
-    sql.Column("holder", sql.Text, nullable=False),  # its machine, for people
-    sql.Column("folder", sql.Text, nullable=False),  # where it keeps its files, below the state folder
-    sql.Column("journal", sql.Text, nullable=False),  # this database, as the very first one called it
+    sql.Column("term", sql.BigInteger, nullable=False),  # incremented by each new leader
+    sql.Column("holder", sql.Text, nullable=False),  # the leader's machine, for display
+    sql.Column("folder", sql.Text, nullable=False),  # the leader's folder, relative to the state folder
+    sql.Column("journal", sql.Text, nullable=False),  # this database's name, as recorded by the very first leader
 )
-_SCHEMA_LOCK = 0x7261666C6F7261  # of PostgreSQL: two that start at once would both make the tables
-SILENCE_SECONDS = 8.0  # of a connection in a transaction, after which PostgreSQL ends both
+_SCHEMA_LOCK = 0x7261666C6F7261  # PostgreSQL advisory lock, so that concurrent starts do not both create the tables
+SILENCE_SECONDS = 8.0  # PostgreSQL terminates a connection that is idle in a transaction for this long
 CONNECT_SECONDS = 5
-BEGIN = "BEGIN IMMEDIATE"  # of SQLite; other drivers begin by themselves
+BEGIN = "BEGIN IMMEDIATE"  # for SQLite; other drivers begin transactions implicitly
 _PRAGMAS = (
     "PRAGMA journal_mode = WAL",
-    "PRAGMA synchronous = FULL",  # NORMAL may lose what was already answered
+    "PRAGMA synchronous = FULL",  # NORMAL can lose acknowledged commits
     "PRAGMA foreign_keys = ON",
-    "PRAGMA mmap_size = 0",  # a stray write through a map would end up in the file
+    "PRAGMA mmap_size = 0",  # a stray write to mapped memory would corrupt the file
     "PRAGMA trusted_schema = OFF",
-    # By itself SQLite checkpoints inside a commit, and says nothing when that fails: `checkpoint` does.
+    # SQLite's automatic checkpoints run inside a commit and fail silently, so `checkpoint` runs them instead.
     "PRAGMA wal_autocheckpoint = 0",
 )
-logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # it tells of a lost connection at length, and so do we
+logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # it logs lost connections, which we already report
 _Operational = TypeVar("_Operational", OperationalError, sqlite3.OperationalError)
-# Classes of SQLSTATE: connections, an operator's intervention, a transaction that was silent; resources.
+# SQLSTATE prefixes. Unreachable: connection error, operator intervention, idle transaction timeout. Full: resources.
 _GONE, _NO_ROOM = ("08", "57P", "25P03"), "53"
-_FORBIDDEN = "42501"  # SQLSTATE of what this user may not do
-_LIBPQ = frozenset({"postgresql", "postgresql+psycopg", "postgresql+psycopg2"})  # drivers that take its options
-_MIGRATED_AT_ONCE = 1_000  # rows; bounds the memory
-# What keeps a database from being opened at all; every other failure of SQLite means that it is not what it was.
+_FORBIDDEN = "42501"  # SQLSTATE insufficient_privilege
+_LIBPQ = frozenset({"postgresql", "postgresql+psycopg", "postgresql+psycopg2"})  # drivers that accept libpq options
+_MIGRATED_AT_ONCE = 1_000  # rows per batch; bounds memory use
+# SQLite errors that prevent opening the database. Any error that is not otherwise classified means corruption.
 _CANNOT_OPEN = frozenset({sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_AUTH})
 
 
 def public_name(url: str) -> str:
-    """Which database a URL names, without user, password and options; for people, and to tell databases apart."""
+    """Return the URL without user, password and options, for display and for telling databases apart."""
     address = _address_of(url)
     where = f"{address.host or ''}{f':{address.port}' if address.port else ''}"
     return f"{address.get_backend_name()}://{where}/{address.database or ''}"
 
 
 def sqlite_file(url: str) -> Path | None:
-    """The file of an SQLite URL, None for any other database. Raises ConfigError for what is no URL."""
+    """Return the file of an SQLite URL, or None for other databases. Raises ConfigError for an invalid URL."""
     address = _address_of(url)
     return Path(address.database) if address.get_backend_name() == "sqlite" and address.database else None
 
 
 def prepared(url: str) -> URL:
-    """The address; for SQLite its file is there and nobody else's to read (the enrolment keys are inside)."""
+    """Parse the URL. For SQLite, also create the file, readable only by its owner because it holds enrollment keys."""
     address = _address_of(url)
     if address.get_backend_name() == "sqlite":
         if address.database in {None, "", ":memory:"}:
@@ -102,7 +102,7 @@ def prepared(url: str) -> URL:
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"journal: {file.parent} cannot be made: {error.strerror}") from None
+            raise ConfigError(f"journal: {file.parent} cannot be created: {error.strerror}") from None
         try:
             # SQLite gives its -wal and -shm files the same mode.
             os.close(os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
@@ -112,7 +112,7 @@ def prepared(url: str) -> URL:
 
 
 def open_engine(address: URL, wait_seconds: float) -> Engine:
-    """One connection, which is the lock between threads; every transaction takes the writer's place at its begin."""
+    """Create an engine whose single connection serializes threads. SQLite transactions take the write lock first."""
     try:
         engine = sql.create_engine(
             address,
@@ -128,7 +128,7 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
     if engine.dialect.name == "sqlite":
 
         def configure(connection: sqlite3.Connection, _record: object) -> None:
-            # Python's own transaction control begins too late: a SELECT before the INSERT would stand outside.
+            # Python's implicit transactions begin too late: a SELECT before the INSERT would run outside of them.
             connection.isolation_level = None
             for pragma in (f"PRAGMA busy_timeout = {round(wait_seconds * 1000)}", *_PRAGMAS):
                 connection.execute(pragma).close()
@@ -141,25 +141,25 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
 
 
 class Lines:
-    """The connections of some engines to their server."""
+    """The driver connections of some engines, tracked so that they can be closed forcibly."""
 
     def __init__(self, *engines: Engine) -> None:
-        self._open: deque[Any] = deque(maxlen=2 * len(engines))  # of the driver; an engine has one, and makes it anew
+        self._open: deque[Any] = deque(maxlen=2 * len(engines))  # each engine has one connection and may replace it
         for engine in engines:
-            sql.event.listen(engine, "connect", lambda line, _: self._open.append(line))
+            sql.event.listen(engine, "connect", lambda connection, _: self._open.append(connection))
 
     def hang_up(self) -> None:
-        """Ends them under whoever waits for an answer, which may never come. From any thread."""
-        for line in tuple(self._open):
+        """Shut down the sockets, to unblock threads waiting for a response that may never come. Thread-safe."""
+        for connection in tuple(self._open):
             with (
                 suppress(Exception),
-                socket.socket(fileno=os.dup(line.fileno())) as wire,
-            ):  # closed, or another driver's
+                socket.socket(fileno=os.dup(connection.fileno())) as wire,
+            ):  # the connection may be closed already, or its driver may not expose a socket
                 wire.shutdown(socket.SHUT_RDWR)
 
 
 class Statement:
-    """A statement as the driver takes it: SQLAlchemy's own way from it to the driver takes longer than SQLite does."""
+    """A precompiled statement for the raw driver. SQLAlchemy's overhead would exceed SQLite's execution time."""
 
     def __init__(self, statement: sql.Executable, engine: Engine) -> None:
         compiled = cast(SQLCompiler, statement.compile(dialect=engine.dialect))  # type: ignore[attr-defined]
@@ -168,18 +168,18 @@ class Statement:
         self._order = compiled.positiontup
 
     def row(self, **values: object) -> Any:
-        """The values, in the form and order in which the driver expects them."""
+        """Return the parameters in the form and order that the driver expects."""
         values |= self._constants
         return values if self._order is None else [values[name] for name in self._order]
 
 
 def checkpoint(engine: Engine, address: URL, wait_seconds: float) -> bool:
-    """Copies SQLite's write-ahead log into the database, durably, so that the log can begin anew.
+    """Copy SQLite's write-ahead log durably into the database, so that the log can be reset.
 
-    Says whether all of it was copied. Never waits for a reader: what one still needs stays in the log.
-    Raises StorageFailed, CorruptStore, TooBusy, Unavailable.
+    Return whether the whole log was copied. This never waits for readers: frames that a reader still needs stay in the
+    log. Raises StorageFailed, CorruptStore, TooBusy or Unavailable.
     """
-    connection = engine.raw_connection()  # the statement must stand outside of a transaction
+    connection = engine.raw_connection()  # the pragma must run outside a transaction
     try:
         _, in_log, copied = connection.cursor().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
     except sqlite3.OperationalError as error:
@@ -190,22 +190,22 @@ def checkpoint(engine: Engine, address: URL, wait_seconds: float) -> bool:
 
 
 def check_health(connection: Connection, address: URL) -> None:
-    """Raises CorruptStore for a database that is damaged, ConfigError where it could not be kept safe."""
+    """Raise CorruptStore if an SQLite database is damaged, or ConfigError if it cannot use a write-ahead log."""
     if connection.dialect.name != "sqlite":
         return
     mode = connection.exec_driver_sql("PRAGMA journal_mode").scalar()
     if mode != "wal":
-        raise ConfigError(f"journal {address.database}: its file system allows no write-ahead log (mode {mode})")
-    # Not quick_check: that leaves the indices out, and entries are found through one.
+        raise ConfigError(f"journal {address.database}: its file system supports no write-ahead log (mode {mode})")
+    # quick_check is not enough: it skips indexes, and entries are looked up by index.
     found = connection.exec_driver_sql("PRAGMA integrity_check(1)").scalar()
     if found != "ok":
         raise CorruptStore(f"journal {address.database}: {found}; restore it from a backup")
 
 
 def prepare_schema(connection: Connection, address: URL) -> None:
-    """Makes the tables, or brings older ones forward; in the caller's transaction, so whole or not at all.
+    """Create or migrate the tables. This runs in the caller's transaction, so it is atomic.
 
-    Raises ConfigError if they are another version's, or if this user may not.
+    Raises ConfigError if the schema version is unsupported or the database user lacks permission.
     """
     with _allowed(address):
         if connection.dialect.name == "postgresql":
@@ -221,9 +221,9 @@ def prepare_schema(connection: Connection, address: URL) -> None:
 
 
 def look_at_schema(connection: Connection, address: URL) -> int:
-    """The version of the tables in a PostgreSQL, 0 if there are none: what `prepare_schema` would begin with.
+    """Return the schema version of a PostgreSQL database, or 0 if it has no tables yet.
 
-    Only reads. Raises ConfigError as that would.
+    This is read-only, and raises the same ConfigError that `prepare_schema` would.
     """
     with _allowed(address):
         there = sql.inspect(connection)
@@ -231,7 +231,7 @@ def look_at_schema(connection: Connection, address: URL) -> int:
         if not (has_tables and there.has_table(SEATS.name)):
             may_make = sql.func.has_schema_privilege(sql.func.current_schema(), "CREATE")
             if not connection.execute(sql.select(may_make)).scalar():
-                raise _forbidden(address, "this user may make no tables there")
+                raise _forbidden(address, "this user has no permission to create tables")
         return _version_of(connection, address) if has_tables else 0
 
 
@@ -244,7 +244,7 @@ def _version_of(connection: Connection, address: URL) -> int:
 
 @contextmanager
 def _allowed(address: URL) -> Iterator[None]:
-    """What this user may not do comes out as ConfigError."""
+    """Convert permission errors to ConfigError."""
     try:
         yield
     except ProgrammingError as error:
@@ -255,37 +255,37 @@ def _allowed(address: URL) -> Iterator[None]:
 
 def _forbidden(address: URL, why: str) -> ConfigError:
     return ConfigError(
-        f"journal {public_name(address.render_as_string(hide_password=False))}: {why}; let its user make tables "
-        "(GRANT ALL ON SCHEMA public TO USER), or name the user who made them"
+        f"journal {public_name(address.render_as_string(hide_password=False))}: {why}; allow the user to create tables "
+        "(GRANT ALL ON SCHEMA public TO USER), or connect as the user that created them"
     )
 
 
 def named(error: _Operational, address: URL, wait_seconds: float) -> RafloraError | _Operational:
-    """What went wrong with SQLite, as a type; another database's error stays what it is."""
+    """Translate an SQLite error to a RafloraError. Errors of other databases are returned unchanged."""
     if address.get_backend_name() != "sqlite":
         return error
-    # The low byte is the primary code, the rest says which of many input/output errors it was.
+    # The low byte is the primary result code. The other bits identify the specific I/O error.
     cause = error.orig if isinstance(error, OperationalError) else error
     code = getattr(cause, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
     where = f"journal {address.database}"
     if code & 0xFF in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
         return Unavailable(f"{where}: another process has locked it for {wait_seconds:g} s")
-    if code & 0xFF == sqlite3.SQLITE_FULL or code == sqlite3.SQLITE_IOERR_SHMSIZE:  # the log's index needs room too
+    if code & 0xFF == sqlite3.SQLITE_FULL or code == sqlite3.SQLITE_IOERR_SHMSIZE:  # the WAL index needs space too
         return TooBusy(f"{where}: the disk is full; try again later")
     if code & 0xFF == sqlite3.SQLITE_IOERR:
-        return StorageFailed(f"{where}: the disk did not keep what it was given: {cause}")
+        return StorageFailed(f"{where}: disk I/O failed: {cause}")
     if code & 0xFF in _CANNOT_OPEN:
         return error
     return CorruptStore(f"{where}: {cause}; restore it from a backup")
 
 
 def away(error: DBAPIError, address: URL) -> RafloraError | DBAPIError:
-    """What to call the failure of a database server that was not told to commit yet, so that nothing is recorded."""
-    state = getattr(error.orig, "sqlstate", None) or ""  # of the SQL standard; none: there was no connection
+    """Translate a database server error that occurred before the commit, when nothing has been recorded."""
+    state = getattr(error.orig, "sqlstate", None) or ""  # empty if there was no connection
     why = f"journal {public_name(address.render_as_string(hide_password=False))}"
     if state.startswith(_NO_ROOM):
-        return TooBusy(f"{why}: the server has no room: {_first_line(error)}")
-    return Unavailable(f"{why}: out of reach: {_first_line(error)}") if not state or state.startswith(_GONE) else error
+        return TooBusy(f"{why}: the server is out of resources: {_first_line(error)}")
+    return Unavailable(f"{why}: unreachable: {_first_line(error)}") if not state or state.startswith(_GONE) else error
 
 
 def _first_line(error: DBAPIError) -> str:
@@ -293,13 +293,13 @@ def _first_line(error: DBAPIError) -> str:
 
 
 def _patience(address: URL) -> dict[str, int]:
-    """For PostgreSQL's own library, which may wait for minutes for a machine that is not there."""
+    """Return a connect timeout for libpq, which may otherwise wait minutes for an unreachable host."""
     is_bounded = address.drivername in _LIBPQ and "connect_timeout" not in address.query
     return {"connect_timeout": CONNECT_SECONDS} if is_bounded else {}
 
 
 def _bound_silence(connection: Any, _record: object) -> None:
-    """A coordinator that sleeps in the middle of a transaction must not keep its successor out."""
+    """Limit idle transactions, so that a coordinator suspended in a transaction cannot block its successor."""
     with closing(connection.cursor()) as cursor:
         cursor.execute(f"SET idle_in_transaction_session_timeout = {round(SILENCE_SECONDS * 1000)}")
     connection.commit()
@@ -313,12 +313,12 @@ def _address_of(url: str) -> URL:
     try:
         return make_url(url)
     except ArgumentError:
-        # The text is not repeated: it may hold a password.
+        # Do not echo the URL: it may contain a password.
         raise ConfigError("journal: not a database URL, such as sqlite:///state/journal.db") from None
 
 
 def _chain_entries(connection: Connection) -> None:
-    """From schema 1 to 2: checks every entry as version 1 did, then binds it to those before."""
+    """Migrate from schema 1 to 2: verify each entry's version 1 checksum, then replace it with a chained one."""
     for federation in connection.execute(sql.select(ENTRIES.c.federation).distinct()).scalars().all():
         before, sequence = first_link(federation), 0
         while rows := connection.execute(
@@ -332,7 +332,7 @@ def _chain_entries(connection: Connection) -> None:
                 entry = Entry(row.sequence, row.at, row.kind, row.body)
                 if entry.sequence != sequence + 1 or row.checksum != digest_of_text(text_of(entry)):
                     raise CorruptStore(
-                        f"journal of {federation}: entry {sequence + 1} is missing or not what was written (checksum)"
+                        f"journal of {federation}: entry {sequence + 1} is missing or corrupt (checksum mismatch)"
                     )
                 sequence, before = entry.sequence, link_of(before, entry)
                 changes.append({"of": federation, "number": sequence, "checksum": before})

@@ -1,7 +1,7 @@
-"""Room on the state folder's disk: how much is used, and whether another upload may begin.
+"""Disk space accounting for the state folder: how much is used, and whether another upload may start.
 
-What was announced and is still to arrive counts as used, so uploads that began together cannot fill the disk together.
-Nothing here writes or deletes; the folder is walked at most every MEASURE_SECONDS, by one thread, never for each call.
+Bytes that were announced but have not arrived count as used, so concurrent uploads cannot overfill the disk. This
+module never writes or deletes files. One thread scans the folder at most every MEASURE_SECONDS, not on every call.
 """
 
 import os
@@ -17,34 +17,34 @@ import structlog
 from raflora.common.errors import TooBusy
 
 MEASURE_SECONDS = 30.0
-KEPT_SECONDS = 300.0  # for a sender of whom nothing comes: it may have gone, and others need the room
+KEPT_SECONDS = 300.0  # a silent sender's reservation lapses after this time, since others may need the space
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class Room:
-    """What there is, in bytes."""
+    """Disk usage, in bytes."""
 
-    used_bytes: int  # by the state folder
-    free_bytes: int  # on its disk, for us
-    awaited_bytes: int = 0  # announced by open uploads and not here yet
+    used_bytes: int  # used by the state folder
+    free_bytes: int  # available to this user on the folder's disk
+    awaited_bytes: int = 0  # announced by open uploads but not yet received
 
 
 @dataclass(frozen=True)
 class DiskLimits:
-    """What the operator allows; see [limits] in the configuration."""
+    """The disk limits from the [limits] section of the settings."""
 
     disk_bytes: int | None = None
     min_free_bytes: int = 0
 
 
 def refusal_of(limits: DiskLimits, room: Room, size_bytes: int) -> str:
-    """Why so many more bytes must not come, with the numbers; empty if they may."""
+    """Return why an upload of this size would exceed a limit, or an empty string if it fits."""
     wanted = room.awaited_bytes + size_bytes
     if limits.disk_bytes is not None and room.used_bytes + wanted > limits.disk_bytes:
         return (
-            f"the state folder holds {_human(room.used_bytes)}, open uploads will bring {_human(room.awaited_bytes)} "
+            f"the state folder holds {_human(room.used_bytes)}, open uploads will add {_human(room.awaited_bytes)} "
             f"and this one {_human(size_bytes)}, but limits.disk_bytes is {_human(limits.disk_bytes)}"
         )
     if room.free_bytes - wanted < limits.min_free_bytes:
@@ -56,7 +56,7 @@ def refusal_of(limits: DiskLimits, room: Room, size_bytes: int) -> str:
 
 
 class Disk:
-    """The room of one state folder. Safe to call from several threads."""
+    """Thread-safe space accounting for one state folder."""
 
     def __init__(
         self,
@@ -74,16 +74,16 @@ class Disk:
         self._bytes_below = bytes_below or _bytes_below
         self._lock = threading.Lock()
         self._walking = threading.Lock()
-        self._awaited: dict[str, tuple[int, float]] = {}  # by the upload's owner, and when it was last heard
+        self._awaited: dict[str, tuple[int, float]] = {}  # upload owner -> (reserved bytes, time of last activity)
         self._measured_at = -inf
         self._used_bytes = 0
-        self._arrived_bytes = 0  # since it was measured
-        self.refusal = ""  # the newest one; empty again once an upload may begin
+        self._arrived_bytes = 0  # received since the last scan
+        self.refusal = ""  # reason for the latest rejection; cleared when an upload is admitted
 
     def reserve(self, owner: str, size_bytes: int, whose: str) -> None:
-        """Keeps room for what an upload will still bring, in place of what its owner reserved before.
+        """Reserve space for the rest of an upload, replacing the owner's previous reservation.
 
-        Raises TooBusy, with the numbers; then nothing is kept for it.
+        Raises TooBusy, and reserves nothing, if the upload does not fit.
         """
         self._measure_if_old()
         with self._lock:
@@ -96,10 +96,10 @@ class Disk:
                 return
             refusal = self.refusal
         log.warning("upload refused for lack of room", whose=whose, why=refusal)
-        raise TooBusy(f"{whose}: no room for this upload: {refusal}; try again later")
+        raise TooBusy(f"{whose}: no space for this upload: {refusal}; try again later")
 
     def arrived(self, owner: str, size_bytes: int) -> None:
-        """Notes bytes that were awaited and are here."""
+        """Record that reserved bytes have arrived."""
         with self._lock:
             left = self._awaited.get(owner, (0, 0.0))[0] - size_bytes
             self._arrived_bytes += size_bytes
@@ -109,17 +109,17 @@ class Disk:
                 self._awaited.pop(owner, None)
 
     def release(self, owner: str) -> None:
-        """Forgets what was reserved: the upload is complete, replaced or given up."""
+        """Release the reservation of an upload that was completed, replaced or abandoned."""
         with self._lock:
             self._awaited.pop(owner, None)
 
     def room(self) -> Room:
-        """What there is now, without a walk: what arrived since the last one is added to it."""
+        """Return the current usage without scanning: the last scan plus the bytes received since."""
         with self._lock:
             return self._room()
 
     def measure(self) -> None:
-        """Walks the folder. Blocking; call it after a sweep."""
+        """Scan the folder. This blocks; call it after a sweep."""
         with self._walking:
             self._walk()
 
@@ -129,8 +129,8 @@ class Disk:
         return Room(self._used_bytes + self._arrived_bytes, self._free_bytes(self._folder), awaited_bytes)
 
     def _measure_if_old(self) -> None:
-        # Threads that walk together hand each other the interpreter at every file: 32 of them take a hundred times as
-        # long as one, and no upload moves meanwhile. So the others go on with the last figure, if there is one.
+        # Concurrent scans contend for the GIL at every file: 32 threads take 100 times as long as one, and uploads
+        # stall meanwhile. So one thread scans, and the others use the last measurement if there is one.
         if not self._walking.acquire(blocking=self._measured_at == -inf):
             return
         try:
@@ -144,7 +144,7 @@ class Disk:
         used_bytes = self._bytes_below(self._folder)
         with self._lock:
             self._used_bytes, self._measured_at = used_bytes, self._clock()
-            # What came meanwhile may lie where the walk had been: better counted twice until the next one than never.
+            # The scan may have missed bytes that arrived during it. Counting them twice is safer than missing them.
             self._arrived_bytes -= arrived_before
 
 
@@ -154,14 +154,14 @@ def _free_bytes(folder: Path) -> int:
 
 
 def _bytes_below(folder: Path) -> int:
-    """The sizes of all files; a file with two names (a completed upload that is a blob too) counts once."""
+    """Return the total size of all files. Hard links (a completed upload that is also a blob) count once."""
     seen: dict[tuple[int, int], int] = {}
     for path, _, names in os.walk(folder):
         for name in names:
             try:
                 found = os.stat(os.path.join(path, name), follow_symlinks=False)
             except FileNotFoundError:
-                continue  # swept meanwhile
+                continue  # deleted during the scan
             seen[(found.st_dev, found.st_ino)] = found.st_size
     return sum(seen.values())
 

@@ -1,6 +1,6 @@
-"""One event as it is stored, and the chain that binds it to all entries before it.
+"""Journal entries and the hash chain that links each entry to all earlier ones.
 
-Nothing here reads or writes; SqlJournal and the migration of its tables both stand on it.
+This module does no I/O. Both SqlJournal and the schema migration use it.
 """
 
 import hashlib
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Entry:
-    """One event, as it is stored."""
+    """The stored form of an event."""
 
     sequence: int  # 1, 2, 3, ... without gaps
     at: float  # federation seconds
@@ -18,20 +18,20 @@ class Entry:
 
 
 def first_link(federation: str) -> str:
-    """What the first entry of a federation is bound to."""
+    """Return the initial value of a federation's hash chain."""
     return digest_of_text(f"raflora journal of {federation}")
 
 
 def link_of(before: str, entry: Entry) -> str:
-    """The checksum of an entry. It covers the one before, so no entry can be changed, moved, removed or put in."""
+    """Return an entry's checksum. It covers the previous checksum, so any edit, reordering or gap is detected."""
     return digest_of_text(f"{before}|{text_of(entry)}")
 
 
 def text_of(entry: Entry) -> str:
-    """Everything that an entry says, as it is hashed."""
+    """Return the text of an entry that is hashed."""
     return f"{entry.sequence}|{float(entry.at).hex()}|{entry.kind}|{entry.body}"
 
 
 def digest_of_text(text: str) -> str:
-    """SHA-256, in hexadecimal digits."""
+    """Return the text's SHA-256 as a hex string."""
     return hashlib.sha256(text.encode()).hexdigest()

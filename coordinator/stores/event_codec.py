@@ -1,6 +1,7 @@
-"""Events and snapshots as JSON: the form in which a federation outlives this process and this version.
+"""JSON encoding of events and snapshots, which must stay readable across restarts and versions.
 
-Field names and kinds are for ever; a new field needs a default. What is unknown is refused by name.
+Field names and event kinds can never change, and a new field needs a default. Unknown kinds and fields are rejected
+with an error that names them.
 """
 
 import json
@@ -22,17 +23,17 @@ _NO_HISTORY = '"history":[]'
 
 
 def entry_of(event: Event, sequence: int, at: float) -> Entry:
-    """The journal's form of an event."""
+    """Encode an event as a journal entry."""
     kind = type(event).__name__
     return Entry(sequence, at, kind, _KINDS[kind].dump_json(event).decode())
 
 
 def event_of(entry: Entry) -> Event:
-    """The inverse. Raises CorruptStore for an unknown kind or a body that does not fit it."""
+    """Decode a journal entry. Raises CorruptStore if its kind is unknown or its body does not match the kind."""
     kind = _KINDS.get(entry.kind)
     if kind is None:
         raise CorruptStore(
-            f"journal entry {entry.sequence}: unknown event {entry.kind!r}; a newer version wrote it, start that one"
+            f"journal entry {entry.sequence}: unknown event {entry.kind!r}; run the newer version that wrote it"
         )
     try:
         event = kind.validate_json(entry.body)
@@ -43,16 +44,16 @@ def event_of(entry: Entry) -> Event:
 
 
 def snapshot_of(state: State) -> str:
-    """The whole state. In pieces, so that a thread that is at it lets others go on in between."""
+    """Encode the whole state, one round at a time so that other threads can run in between."""
     frame = _STATE.dump_json(replace(state, history=())).decode()
-    # No text can hold this: in JSON its quotes would be escaped.
+    # This marker cannot occur inside a JSON string, where its quotes would be escaped.
     before, after = frame.split(_NO_HISTORY)
     history = ",".join(_RECORD.dump_json(record).decode() for record in state.history)
     return f'{before}"history":[{history}]{after}'
 
 
 def state_of(snapshot: str) -> State:
-    """The inverse. Raises CorruptStore."""
+    """Decode a snapshot. Raises CorruptStore if this version cannot read it."""
     try:
         state = _STATE.validate_json(snapshot)
     except ValidationError as error:
@@ -62,24 +63,24 @@ def state_of(snapshot: str) -> State:
 
 
 def _unlike(error: ValidationError) -> str:
-    """What this version does not know there. The checksum is right, so that another one wrote it."""
+    """Describe a validation error. The checksum was correct, so another version must have written the data."""
     first = error.errors(include_url=False)[0]
     where = ".".join(map(str, first["loc"]))
-    return f"as this version knows it ({where}: {first['msg']}); a newer version wrote it, start that one"
+    return f"that this version can read ({where}: {first['msg']}); run the newer version that wrote it"
 
 
 def _check_understood(found: str, understood: str, where: str) -> None:
-    # What this version wrote comes back to the letter; field by field takes most of a large federation's start.
+    # Data written by this version round-trips exactly. Comparing every field would dominate a large federation's start.
     if found != understood:
         _refuse_unknown(json.loads(found), json.loads(understood), where)
 
 
 def _refuse_unknown(found: Any, understood: Any, where: str) -> None:
-    """Raises CorruptStore for a field that this version would drop: a newer one meant something by it."""
+    """Raise CorruptStore for a field that this version would drop, since a newer version relies on it."""
     if isinstance(found, dict):
         for name, value in found.items():
             if name not in understood:
-                raise CorruptStore(f"{where}: unknown field {name!r}; a newer version wrote it, start that one")
+                raise CorruptStore(f"{where}: unknown field {name!r}; run the newer version that wrote it")
             _refuse_unknown(value, understood[name], where)
     elif isinstance(found, list):
         for value, kept in zip(found, understood, strict=True):

@@ -1,8 +1,8 @@
-"""How far a journal was when it last answered: a small file beside the database, so that a lost end is noticed.
+"""The head file, which records the journal's last acknowledged entry so that a truncated journal is detected.
 
-SQLite takes a damaged frame of its write-ahead log for the end of the log: one flipped byte would silently take every
-later commit along (docs/decisions/0012). The file has two slots that are written in turn, so a torn write leaves the
-other one. It is never ahead of the journal, and it never says what an entry holds.
+SQLite treats a damaged frame in its write-ahead log as the end of the log, so one flipped byte would silently drop all
+later commits (docs/decisions/0012). The head file is stored next to the database. Its two slots are written
+alternately, so a torn write leaves the other slot intact. It is never ahead of the journal and holds no entry content.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from raflora.common.errors import CorruptStore
 from raflora.common.system.durable import named_failures, write_durably
 from raflora.common.system.failpoints import reach
 
-_SLOT_BYTES = 512  # a sector: written whole or not at all
+_SLOT_BYTES = 512  # one sector, which is written atomically
 _SLOTS = 2
 
 log = structlog.get_logger()
@@ -24,25 +24,25 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Head:
-    """The newest entry of a federation whose commit has succeeded."""
+    """The latest committed entry of a federation."""
 
     sequence: int
-    checksum: str  # of that entry; it covers all entries before
+    checksum: str  # the entry's checksum, which covers all earlier entries
 
 
 class HeadFile:
-    """The head of one federation's journal."""
+    """The head file of one federation's journal."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
 
     def read(self) -> Head | None:
-        """The newest head that is whole, or None without a file. Raises CorruptStore if no slot is whole."""
+        """Return the latest intact head, or None if there is no file. Raises CorruptStore if both slots are corrupt."""
         slots = self._slots()
         whole = [head for head in slots if head is not None]
         if slots and not whole:
             raise CorruptStore(
-                f"{self._file}: neither slot is what was written; if the journal beside it is known to be whole, "
+                f"{self._file}: both slots are corrupt; if you know that the journal next to it is intact, "
                 "remove this file and start again"
             )
         if len(whole) < len(slots):
@@ -50,14 +50,14 @@ class HeadFile:
         return max(whole, key=lambda head: head.sequence, default=None)
 
     def prepare(self, head: Head) -> None:
-        """Makes the file durable if it is missing, so that `advance` needs no room. Raises TooBusy, StorageFailed."""
+        """Create the file if it is missing, so that `advance` needs no new space. Raises TooBusy or StorageFailed."""
         if not self._file.is_file():
-            write_durably(self._file, _slot(head) * _SLOTS, mode=0o600)  # like the database beside it
+            write_durably(self._file, _slot(head) * _SLOTS, mode=0o600)  # same mode as the database
 
     def advance(self, head: Head) -> None:
-        """Notes a commit that has succeeded. No fsync: after a power cut the file may be older, never wrong.
+        """Record a successful commit. There is no fsync: after a power failure the file may be stale, but not wrong.
 
-        Raises TooBusy, StorageFailed.
+        Raises TooBusy or StorageFailed.
         """
         found = [-1 if slot is None else slot.sequence for slot in self._slots()]
         older = found.index(min(found))

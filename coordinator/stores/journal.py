@@ -1,7 +1,7 @@
-"""The journal: every event of a federation in order, durable before anybody is answered.
+"""The journal: an append-only log of a federation's events, each durable before it is acknowledged.
 
-Append-only. The sequence is a compare-and-set: two coordinators that write to one journal find each other out
-at the first entry. Nothing here knows what an event means.
+The sequence number acts as a compare-and-set, so two coordinators that write to one journal conflict at the first
+entry. This module does not interpret events.
 """
 
 import threading
@@ -42,8 +42,8 @@ from raflora.coordinator.stores.head import Head, HeadFile
 _Connected = TypeVar("_Connected")
 
 log = structlog.get_logger()
-WAIT_SECONDS = 10.0  # for the connection, or for a foreign process that holds the database
-CHECKPOINT_EVERY = 200  # commits; bounds SQLite's write-ahead log as long as no reader holds on to it
+WAIT_SECONDS = 10.0  # how long to wait for the connection, or for another process that has locked the database
+CHECKPOINT_EVERY = 200  # commits between checkpoints; bounds SQLite's write-ahead log unless a reader pins it
 _NEWEST = (
     sql.select(ENTRIES.c.sequence, ENTRIES.c.checksum)
     .where(ENTRIES.c.federation == sql.bindparam("of"))
@@ -51,39 +51,39 @@ _NEWEST = (
     .limit(1)
 )
 _INSERT = sql.insert(ENTRIES)
-# Shared: whoever counts the term up waits for the entries that are being written under the old one.
+# A shared lock: a new leader's term increment waits for appends that are in progress under the old term.
 _TERM = sql.select(SEATS.c.term).where(SEATS.c.federation == sql.bindparam("of")).with_for_update(read=True)
-PAGE_ENTRIES = 1_000  # read at a time: bounds memory, and no reader holds the connection for long
+PAGE_ENTRIES = 1_000  # entries per read; bounds memory use and how long a reader holds the connection
 
 
 class Journal(Protocol):
-    """An append-only list of entries per federation. Safe to call from several threads."""
+    """A thread-safe, append-only list of entries per federation."""
 
     def append(self, federation: str, entries: Sequence[Entry]) -> None:
-        """All or none of the entries, durable when it returns.
+        """Append entries atomically and durably.
 
-        Raises JournalConflict if the first is not the very next one, TooBusy if the disk is full, StorageFailed
-        if it is broken; Unavailable if nothing could be tried.
+        Raises JournalConflict if the first entry does not have the next sequence number, TooBusy if the disk is full,
+        StorageFailed if the disk fails, and Unavailable if the write could not be attempted.
         """
 
     def read(self, federation: str, after: int = 0) -> Iterator[Entry]:
-        """The entries behind a sequence number, in order.
+        """Yield the entries after a sequence number, in order.
 
-        Raises CorruptStore, naming the sequence, at a gap or an entry that is not what was written.
+        Raises CorruptStore, naming the sequence number, at a gap or a corrupt entry.
         """
 
     def save_snapshot(self, federation: str, sequence: int, body: str) -> None:
-        """Keeps the state after an entry, so that a restart needs only what follows; the newest one stays."""
+        """Save the state after an entry, so that a restart replays only later entries. Only the latest is kept."""
 
     def latest_snapshot(self, federation: str) -> tuple[int, str] | None:
-        """The sequence and body of the newest snapshot. Raises CorruptStore if it is not what was written."""
+        """Return the sequence number and body of the latest snapshot. Raises CorruptStore if it is corrupt."""
 
     def close(self) -> None:
-        """Ends the use; a second call does nothing."""
+        """Close the journal. Calling this again has no effect."""
 
 
 class MemoryJournal:
-    """A journal for simulations and tests: the same promises, as long as the process lives."""
+    """An in-memory journal for simulations and tests, with the same guarantees for the lifetime of the process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -119,10 +119,10 @@ class MemoryJournal:
 
 
 class SqlJournal:
-    """A journal in a database: `sqlite:///FOLDER/journal.db`, or PostgreSQL by its URL.
+    """A journal in SQLite (`sqlite:///FOLDER/journal.db`) or PostgreSQL.
 
-    Beside an SQLite file lies a head per federation, which a lost end of the journal is found by.
-    Raises ConfigError for a URL that cannot be used, CorruptStore for a database that is damaged.
+    With SQLite, a head file per federation is kept next to the database to detect truncation.
+    Raises ConfigError for an unusable URL and CorruptStore for a damaged database.
     """
 
     def __init__(self, url: str) -> None:
@@ -130,12 +130,12 @@ class SqlJournal:
         self._is_file = self._address.get_backend_name() == "sqlite"
         self._engine = open_engine(self._address, WAIT_SECONDS)
         self._newest, self._insert = Statement(_NEWEST, self._engine), Statement(_INSERT, self._engine)
-        self._proof = Statement(_TERM, self._engine)
-        self._term = 0  # 0: nobody else may want to write
+        self._select_term = Statement(_TERM, self._engine)
+        self._term = 0  # 0 means a single coordinator, which needs no fencing
         self.lines = Lines(self._engine)
         self._heads: dict[str, HeadFile] = {}
-        self._appending = threading.Lock()  # a commit and its head belong together
-        self._commits = 0  # by this process
+        self._appending = threading.Lock()  # keeps a commit and its head update together
+        self._commits = 0  # commits made by this process
         try:
             with self._transaction() as connection:
                 check_health(connection, self._address)
@@ -152,7 +152,7 @@ class SqlJournal:
             sync_folder(Path(str(self._address.database)).parent)
 
     def serve_in(self, term: int) -> None:
-        """From now on writes only as long as nobody has counted the term up (`seat.py`); else raises NotFirst."""
+        """Fence writes by this term: they raise NotFirst once a newer leader exists (see `leader_lock.py`)."""
         self._term = term
 
     def append(self, federation: str, entries: Sequence[Entry]) -> None:
@@ -164,21 +164,21 @@ class SqlJournal:
         try:
             last = self._append(federation, entries)
             if self._is_file:
-                # Room for it was made before; where overwriting needs room too, the next append makes up for it.
+                # The file is preallocated. If overwriting it still needs space, the next append catches up.
                 with suppress(TooBusy):
                     self._head_of(federation).advance(last)
             self._note_commit()
         except IntegrityError as error:
-            # Only a database with several writers gets here: both saw the same last entry.
+            # This happens only with concurrent writers that both saw the same last entry.
             raise JournalConflict(
-                f"journal of {federation}: entry {entries[0].sequence} is already there: {error.orig}"
+                f"journal of {federation}: entry {entries[0].sequence} already exists: {error.orig}"
             ) from None
         finally:
             self._appending.release()
 
     def read(self, federation: str, after: int = 0) -> Iterator[Entry]:
         """See Journal."""
-        # Read first: what is appended meanwhile can only make the journal longer than this.
+        # Read the head first: concurrent appends can then only make the journal longer than the head.
         head = self._head_of(federation).read() if self._is_file else None
         link = self._link_at(federation, after)
         self._check_head(federation, Head(after, link), head)
@@ -191,17 +191,17 @@ class SqlJournal:
                     )
                 if row.checksum != _link(link, entry):
                     raise CorruptStore(
-                        f"journal of {federation}: entry {entry.sequence} is not what was written after entry {after} "
-                        "(checksum)"
+                        f"journal of {federation}: entry {entry.sequence} is corrupt or does not follow entry {after} "
+                        "(checksum mismatch)"
                     )
                 after, link = entry.sequence, row.checksum
                 self._check_head(federation, Head(after, link), head)
                 yield entry
         if head is not None and after < head.sequence:
             raise CorruptStore(
-                f"journal of {federation}: it ends at entry {after}, but entry {head.sequence} was recorded and "
-                f"answered: {head.sequence - after} entries were lost from {self._address.database}. Restore a backup "
-                f"(raflora restore), or remove {self._head_file(federation)} to go on without them"
+                f"journal of {federation}: it ends at entry {after}, but entry {head.sequence} was acknowledged: "
+                f"{head.sequence - after} entries were lost from {self._address.database}. Restore a backup "
+                f"(raflora restore), or remove {self._head_file(federation)} to continue without them"
             )
 
     def save_snapshot(self, federation: str, sequence: int, body: str) -> None:
@@ -229,7 +229,7 @@ class SqlJournal:
         if row is None:
             return None
         if row.checksum != digest_of_text(f"{row.sequence}|{row.body}"):
-            raise CorruptStore(f"journal of {federation}: snapshot {row.sequence} is not what was written (checksum)")
+            raise CorruptStore(f"journal of {federation}: snapshot {row.sequence} is corrupt (checksum mismatch)")
         return row.sequence, row.body
 
     def close(self) -> None:
@@ -239,7 +239,7 @@ class SqlJournal:
     def _append(self, federation: str, entries: Sequence[Entry]) -> Head:
         with self._quick_transaction() as cursor:
             if self._term:
-                cursor.execute(self._proof.text, self._proof.row(of=federation))
+                cursor.execute(self._select_term.text, self._select_term.row(of=federation))
                 self._check_term(federation, (cursor.fetchone() or (None,))[0])
             cursor.execute(self._newest.text, self._newest.row(of=federation))
             row = cursor.fetchone()
@@ -259,11 +259,11 @@ class SqlJournal:
 
     def _check_term(self, federation: str, newest: int | None) -> None:
         if newest != self._term:
-            raise NotFirst(f"journal of {federation}: another coordinator writes now (term {newest}, not {self._term})")
+            raise NotFirst(f"journal of {federation}: another coordinator leads now (term {newest}, not {self._term})")
 
     def _note_commit(self) -> None:
-        """Empties the log now and then. Raises StorageFailed, although the commit stands: the next one might not."""
-        # The first commit does it too: processes that never live long must not make the log ever longer.
+        """Checkpoint the log periodically. StorageFailed is raised even though the commit held: the next may not."""
+        # The first commit also checkpoints, so that a series of short-lived processes cannot grow the log forever.
         is_due, self._commits = self._commits % CHECKPOINT_EVERY == 0, self._commits + 1
         if not (is_due and self._is_file):
             return
@@ -273,7 +273,7 @@ class SqlJournal:
                 reach("journal.checkpointing")
             if not checkpoint(self._engine, self._address, WAIT_SECONDS):
                 log.info("a reader keeps the journal's log from being emptied", journal=str(database))
-        except (TooBusy, Unavailable, PoolTimeout) as error:  # must not look as if the commit had been refused
+        except (TooBusy, Unavailable, PoolTimeout) as error:  # the caller must not conclude that the commit failed
             log.warning("the journal's log could not be emptied; it is tried again later", why=str(error))
             return
         reach("journal.checkpointed")
@@ -281,12 +281,12 @@ class SqlJournal:
     def _check_head(self, federation: str, found: Head, head: Head | None) -> None:
         if head is not None and head.sequence == found.sequence and head.checksum != found.checksum:
             raise CorruptStore(
-                f"journal of {federation}: entry {found.sequence} is not the one that was recorded and answered, says "
+                f"journal of {federation}: entry {found.sequence} differs from the acknowledged entry recorded in "
                 f"{self._head_file(federation)}; does {self._address.database} belong to another state folder?"
             )
 
     def _link_at(self, federation: str, sequence: int) -> str:
-        """What the entry behind this one is bound to."""
+        """Return the chain value at `sequence`, to which the next entry is linked."""
         if sequence == 0:
             return first_link(federation)
         query = sql.select(ENTRIES.c.checksum).where(ENTRIES.c.federation == federation, ENTRIES.c.sequence == sequence)
@@ -318,14 +318,14 @@ class SqlJournal:
     def _transaction(self) -> Iterator[Connection]:
         with self._named_errors():
             try:
-                with self._reached(self._engine.connect) as connection, connection.begin():
+                with self._connect(self._engine.connect) as connection, connection.begin():
                     yield connection
             except (OperationalError, InternalError) as error:
                 raise (error if self._is_file else away(error, self._address)) from error.orig
 
     @contextmanager
     def _repeatable(self) -> Iterator[None]:
-        """What may be done again, whatever came of it: a server that goes away meanwhile is no failure."""
+        """Wrap an idempotent operation, for which a lost server connection is only a transient error."""
         try:
             yield
         except OperationalError as error:
@@ -333,11 +333,11 @@ class SqlJournal:
 
     @contextmanager
     def _quick_transaction(self) -> Iterator[DBAPICursor]:
-        """The same for what everybody waits for, on the driver's own cursor."""
+        """Like `_transaction`, but on a raw driver cursor, for latency-critical appends."""
         dialect, is_committing = self._engine.dialect, False
         with self._named_errors():
             try:
-                with closing(self._reached(self._engine.raw_connection)) as connection:  # closed: rolled back
+                with closing(self._connect(self._engine.raw_connection)) as connection:  # closing rolls back
                     cursor = connection.cursor()
                     if self._is_file:
                         cursor.execute(BEGIN)
@@ -346,16 +346,16 @@ class SqlJournal:
                     connection.commit()
             except dialect.loaded_dbapi.Error as error:
                 raised = DBAPIError.instance(None, None, error, dialect.loaded_dbapi.Error, dialect=dialect)
-                # Whether a commit that failed was one, nobody here can tell; before it a server may come and go.
+                # A failure before the commit is transient. After a failed commit, the outcome is unknown.
                 if isinstance(raised, OperationalError | InternalError) and not self._is_file:
                     if not is_committing:
                         raise away(raised, self._address) from error
-                    if self._term:  # as after a crash: who begins anew reads what became of it
-                        raise NotFirst(f"the journal's server went away in a commit: {raised.orig}") from error
+                    if self._term:  # as after a crash, the restarted coordinator reads the outcome from the journal
+                        raise NotFirst(f"lost the journal's server during a commit: {raised.orig}") from error
                 raise raised from error
 
-    def _reached(self, connect: Callable[[], _Connected]) -> _Connected:
-        """A connection. Raises Unavailable while a database server is out of reach."""
+    def _connect(self, connect: Callable[[], _Connected]) -> _Connected:
+        """Return a connection. Raises Unavailable if the database server is unreachable."""
         try:
             return connect()
         except OperationalError as error:
@@ -365,7 +365,7 @@ class SqlJournal:
 
     @contextmanager
     def _named_errors(self) -> Iterator[None]:
-        # The pool holds one connection: it is the lock between threads, with a bounded wait.
+        # The pool's single connection serializes threads, with a bounded wait.
         try:
             yield
         except PoolTimeout:
@@ -382,7 +382,7 @@ class SqlJournal:
 
 
 def head_file(database: Path, federation: str) -> Path:
-    """Where the head of a federation lies, beside its database."""
+    """Return the path of a federation's head file, next to its database."""
     return database.with_name(f"{database.name}-head-{quote(federation, safe='')}")
 
 

@@ -1,4 +1,4 @@
-"""A federation's journal copied: a file beside its running coordinator, or out of a PostgreSQL and into one."""
+"""Copies a federation's journal: from a live SQLite file, from PostgreSQL, or into PostgreSQL."""
 
 import os
 import sqlite3
@@ -10,11 +10,11 @@ from raflora.common.errors import ConfigError, CorruptStore, TooBusy, Unavailabl
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import SqlJournal
 
-_AT_ONCE = 1_000  # entries
+_AT_ONCE = 1_000  # entries per batch
 
 
 def copy_file(journal: Path, copy: Path, wait_seconds: float) -> None:
-    """The whole database as of one moment, into a new file. Raises TooBusy, Unavailable, CorruptStore."""
+    """Copy a consistent snapshot of an SQLite database to a new file. Raises TooBusy, Unavailable or CorruptStore."""
     os.close(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
     source = f"file:{quote(str(journal.absolute()))}?mode=ro"
     try:
@@ -34,7 +34,7 @@ def copy_file(journal: Path, copy: Path, wait_seconds: float) -> None:
 
 
 def copy_from_server(url: str, federation: str, copy: Path) -> None:
-    """One federation's entries up to one moment, into a new file. Raises ConfigError, CorruptStore."""
+    """Copy one federation's entries from a server to a new SQLite file. Raises ConfigError or CorruptStore."""
     with closing(SqlJournal(url)) as source, closing(SqlJournal(f"sqlite:///{copy}")) as target:
         snapshot = source.latest_snapshot(federation)
         waiting: list[Entry] = []
@@ -49,9 +49,9 @@ def copy_from_server(url: str, federation: str, copy: Path) -> None:
 
 
 def copy_to_server(journal: Path, federation: str, url: str) -> None:
-    """The other way, whole or not at all; what is there already from such a copy may stay.
+    """Copy one federation's entries atomically from an SQLite file to a server. An identical copy is left as it is.
 
-    Raises ConfigError if the database holds another journal of this federation.
+    Raises ConfigError if the database holds a different journal of this federation.
     """
     with closing(SqlJournal(f"sqlite:///{journal}")) as source, closing(SqlJournal(url)) as target:
         entries = list(source.read(federation))
@@ -59,7 +59,7 @@ def copy_to_server(journal: Path, federation: str, url: str) -> None:
         if there == entries:
             return
         if there:
-            raise ConfigError(f"the database holds a journal of {federation} already; nothing is ever restored over it")
+            raise ConfigError(f"the database already holds a journal of {federation}; a restore never overwrites it")
         target.append(federation, entries)
         if (snapshot := source.latest_snapshot(federation)) is not None:
             target.save_snapshot(federation, *snapshot)

@@ -1,9 +1,9 @@
-"""The first place among the coordinators of one federation: PostgreSQL gives it to one of them at a time.
+"""Leader election by a PostgreSQL advisory lock.
 
-It is an advisory lock of a transaction that stays open. The server ends that transaction with its connection, and when
-it has heard nothing on it for SILENCE_SECONDS: whoever died, sleeps or is cut off makes room, by the server's clock
-alone. The next one counts the term up, and the journal takes entries of the newest term only (`SqlJournal`): the lock
-decides who works, and the term who may write.
+The leader holds the lock in a transaction that stays open. The server ends that transaction when the connection closes
+or is idle for SILENCE_SECONDS, so a crashed, suspended or partitioned leader loses the lock by the server's clock
+alone. The next leader increments the term, and the journal accepts entries only from the latest term (`SqlJournal`).
+The lock decides which coordinator serves, and the term fences the writes of earlier leaders.
 """
 
 import hashlib
@@ -31,7 +31,7 @@ from raflora.coordinator.stores.database import (
     public_name,
 )
 
-_TAKEN = "55P03"  # SQLSTATE of a lock that was not free in time
+_TAKEN = "55P03"  # SQLSTATE lock_not_available
 _RETAKE_SECONDS = 1.0
 _PAUSE_SECONDS = 1.0
 _CLAIMS = sql.text(
@@ -40,33 +40,33 @@ _CLAIMS = sql.text(
     " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
     " AND classid::bigint = :high AND objid::bigint = :low"
 )
-# Of processes that reach the server from the same address as who asks. A transaction that stays open sees no new ones.
+# Sessions that connect from the caller's address. A transaction that stays open does not see new sessions.
 _HERE = "SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT DISTINCT FROM inet_client_addr()"
 _CLAIMS_HERE = sql.text(f"{_CLAIMS} AND pid IN ({_HERE})")
 
 
 @dataclass(frozen=True)
 class Term:
-    """What the first one is told when it becomes that."""
+    """A new leader's term, and what it inherits from the previous leader."""
 
-    number: int  # larger than that of all before
-    folder: str  # where the one before kept its files, below the state folder; empty: in it
-    journal: str  # the database's name, the same for all: each machine may reach it by another
+    number: int  # larger than all earlier terms
+    folder: str  # the previous leader's folder, relative to the state folder; empty for the state folder itself
+    journal: str  # the database's canonical name, since each machine may reach it under a different one
 
 
 @dataclass(frozen=True)
 class LeaderStatus:
-    """What a coordinator that starts now would find."""
+    """The state of leader election, as a coordinator that starts now would find it."""
 
-    schema: int  # of the journal's tables; an older one is brought forward by the start; 0: it makes them
-    holder: str  # whose the first place is, or was last; empty: nobody ever had it
+    schema: int  # schema version of the journal; startup migrates an older one, and creates the tables if it is 0
+    holder: str  # the current or most recent leader; empty if there has never been one
     is_held: bool
-    others: int  # who wait for it
-    is_here: bool  # whether one of all these runs on this machine
+    others: int  # number of standbys waiting for the lock
+    is_here: bool  # whether the leader or a standby runs on this machine
 
 
 class LeaderLock:
-    """One coordinator's claim. Its methods wait for the server, so call them from one thread."""
+    """One coordinator's handle on the leader lock. The methods block on the server; call them from one thread."""
 
     def __init__(self, url: str, federation: str, holder: str) -> None:
         self._federation = federation
@@ -81,7 +81,7 @@ class LeaderLock:
         self.lines = Lines(self._engine, self._terms)
 
     def take(self, wait_seconds: float) -> Term | None:
-        """The new term, or None if the place was not free in time. Raises Unavailable, TooBusy."""
+        """Take the lock and start a new term, or return None on timeout. Raises Unavailable or TooBusy."""
         if not self._lock(wait_seconds):
             return None
         fields = {"term": 1, "holder": self._holder, "folder": "", "journal": self._name}
@@ -100,16 +100,16 @@ class LeaderLock:
         return term
 
     def renew(self, term: int) -> int:
-        """Says that this one is still here; how many others wait for the place.
+        """Keep the lock alive and return the number of waiting standbys.
 
-        A connection that was lost is made anew. Raises NotFirst if somebody else has become the first meanwhile,
-        Unavailable if that cannot be told now.
+        A lost connection is reopened. Raises NotFirst if another coordinator has become the leader, and Unavailable if
+        that cannot be determined now.
         """
         try:
             if self._connection is None:
                 if not self._lock(_RETAKE_SECONDS):
                     self.check(term)
-                    raise Unavailable("another coordinator is about to become the first one")
+                    raise Unavailable("another coordinator is about to become the leader")
                 self.check(term)
             with self._named():
                 return int(self._held.execute(_CLAIMS, self._halves).one().waiting)
@@ -118,21 +118,21 @@ class LeaderLock:
             raise
 
     def check(self, term: int) -> None:
-        """Raises NotFirst unless this is the newest term."""
+        """Raise NotFirst unless `term` is the latest term."""
         first = self.first()
         if first is None or first[0] != term:
             self.leave()
-            raise NotFirst(f"{first[1] if first else 'nobody'} is the first coordinator of {self._federation} now")
+            raise NotFirst(f"{first[1] if first else 'nobody'} is now the leader of {self._federation}")
 
     def first(self) -> tuple[int, str, str] | None:
-        """Term, holder and folder of the one who became the first last."""
+        """Return the term, holder and folder of the most recent leader, or None if there has never been one."""
         query = sql.select(SEATS.c.term, SEATS.c.holder, SEATS.c.folder).where(SEATS.c.federation == self._federation)
         with self._named(), self._terms.begin() as connection:
             row = connection.execute(query).one_or_none()
         return None if row is None else (row.term, row.holder, row.folder)
 
     def look(self) -> LeaderStatus:
-        """Only reads. Raises what the start would raise."""
+        """Return the election status without changing anything. Raises the errors that startup would raise."""
         holder = sql.select(SEATS.c.holder).where(SEATS.c.federation == self._federation)
         with self._named(), self._terms.connect() as connection:
             schema = look_at_schema(connection, self._address)
@@ -143,24 +143,24 @@ class LeaderLock:
             return LeaderStatus(schema, last, claims.held > 0, claims.waiting, is_here)
 
     def move(self, term: int, folder: str) -> None:
-        """Notes where the first one keeps its files from now on. Raises NotFirst."""
+        """Record the leader's new folder. Raises NotFirst if `term` is no longer the latest term."""
         mine = sql.and_(SEATS.c.federation == self._federation, SEATS.c.term == term)
         with self._named(), self._terms.begin() as connection:
             if connection.execute(sql.update(SEATS).where(mine).values(folder=folder)).rowcount != 1:
-                raise NotFirst(f"another coordinator of {self._federation} is the first one now")
+                raise NotFirst(f"another coordinator is now the leader of {self._federation}")
         reach("seat.moved")
 
     def leave(self) -> None:
-        """Makes room at once; a second call does nothing."""
+        """Release the lock immediately. Calling this again has no effect."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            with suppress(Exception):  # what is broken is left already
+            with suppress(Exception):  # a broken connection has already lost the lock
                 connection.invalidate()
             with suppress(Exception):
                 connection.close()
 
     def close(self) -> None:
-        """Leaves, and ends the connections."""
+        """Release the lock and close all connections."""
         self.leave()
         self._engine.dispose()
         self._terms.dispose()
@@ -170,7 +170,7 @@ class LeaderLock:
             with self._named():
                 self._connection = self._engine.connect()
                 self._connection.begin()
-                # Of this transaction alone, so that a pool between us and the server may hand the connection on.
+                # Transaction-local settings, so that a connection pooler can safely reuse the connection.
                 self._set_local("idle_in_transaction_session_timeout", SILENCE_SECONDS)
                 self._set_local("lock_timeout", wait_seconds)
                 self._connection.execute(sql.select(sql.func.pg_advisory_xact_lock(self._key)))
@@ -187,12 +187,12 @@ class LeaderLock:
     @property
     def _held(self) -> Connection:
         if self._connection is None:
-            raise Unavailable("the first coordinator's place is not held")
+            raise Unavailable("the leader lock is not held")
         return self._connection
 
     @contextmanager
     def _named(self) -> Iterator[None]:
-        """What goes wrong with the server comes out as Unavailable, but for a lock that is not free."""
+        """Convert server failures to Unavailable. A lock timeout passes through unchanged."""
         try:
             yield
         except PoolTimeout:
@@ -205,13 +205,13 @@ class LeaderLock:
 
 
 def folder_of(url: str, federation: str) -> str:
-    """Where the first coordinator keeps its files, below the state folder; empty: in it. Raises Unavailable."""
-    with closing(LeaderLock(url, federation, "")) as seat:
-        return (seat.first() or (0, "", ""))[2]
+    """Return the leader's folder relative to the state folder (empty for that folder itself). Raises Unavailable."""
+    with closing(LeaderLock(url, federation, "")) as lock:
+        return (lock.first() or (0, "", ""))[2]
 
 
 def wait_for_server(url: str) -> None:
-    """Until the journal's server answers."""
+    """Block until the journal's database server accepts a connection."""
     engine = open_engine(prepared(url), SILENCE_SECONDS)
     while True:
         with suppress(DBAPIError), engine.connect():

@@ -1,7 +1,7 @@
-"""One coordinator for one state folder: an exclusive lock that the kernel releases with the process.
+"""An exclusive lock on a state folder, which the kernel releases when the coordinator's process exits.
 
-It holds between machines as far as the folder's file system knows locks between them, as NFS 4 does. Who is the first
-of several coordinators it does not decide (`seat.py`), only whether one of them may still write here (`rooms.py`).
+The lock works across machines if the file system supports that, as NFS 4 does. It does not elect the leader (see
+`leader_lock.py`). It only shows whether a coordinator may still be writing to the folder (see `term_folders.py`).
 """
 
 import fcntl
@@ -17,13 +17,13 @@ LOCK_FILE = "coordinator.lock"
 
 
 class StateLock:
-    """A held lock. Keep it until the last byte is written; `release` it, or end the process."""
+    """A held lock. Keep it until the last write is done, then call `release` or exit the process."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def release(self) -> None:
-        """Lets the next coordinator in; a second call does nothing."""
+        """Release the lock. Calling this again has no effect."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -38,12 +38,12 @@ class StateLock:
 
 
 def lock_state_folder(folder: Path) -> StateLock:
-    """Makes the folder if need be and takes it. Raises StateInUse, at once, if another coordinator holds it.
+    """Create the folder if needed and lock it. Raises StateInUse immediately if another coordinator holds the lock.
 
-    A forked child would inherit the lock and outlive its parent with it: start helpers with spawn.
+    Start helper processes with spawn: a forked child would inherit the lock and could outlive its parent.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
-    folder.mkdir(mode=0o700, exist_ok=True)  # the journal holds enrolment keys; a folder that is there stays as it is
+    folder.mkdir(mode=0o700, exist_ok=True)  # the journal holds enrollment keys; an existing folder keeps its mode
     reach("folder.made")
     descriptor = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

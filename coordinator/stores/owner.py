@@ -1,6 +1,6 @@
-"""Whose blobs lie in a state folder: a small file, so that another federation never sweeps them away.
+"""The owner file, which ties a state folder to one federation so that another federation never sweeps its blobs.
 
-Blobs have no names but their digests: only the journal of their own federation knows which are still needed.
+Blobs are named only by their digests, so only the owner's journal knows which of them are still needed.
 """
 
 import json
@@ -17,20 +17,20 @@ OWNER_FILE = "owner.json"
 
 @dataclass(frozen=True)
 class Owner:
-    """A federation, and where its journal is."""
+    """A federation and the location of its journal."""
 
     federation: str
-    journal: str  # without a password; empty: in the state folder itself
-    copy_id: str = ""  # see State; noted in an object store, where a restored journal may meet the one it is from
+    journal: str  # without a password; empty if the journal is in the state folder
+    copy_id: str = ""  # see State; recorded in an object store, to tell a restored journal from its original
 
     def __str__(self) -> str:
         return f"federation {self.federation!r} (journal {self.journal or 'in the folder'})"
 
 
 def claim_state_folder(folder: Path, owner: Owner, blobs: FileBlobs) -> None:
-    """Notes durably whose blobs these are. Call it under the folder's lock, before anything is swept.
+    """Record the folder's owner durably. Call this while holding the folder's lock, before any sweep.
 
-    Raises ConfigError if blobs are here and are another's; a folder without blobs changes hands.
+    Raises ConfigError if the folder holds another owner's blobs. A folder without blobs can change owners.
     """
     sweep_parts(folder)
     file = folder / OWNER_FILE
@@ -40,18 +40,18 @@ def claim_state_folder(folder: Path, owner: Owner, blobs: FileBlobs) -> None:
             return
         if blobs.digests():
             raise ConfigError(
-                f"state_dir: {folder} holds the adapters of {found}, but this is {owner}; give this one another "
-                "state_dir, or start it with the name and store.journal of the federation that lives there"
+                f"state_dir: {folder} holds the adapters of {found}, but this is {owner}; give this coordinator "
+                "another state_dir, or start it with the name and store.journal of that federation"
             )
     write_durably(file, json.dumps(asdict(owner)).encode(), mode=0o600)
     reach("folder.claimed")
 
 
 def owner_of(folder: Path) -> Owner:
-    """Whose state folder this is. Raises CorruptStore if its file is not what was written."""
+    """Return the owner of a state folder. Raises CorruptStore if the owner file is invalid."""
     file = folder / OWNER_FILE
     try:
         fields = json.loads(file.read_bytes())
         return Owner(str(fields["federation"]), str(fields["journal"]))
     except (ValueError, KeyError, TypeError) as error:
-        raise CorruptStore(f"{file}: not what raflora wrote: {error!r}") from None
+        raise CorruptStore(f"{file}: not a valid raflora owner file: {error!r}") from None

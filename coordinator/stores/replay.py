@@ -1,4 +1,4 @@
-"""The state that a federation's journal adds up to."""
+"""Rebuilds a federation's state from its journal."""
 
 from typing import NamedTuple
 
@@ -9,7 +9,7 @@ from raflora.coordinator.stores.journal import Journal
 
 
 class Replayed(NamedTuple):
-    """A journal's end."""
+    """The state, sequence number and time at the end of a journal."""
 
     state: State
     sequence: int
@@ -17,7 +17,10 @@ class Replayed(NamedTuple):
 
 
 def replay(federation: str, journal: Journal) -> Replayed:
-    """Takes seconds for a long federation of thousands, so a start does it once. Raises CorruptStore."""
+    """Replay the journal from its latest snapshot. Raises CorruptStore if the journal is damaged.
+
+    This takes seconds for a long federation with thousands of clients, so it runs only once at startup.
+    """
     state, sequence, at = State(), 0, 0.0
     snapshot = journal.latest_snapshot(federation)
     if snapshot is not None:

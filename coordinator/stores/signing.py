@@ -1,4 +1,4 @@
-"""Signed addresses: whoever has one may read, or create, one object of a store for a while. The store is not asked."""
+"""Presigned URLs, which let their holder read or create one object for a limited time. Signing is done locally."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -15,32 +15,32 @@ if TYPE_CHECKING:
 ADDRESS_SECONDS = 300.0
 _AGE = timedelta(seconds=ADDRESS_SECONDS)
 _NO_KEYS = (
-    "the object store's addresses cannot be signed: there are no keys for it in AWS_ACCESS_KEY_ID and "
-    "AWS_SECRET_ACCESS_KEY, and none of the machine's role"
+    "cannot create presigned URLs for the object store: no credentials were found in AWS_ACCESS_KEY_ID and "
+    "AWS_SECRET_ACCESS_KEY or in an instance role"
 )
 
 
 class Signer:
-    """Of one store. Raises TooBusy while there are no keys: those of a machine's role come over its network."""
+    """Creates presigned URLs for one store. Missing credentials raise TooBusy: an instance role's may arrive later."""
 
     def __init__(self, store: "S3Store") -> None:
         self._store = store
         self._credentials: Credentials | None = None
 
     def to_read(self, names: Sequence[str]) -> list[str]:
-        """An address for each object."""
-        from obstore import sign  # noqa: PLC0415 - an extra, and nobody else is to wait for it
+        """Return a presigned GET URL for each object."""
+        from obstore import sign  # noqa: PLC0415 - optional and slow to import
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
         try:
             return list(sign(self._store, "GET", names, _AGE))
         except BaseError:
-            raise TooBusy(_NO_KEYS) from None  # what obstore says may name keys
+            raise TooBusy(_NO_KEYS) from None  # obstore's message may contain credentials
 
     def to_create(self, sizes: Mapping[str, int]) -> list[str]:
-        """Each takes exactly so many bytes, once; the request must have the header `If-None-Match: *`.
+        """Return presigned PUT URLs, each for one upload of an exact size. Requests must send `If-None-Match: *`.
 
-        obstore signs no headers and keeps its keys to itself, so botocore signs its addresses anew, with the same key.
+        obstore cannot sign headers or expose its credentials, so botocore re-signs each URL with the same key.
         """
         from botocore.auth import S3SigV4QueryAuth  # noqa: PLC0415 - as above
         from botocore.awsrequest import AWSRequest  # noqa: PLC0415
@@ -54,7 +54,7 @@ class Signer:
             for address, size_bytes in zip(sign(self._store, "PUT", list(sizes), _AGE), sizes.values(), strict=True):
                 where, _, query = address.partition("?")
                 key, _day, region, *_ = parse_qs(query)["X-Amz-Credential"][0].rsplit("/", 4)
-                if key != keys.access_key:  # of a profile in a file, which obstore does not read; or just renewed
+                if key != keys.access_key:  # botocore read a profile that obstore ignores, or the key just rotated
                     raise TooBusy(_NO_KEYS)
                 request = AWSRequest("PUT", where, {"Content-Length": str(size_bytes), "If-None-Match": "*"})
                 S3SigV4QueryAuth(keys, "s3", region, int(ADDRESS_SECONDS)).add_auth(request)
@@ -67,7 +67,7 @@ class Signer:
         from botocore.session import Session  # noqa: PLC0415
 
         if self._credentials is None:
-            logging.getLogger("botocore").setLevel(logging.WARNING)  # it tells where it has found them
+            logging.getLogger("botocore").setLevel(logging.WARNING)  # it logs where it found the credentials
             self._credentials = Session().get_credentials()
         if self._credentials is None:
             raise TooBusy(_NO_KEYS)

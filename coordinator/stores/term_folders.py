@@ -1,11 +1,12 @@
-"""Which part of a state folder is whose, where several coordinators have the same one.
+"""Per-term folders, for coordinators that share one state folder.
 
-A folder's lock says whether somebody may still write there. If not, the next one goes on in it, uploads included. If
-so (the one before sleeps, or its machine is gone and the file system does not know yet), the next one makes a folder of
-its own beside it, with links to all blobs that the journal needs: nothing that the old one still does can reach them.
+A folder's lock shows whether a coordinator may still be writing there. If the lock is free, the new leader continues
+in that folder, including its uploads. The lock is still held if the previous leader is suspended, or if its machine is
+down and the file system has not noticed yet. The new leader then creates its own folder, with hard links to all blobs
+that the journal needs, where the previous leader cannot affect them.
 
-    STATE/blobs, uploads, coordinator.lock            as with one coordinator
-    STATE/term-7/blobs, uploads, coordinator.lock     of a successor; which one counts stands in the journal's database
+    STATE/blobs, uploads, coordinator.lock            the same as with a single coordinator
+    STATE/term-7/blobs, uploads, coordinator.lock     a successor's folder; the database records which one is current
 """
 
 import os
@@ -31,21 +32,21 @@ log = structlog.get_logger()
 
 
 def check_shared(folder: Path, state: State) -> None:
-    """Raises ConfigError if what the journal says is not in this folder, so that nobody could go on from here."""
+    """Raise ConfigError if the folder lacks the journal's manifest or adapter, so a coordinator cannot resume here."""
     for digest in filter(None, (state.manifest_digest, state.adapter_digest)):
         if not (folder / "blobs" / digest[:2] / digest).is_file():
             raise ConfigError(
-                f"state_dir: {folder} lacks what the journal speaks of (blob {digest[:12]}); all coordinators of a "
-                "federation need the same state_dir, on a file system that they share"
+                f"state_dir: {folder} lacks a file that the journal needs (blob {digest[:12]}); all coordinators of a "
+                "federation need the same state_dir, on a shared file system"
             )
 
 
 def enter(
     state_dir: Path, current: str, term: int, state: State, keep_rounds: int, *, has_store: bool = False
 ) -> tuple[Path, StateLock]:
-    """The folder to go on in, and its lock; `current` is the one before's.
+    """Return the folder in which the new leader continues, and its lock. `current` is the previous leader's folder.
 
-    Raises ConfigError if that is not here, unless an object store has all blobs too.
+    Raises ConfigError if that folder's blobs are not here, unless an object store also has all blobs.
     """
     before = state_dir / current
     if not has_store:
@@ -63,7 +64,7 @@ def enter(
         try:
             target.adopt(source.open(digest), digest)
         except (UnknownBlob, FileNotFoundError):
-            continue  # an older adapter that was swept, or a slice that is made anew
+            continue  # an older adapter that was swept, or a slice that can be recomputed
         reach("room.linked")
     _link_uploads(before / "uploads", folder / "uploads")
     sync_folder(state_dir)
@@ -71,18 +72,19 @@ def enter(
 
 
 def _link_uploads(source: Path, target: Path) -> None:
-    """Those that are complete, which nobody writes to any more. Not durable: their clients can send them again."""
+    """Link the completed uploads, which are immutable. This is not durable, since clients can send them again."""
     for file in source.glob("*/*"):
         if file.suffix != ".part":
             (target / file.parent.name).mkdir(parents=True, exist_ok=True)
-            with suppress(FileNotFoundError):  # it was just taken in, or given up
+            with suppress(FileNotFoundError):  # the upload was just committed or abandoned
                 os.link(file, target / file.parent.name / file.name)
 
 
 def clear_left(state_dir: Path, current: Path, term: int) -> bool:
-    """Removes what those before this term have left and nobody writes to any more; whether some is still to go.
+    """Remove the unlocked folders of earlier terms, and return whether locked ones remain.
 
-    A successor's folder stays, locked or not: who sleeps in here wakes up when that one may have come and died.
+    Folders of later terms are kept even if unlocked: this process may have been suspended while a successor took over
+    and then crashed.
     """
     is_left = False
     for folder in _rooms(state_dir, term):
@@ -105,8 +107,8 @@ def clear_left(state_dir: Path, current: Path, term: int) -> bool:
 def _rooms(state_dir: Path, newest: int) -> Iterator[Path]:
     yield state_dir
     for folder in state_dir.iterdir():
-        room = _ROOM.fullmatch(folder.name)
-        if room and int(room[1]) <= newest and folder.is_dir():
+        match = _ROOM.fullmatch(folder.name)
+        if match and int(match[1]) <= newest and folder.is_dir():
             yield folder
 
 

@@ -1,4 +1,4 @@
-"""Where one client's upload arrives: its folder, and the only stream into it."""
+"""A client's upload slot: its folder and the single stream that writes to it."""
 
 import threading
 from collections.abc import Iterable
@@ -14,38 +14,38 @@ from raflora.coordinator.stores.disk import Disk
 
 
 class UploadSlot:
-    """One client's folder and its only stream. The caller of every method holds the lock."""
+    """One client's upload folder and its single stream. Callers must hold `lock` for every method."""
 
     def __init__(self, folder: Path, streams: threading.BoundedSemaphore, disk: Disk) -> None:
         self.lock = threading.Lock()
-        self.folder, self.client_id = folder, ""  # whose it is, once that client is heard of
+        self.folder, self.client_id = folder, ""  # client_id is set once the client makes a call
         self.part: PartFile | None = None
         self.announcements = 0
-        self._digest = ""  # of the stream
-        # Of which upload this process has written how much, since calls are short; and the file as it was left.
+        self._digest = ""  # digest of the upload being streamed
+        # An upload spans several calls, so keep its digest, the running hash, and the file's last fingerprint.
         self._hashed: tuple[str, RunningDigest, Trace] = ("", RunningDigest(), ())
-        self._completed: tuple[Path, Trace] | None = None  # the file that was checked last, as it was then
+        self._completed: tuple[Path, Trace] | None = None  # the last verified file and its fingerprint at that time
         self._streams = streams
         self._disk = disk
 
     def reserve(self, expected: Expected) -> None:
-        """Keeps room on the disk for what is still to arrive. Raises TooBusy, and changes no file then."""
+        """Reserve disk space for the rest of the upload. Raises TooBusy, without changing any file, if it is full."""
         part = self.part_of(expected.digest)
         here = part.stat().st_size if part is not None else 0
         self._disk.reserve(self.folder.name, max(0, expected.size_bytes - here), expected.whose)
 
     def note_arrival(self, size_bytes: int) -> None:
-        """So much of what was reserved is written."""
+        """Record that reserved bytes have been written."""
         self._disk.arrived(self.folder.name, size_bytes)
 
     def start_stream(self, path: Path, expected: Expected) -> PartFile:
-        """Opens the part file. Raises TooBusy if no stream is free."""
+        """Open the part file. Raises TooBusy if the limit on concurrent streams is reached."""
         if not self._streams.acquire(blocking=False):
-            raise TooBusy(f"{expected.whose}: as many uploads are under way as are allowed; try again in a moment")
+            raise TooBusy(f"{expected.whose}: the limit on concurrent uploads is reached; try again in a moment")
         digest, hashed, trace = self._hashed
         try:
-            goes_on = digest == expected.digest and trace_of(path) == trace
-            self.part = PartFile(path, expected, hashed if goes_on else None)
+            resumes = digest == expected.digest and trace_of(path) == trace
+            self.part = PartFile(path, expected, hashed if resumes else None)
         except BaseException:
             self._streams.release()
             raise
@@ -53,7 +53,7 @@ class UploadSlot:
         return self.part
 
     def end_stream(self) -> None:
-        """Closes it, if one is open; what arrived stays."""
+        """Close the stream if it is open. The bytes received so far are kept."""
         part, self.part = self.part, None
         if part is not None:
             self._streams.release()
@@ -61,25 +61,25 @@ class UploadSlot:
             self._hashed = (self._digest, part.digest, trace_of(self.part_of(self._digest)))
 
     def part_of(self, digest: str) -> Path | None:
-        """The part file of this upload, if there is one."""
+        """Return the part file of this upload, or None."""
         return next(iter(self.folder.glob(f"{digest}.*.part")), None)
 
     def announce(self, expected: Expected) -> Path:
-        """The part file of this upload, its size in the name so that a restart knows it; drops all others."""
+        """Create the upload's part file and delete all others. The name includes the size, for use after a restart."""
         path = self.folder / f"{expected.digest}.{expected.size_bytes}.part"
         remove(older for older in self.folder.glob("*.part") if older != path)
         with named_failures(self.folder):
             self.folder.mkdir(exist_ok=True)
         with named_failures(path):
             reach("upload.announcing")
-            path.open("ab").close()  # leaves a file that is there as it is, times included
+            path.open("ab").close()  # leaves an existing file unchanged, including its timestamps
         reach("upload.announced")
         sync_folder(self.folder)
         sync_folder(self.folder.parent)
         return path
 
     def complete(self, part: PartFile, digest: str) -> None:
-        """Checks the digest and gives the file its name; drops all others. Raises CorruptTransfer."""
+        """Verify the digest, give the file its final name and delete all others. Raises CorruptTransfer."""
         part.finish(self.folder / digest)
         self._completed = (self.folder / digest, trace_of(self.folder / digest))
         self._disk.release(self.folder.name)
@@ -87,11 +87,11 @@ class UploadSlot:
         remove(older for older in self.folder.iterdir() if older.name != digest)
 
     def is_untouched(self, path: Path) -> bool:
-        """Whether nobody has written to this file since this process checked it."""
+        """Return whether the file is unchanged since this process verified it."""
         return self._completed == (path, trace_of(path))
 
     def forget(self, digest: str) -> None:
-        """Deletes one upload."""
+        """Delete one upload."""
         if self._digest == digest:
             self.end_stream()
             self._disk.release(self.folder.name)
@@ -99,7 +99,7 @@ class UploadSlot:
         remove_if_empty(self.folder)
 
     def forget_all(self) -> None:
-        """Deletes all of them."""
+        """Delete all of the client's uploads."""
         self.end_stream()
         self._disk.release(self.folder.name)
         remove(self.folder.glob("*"))
@@ -107,7 +107,7 @@ class UploadSlot:
 
 
 def remove(paths: Iterable[Path]) -> None:
-    """Deletes those that are there."""
+    """Delete files, ignoring those that do not exist."""
     for path in list(paths):
         reach("upload.unlinking")
         path.unlink(missing_ok=True)
@@ -115,6 +115,6 @@ def remove(paths: Iterable[Path]) -> None:
 
 
 def remove_if_empty(folder: Path) -> None:
-    """Whatever else keeps it is left."""
+    """Remove the folder if it is empty, ignoring errors."""
     with suppress(OSError):
         folder.rmdir()

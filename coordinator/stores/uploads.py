@@ -1,10 +1,10 @@
-"""Uploads in progress: resumable, bounded, and checked before they count.
+"""The spool of uploads in progress. Uploads are resumable, bounded in size, and verified before they are used.
 
-    ROOT/<sha256 of the client id>/<digest>.<announced bytes>.part   arriving
-    ROOT/<sha256 of the client id>/<digest>                          complete: its digest was checked
+    ROOT/<sha256 of the client id>/<digest>.<announced bytes>.part   in progress
+    ROOT/<sha256 of the client id>/<digest>                          complete, with its digest verified
 
-A client has at most one of each: what it announces or completes next replaces the one before, so clients
-cannot fill the disk. Nothing here knows rounds or leases, and a complete file is never opened for writing.
+A client has at most one file of each kind. A newly announced or completed upload replaces the previous one, so clients
+cannot fill the disk. This module knows nothing of rounds or leases, and never opens a complete file for writing.
 """
 
 import hashlib
@@ -35,82 +35,82 @@ _FILE_NAME = re.compile(r"(?P<digest>[0-9a-f]{64})(\.(?P<size_bytes>[0-9]{1,18})
 
 
 class Upload:
-    """One stream of bytes into a part file, from UploadSpool.open. Call `close` in a finally.
+    """A stream of bytes into a part file, returned by UploadSpool.open. Call `close` in a `finally` block.
 
-    Every other method raises UploadTakenOver once a newer stream of the same client has begun.
+    The other methods raise UploadTakenOver once the same client has started a newer stream.
     """
 
-    def __init__(self, desk: UploadSlot, part: PartFile, expected: Expected) -> None:
-        self._desk = desk
+    def __init__(self, slot: UploadSlot, part: PartFile, expected: Expected) -> None:
+        self._slot = slot
         self._part = part
         self._expected = expected
 
     def append(self, offset: int, data: bytes | memoryview) -> None:
-        """Writes the next chunk. Raises WrongOffset or WrongSize, and writes nothing then."""
-        with self._desk.lock:
+        """Write the next chunk. Raises WrongOffset or WrongSize without writing anything."""
+        with self._slot.lock:
             self._check_is_current()
             self._part.append(offset, data)
-            self._desk.note_arrival(len(data))
+            self._slot.note_arrival(len(data))
 
     def finish(self) -> int:
-        """Ends the stream: what arrived is durable; if that is everything, the upload is complete.
+        """Close the stream, make the received bytes durable, and return their number.
 
-        Returns the committed bytes. Raises CorruptTransfer, and forgets the bytes, if everything is here
-        but is not what was announced.
+        If all bytes have arrived, this completes the upload. Raises CorruptTransfer, and discards the bytes, if they do
+        not match the announced digest.
         """
-        with self._desk.lock:
+        with self._slot.lock:
             self._check_is_current()
             self._part.sync()
             if self._part.is_complete:
-                self._desk.complete(self._part, self._expected.digest)
+                self._slot.complete(self._part, self._expected.digest)
             committed_bytes = self._part.committed_bytes
-            self._desk.end_stream()
+            self._slot.end_stream()
             return committed_bytes
 
     def close(self) -> None:
-        """Ends the stream if it has not ended yet; what arrived stays for the next one."""
-        with self._desk.lock:
-            if self._desk.part is self._part:
-                self._desk.end_stream()
+        """Close the stream if it is still open. The received bytes are kept for the next stream."""
+        with self._slot.lock:
+            if self._slot.part is self._part:
+                self._slot.end_stream()
 
     @property
     def has_ended(self) -> bool:
-        """Whether there is nothing left to close; read without waiting for anybody."""
-        return self._desk.part is not self._part
+        """Whether the stream is closed. Reading this takes no lock."""
+        return self._slot.part is not self._part
 
     @property
     def size_bytes(self) -> int:
-        """Of the whole upload, as it was announced."""
+        """The announced size of the whole upload."""
         return self._expected.size_bytes
 
     def too_long(self) -> WrongSize:
-        """What is wrong with bytes behind the last one."""
+        """Return the error for bytes beyond the announced size."""
         return WrongSize(f"{self._expected.whose}: more bytes than the {self.size_bytes} that were announced")
 
     def _check_is_current(self) -> None:
-        if self._desk.part is not self._part:
-            raise UploadTakenOver(f"{self._expected.whose}: this stream has ended or a newer one carries the upload on")
+        if self._slot.part is not self._part:
+            raise UploadTakenOver(f"{self._expected.whose}: this stream was closed or replaced by a newer one")
 
 
 class Arrival:
-    """The chunks of one call: a stream that is opened by the first one and finished by the upload's last one.
+    """The chunks of one call. The first chunk opens the stream, and the upload's last chunk finishes it.
 
-    So an upload of one chunk is one piece of work for one thread. Raises what UploadSpool.open and Upload do.
+    A single-chunk upload is therefore a single job for one thread. Raises the errors of UploadSpool.open and Upload.
     """
 
     def __init__(self, open_stream: Callable[[], Upload]) -> None:
         self._open_stream = open_stream
         self._upload: Upload | None = None
-        self.committed_bytes = 0  # told by the end
+        self.committed_bytes = 0  # set by `end`
         self.is_complete = False
 
     @property
     def has_to_be_closed(self) -> bool:
-        """Whether a stream is left open; read without waiting for anybody."""
+        """Whether a stream is still open. Reading this takes no lock."""
         return self._upload is not None and not self._upload.has_ended
 
     def take(self, offset: int, data: bytes | memoryview) -> None:
-        """Writes the next chunk; with the last one the upload is complete."""
+        """Write the next chunk. The last chunk completes the upload."""
         upload = self._stream()
         if self.is_complete:
             raise upload.too_long()
@@ -120,13 +120,13 @@ class Arrival:
             self.is_complete = True
 
     def end(self) -> int:
-        """Ends the stream; the bytes that are durable then."""
+        """Finish the stream and return the number of durable bytes."""
         reach("upload.ending")
         self.committed_bytes = self._stream().finish()
         return self.committed_bytes
 
     def close(self) -> None:
-        """Ends the stream if it has not ended yet; what arrived stays for the next one."""
+        """Close the stream if it is still open. The received bytes are kept for the next stream."""
         self._stream().close()
 
     def _stream(self) -> Upload:
@@ -136,151 +136,151 @@ class Arrival:
 
 
 class UploadSpool:
-    """The uploads of all clients. Every method may wait for the disk and may be called from any thread."""
+    """The uploads of all clients. The methods are thread-safe and may block on the disk."""
 
     def __init__(self, root: Path, blobs: FileBlobs, max_open: int, disk: Disk | None = None) -> None:
         self._root = root
         self._disk = disk or Disk(root)
         self._blobs = blobs
         self._streams = threading.BoundedSemaphore(max_open)
-        self._lock = threading.Lock()  # guards the dict below; never held while waiting for the disk
-        self._desks: dict[str, UploadSlot] = {}
+        self._lock = threading.Lock()  # guards the dict below; never held during disk I/O
+        self._slots: dict[str, UploadSlot] = {}
         root.mkdir(parents=True, exist_ok=True)
         for folder in root.iterdir():
             remove(path for path in folder.iterdir() if not _FILE_NAME.fullmatch(path.name))
             remove_if_empty(folder)
 
     def begin(self, client_id: str, digest: str, size_bytes: int) -> int:
-        """Announces an upload and returns how much of it is durable; `size_bytes` means that it is complete.
+        """Announce an upload and return how many of its bytes are durable, which is `size_bytes` if it is complete.
 
-        Ends the client's stream and drops whatever else it was sending. Raises TooBusy if no stream is free, or no
-        room on the disk.
+        Closes the client's stream and drops any other upload that it was sending. Raises TooBusy if the limit on
+        concurrent streams is reached or the disk has no space.
         """
         expected = _expected(client_id, digest, size_bytes)
-        desk = self._desk_of(client_id)
-        with desk.lock:
-            desk.end_stream()
-            desk.announcements += 1
-            complete = desk.folder / digest
+        slot = self._slot_of(client_id)
+        with slot.lock:
+            slot.end_stream()
+            slot.announcements += 1
+            complete = slot.folder / digest
             if complete.is_file():
                 return _check_announced(expected, complete.stat().st_size)
-            desk.reserve(expected)
-            # Until the return: so a client learns now, and not after megabytes, that there is no place for it.
-            part = desk.start_stream(desk.announce(expected), expected)
+            slot.reserve(expected)
+            # Hold a stream until returning, so that the client learns that none is free before it sends any data.
+            part = slot.start_stream(slot.announce(expected), expected)
             try:
-                if part.is_complete:  # the stream broke between the last byte and its end
+                if part.is_complete:  # the previous stream broke after its last byte but before it finished
                     with suppress(CorruptTransfer):
-                        desk.complete(part, digest)
+                        slot.complete(part, digest)
                 return part.committed_bytes
             finally:
-                desk.end_stream()
+                slot.end_stream()
 
     def open(self, client_id: str, digest: str, announcement: int | None = None) -> Upload:
-        """The stream of an upload that was announced; ends an older stream of this client.
+        """Open the stream of an announced upload, closing any older stream of this client.
 
-        Raises UnknownBlob if it was not announced or is complete already, TooBusy if no stream is free, UploadTakenOver
-        if there was another one since this `announcement`.
+        Raises UnknownBlob if the upload was not announced or is already complete, TooBusy if no stream is free, and
+        UploadTakenOver if the client has made another announcement since `announcement`.
         """
-        desk = self._desk_of(client_id)
-        with desk.lock:
-            if announcement not in (None, desk.announcements):
-                raise UploadTakenOver(f"client {client_id}: this call is late, the upload was announced again")
-            path = desk.part_of(check_digest(digest, f"client {client_id}"))
+        slot = self._slot_of(client_id)
+        with slot.lock:
+            if announcement not in (None, slot.announcements):
+                raise UploadTakenOver(f"client {client_id}: this call is stale because the upload was announced again")
+            path = slot.part_of(check_digest(digest, f"client {client_id}"))
             if path is None:
                 raise UnknownBlob(f"client {client_id}: no upload of {digest[:12]} is open; announce it first")
             expected = _expected(client_id, digest, _announced_bytes(path))
-            desk.end_stream()
-            return Upload(desk, desk.start_stream(path, expected), expected)
+            slot.end_stream()
+            return Upload(slot, slot.start_stream(path, expected), expected)
 
     def arrival(self, client_id: str, digest: str) -> Arrival:
-        """The chunks of one call of an upload that was announced. Opens nothing yet.
+        """Return the receiver for one call's chunks of an announced upload, without opening the stream yet.
 
-        A newer announcement tells the client where to go on, and then this call must not write any more.
+        A later announcement gives the client a new offset to resume from, after which this call must not write.
         """
         return Arrival(partial(self.open, client_id, digest, self.announcements(client_id)))
 
     def announcements(self, client_id: str) -> int:
-        """How many uploads this client has begun or gone on with."""
-        return self._desk_of(client_id).announcements
+        """Return how many times this client has started or resumed an upload."""
+        return self._slot_of(client_id).announcements
 
     def committed_bytes(self, client_id: str, digest: str) -> int:
-        """How much of this client's upload is durable; 0 if it never began."""
+        """Return how many bytes of the client's upload are durable, or 0 if it never started."""
         check_digest(digest, f"client {client_id}")
-        desk = self._desk_of(client_id)
-        with desk.lock:
-            path = desk.part_of(digest) or desk.folder / digest
+        slot = self._slot_of(client_id)
+        with slot.lock:
+            path = slot.part_of(digest) or slot.folder / digest
             return _durable_bytes(path) if path.is_file() else 0
 
     def completed_path(self, client_id: str, digest: str) -> Path:
-        """The checked file, to be read only. Raises UnknownBlob unless this very client uploaded all of it."""
+        """Return the verified file, for reading only. Raises UnknownBlob unless this client uploaded all of it."""
         check_digest(digest, f"client {client_id}")
-        complete = self._desk_of(client_id).folder / digest
+        complete = self._slot_of(client_id).folder / digest
         if not complete.is_file():
             raise UnknownBlob(f"client {client_id}: no upload with the digest {digest[:12]} is complete")
         return complete
 
     def checked_path(self, client_id: str, digest: str) -> Path:
-        """Like completed_path, but of a file that is what arrived.
+        """Like `completed_path`, but also ensure that the file has not changed since it arrived.
 
-        Every byte is read, unless this process hashed them as they came and nobody has written to the file since.
-        (A disk that changes what it was given is found when the blob is verified, as it is in every merge.)
-        Raises CorruptTransfer, and forgets the upload, if it is no longer what arrived.
+        The file is hashed again, unless this process hashed it on arrival and it has not been written since. Silent
+        disk corruption is caught later, because every aggregation verifies its blobs.
+        Raises CorruptTransfer, and discards the upload, if the file has changed.
         """
-        desk = self._desk_of(client_id)
-        with desk.lock:
+        slot = self._slot_of(client_id)
+        with slot.lock:
             path = self.completed_path(client_id, digest)
-            if not desk.is_untouched(path) and digest_of_file(path) != digest:
-                desk.forget(digest)
+            if not slot.is_untouched(path) and digest_of_file(path) != digest:
+                slot.forget(digest)
                 raise CorruptTransfer(
                     f"client {client_id}: upload {digest[:12]} changed on the coordinator's disk; send it again"
                 )
             return path
 
     def commit(self, client_id: str, digest: str) -> None:
-        """Makes a completed upload a blob, without a copy; it stays here too. Raises UnknownBlob."""
-        with self._desk_of(client_id).lock:
+        """Hard-link a completed upload into the blob store. Raises UnknownBlob if the upload is not complete."""
+        with self._slot_of(client_id).lock:
             self._blobs.adopt(self.completed_path(client_id, digest), digest)
 
     def discard(self, client_id: str, digest: str) -> None:
-        """Forgets one upload of the client; ends its stream."""
-        desk = self._desk_of(client_id)
-        with desk.lock:
-            desk.forget(check_digest(digest, f"client {client_id}"))
+        """Delete one of the client's uploads and close its stream."""
+        slot = self._slot_of(client_id)
+        with slot.lock:
+            slot.forget(check_digest(digest, f"client {client_id}"))
 
     @property
     def open_streams(self) -> int:
-        """Uploads whose bytes are arriving now."""
+        """The number of uploads that are receiving bytes now."""
         with self._lock:
-            return sum(desk.part is not None for desk in self._desks.values())
+            return sum(slot.part is not None for slot in self._slots.values())
 
     def sweep(
         self, client_ids: Iterable[str], gone: Iterable[str] = (), expects: Callable[[str], bool] = lambda _: False
     ) -> None:
-        """Forgets the uploads of everybody but these clients; a stream ends by itself unless its client has gone.
+        """Delete the uploads of all clients except `client_ids`. Open streams are spared unless the client is `gone`.
 
-        A round may open after the list was made, so `expects` has the last word on who has sent something meanwhile.
+        A round may open after `client_ids` was computed, so clients for which `expects` is true keep their uploads.
         """
         known, ended = ({_folder_name(client_id) for client_id in ids} for ids in (client_ids, gone))
         for folder in self._root.iterdir():
             if folder.name not in known - ended:
-                desk = self._desk_named(folder.name)
-                with desk.lock:
-                    if folder.name in ended or (desk.part is None and not expects(desk.client_id)):
-                        desk.forget_all()
+                slot = self._slot_named(folder.name)
+                with slot.lock:
+                    if folder.name in ended or (slot.part is None and not expects(slot.client_id)):
+                        slot.forget_all()
 
-    def _desk_of(self, client_id: str) -> UploadSlot:
-        return self._desk_named(_folder_name(client_id), client_id)
+    def _slot_of(self, client_id: str) -> UploadSlot:
+        return self._slot_named(_folder_name(client_id), client_id)
 
-    def _desk_named(self, name: str, client_id: str = "") -> UploadSlot:
+    def _slot_named(self, name: str, client_id: str = "") -> UploadSlot:
         with self._lock:
-            if name not in self._desks:
-                self._desks[name] = UploadSlot(self._root / name, self._streams, self._disk)
-            self._desks[name].client_id = client_id or self._desks[name].client_id
-            return self._desks[name]
+            if name not in self._slots:
+                self._slots[name] = UploadSlot(self._root / name, self._streams, self._disk)
+            self._slots[name].client_id = client_id or self._slots[name].client_id
+            return self._slots[name]
 
 
 def _folder_name(client_id: str) -> str:
-    # A client id comes from outside: it must not choose a path.
+    # A client ID is untrusted input and must not determine a path.
     return hashlib.sha256(client_id.encode()).hexdigest()
 
 
@@ -302,7 +302,7 @@ def _check_announced(expected: Expected, size_bytes: int) -> int:
 def _announced_bytes(part: Path) -> int:
     match = _FILE_NAME.fullmatch(part.name)
     if match is None or match["size_bytes"] is None:
-        raise CorruptStore(f"upload {part}: the name holds no announced size; nobody but raflora may write here")
+        raise CorruptStore(f"upload {part}: the file name has no announced size; only raflora may write here")
     return int(match["size_bytes"])
 
 
