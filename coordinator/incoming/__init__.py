@@ -1,1 +1,1 @@
-"""An upload on its way in: limits, inspection, acceptance."""
+"""The processing of incoming uploads: limits, inspection and acceptance."""

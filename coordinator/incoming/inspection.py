@@ -1,7 +1,8 @@
-"""Looks at one uploaded file after another; run as a program, in a process of its own (see inspectors.py).
+"""Validation of uploaded files. This module runs as a separate process (see inspectors.py).
 
-A line of JSON on its input says what file it is and what it must be; a line on its output says how that went. Here
-alone are bytes from outside parsed before they are accepted, so nothing here may need more memory for a larger file.
+Each JSON line on standard input names a file and its expected layout, and each line on standard output gives the
+result. This is the only place where untrusted bytes are parsed before they are accepted, so its memory use must not
+grow with the size of the file.
 """
 
 import json
@@ -31,31 +32,31 @@ from raflora.common.lora.codec import (
 )
 from raflora.common.lora.core_matrix import cores_beside
 
-_BLOCK_NUMBERS = 1 << 18  # of a matrix in one go: bounds the memory of a norm
+_BLOCK_NUMBERS = 1 << 18  # matrix elements read at a time; bounds the memory needed to compute a norm
 _NO_LIMIT = resource.RLIM_INFINITY
 
 
 @dataclass(frozen=True)
 class Inspection:
-    """A file to look at, and what it must be."""
+    """A file to validate and the requirements that it must meet."""
 
     path: Path
     layout: Layout
-    whose: str  # for messages
-    handed_out: Path | None = None  # the slice whose lora_A the update must keep
-    bounds: tuple[int, ...] = ()  # upper ends of the rank partitions whose norms are wanted, ascending
-    scaling: float = 1.0  # before lora_B lora_A
+    whose: str  # the sender, for messages
+    handed_out: Path | None = None  # the slice whose lora_A the update must leave unchanged
+    bounds: tuple[int, ...] = ()  # ascending upper bounds of the rank partitions whose norms are needed
+    scaling: float = 1.0  # the factor applied to lora_B @ lora_A
 
 
 Look: TypeAlias = Callable[[Inspection], tuple[float, ...]]
 Matrix: TypeAlias = NDArray[np.float64]
-Partitions: TypeAlias = tuple[tuple[int, int], ...]  # of rank indices: low (inclusive) to high (exclusive)
+Partitions: TypeAlias = tuple[tuple[int, int], ...]  # ranges [low, high) of rank indices
 
 
 def inspect_file(inspection: Inspection) -> tuple[float, ...]:
-    """The norm of every partition that was asked for.
+    """Validate the file and return the norm of each requested partition.
 
-    Raises AdapterMismatch, WrongSize, NotFinite or OutOfBounds if the file is not what it must be.
+    Raises AdapterMismatch, WrongSize, NotFinite or OutOfBounds if the file is invalid.
     """
     check_file(inspection.path, inspection.layout, inspection.whose)
     if inspection.handed_out is not None:
@@ -64,9 +65,9 @@ def inspect_file(inspection: Inspection) -> tuple[float, ...]:
 
 
 def is_plainly_right(inspection: Inspection) -> bool:
-    """Whether inspect_file would pass the file and give no norms; reads all of it, and parses nothing of it.
+    """Return whether `inspect_file` would accept the file and return no norms. Reads the file without parsing it.
 
-    False says only that somebody else has to look.
+    False means only that the file needs a full inspection.
     """
     layout = inspection.layout
     if inspection.handed_out is not None or inspection.bounds:
@@ -74,21 +75,21 @@ def is_plainly_right(inspection: Inspection) -> bool:
     try:
         with inspection.path.open("rb") as file:
             content = file.read(layout.size_bytes + 1)
-    except OSError:  # gone meanwhile, for its client announced another one: who looks instead gives it a name
+    except OSError:  # deleted because the client announced another upload; the full inspection reports the error
         return False
     if len(content) != layout.size_bytes or not content.startswith(layout.header):
         return False
     try:
         check_numbers(content, layout, inspection.whose)
-    except AdapterMismatch:  # NotFinite and OutOfBounds are of this kind
+    except AdapterMismatch:  # includes NotFinite and OutOfBounds
         return False
     return True
 
 
 def check_lora_A_is_kept(update: Path, handed_out: Path, layout: Layout, whose: str) -> None:
-    """Raises AdapterMismatch unless every lora_A of an update is that of the slice it was trained from.
+    """Raise AdapterMismatch unless every lora_A of an update equals that of the slice it was trained from.
 
-    A worker that does not know the plan's `freezes_lora_a` would train it, and the method would average nonsense.
+    A worker that does not know the plan's `freezes_lora_a` would train lora_A, which makes the average meaningless.
     """
     with update.open("rb") as found, handed_out.open("rb") as kept:
         for module in layout.spec.modules:
@@ -96,17 +97,19 @@ def check_lora_A_is_kept(update: Path, handed_out: Path, layout: Layout, whose: 
             pairs = zip(blocks_of(kept, layout, name), blocks_of(found, layout, name), strict=True)
             if not all(np.array_equal(before, after) for (_, before), (_, after) in pairs):
                 raise AdapterMismatch(
-                    f"{whose}: {name} was trained, but this federation's method keeps lora_A as it is; "
+                    f"{whose}: {name} was trained, but this federation's method keeps lora_A frozen; "
                     "is the worker older than the coordinator?"
                 )
 
 
 def partition_norms(inspection: Inspection) -> tuple[float, ...]:
-    """Frobenius norms over all modules of scaling * lora_B[:, low:high] lora_A[low:high], one for each partition.
+    """Return each partition's Frobenius norm of scaling * lora_B[:, low:high] @ lora_A[low:high] over all modules.
 
-    The squared norm of a product is the sum of the elementwise product of the factors' Gram matrices, so that no
-    out x in matrix is made. In float64. A core lies between orthonormal directions, and has one partition: its norm is
-    the update's. Cores that were trained beside slices mix all partitions; their norm stands behind the others.
+    The squared norm of a product is the sum of the elementwise product of the factors' Gram matrices, so the full
+    out x in matrix is never formed. The computation uses float64.
+
+    A core-only update has one partition, and because its bases are orthonormal, the norm of the core matrices is the
+    norm of the update. Core matrices trained alongside slices mix all partitions, so their norm is appended last.
     """
     bounds = inspection.bounds
     partitions = tuple(zip((0, *bounds), bounds, strict=False))
@@ -134,7 +137,7 @@ def _squares(file: BinaryIO, layout: Layout, name: str) -> list[float]:
 
 
 def serve(look: Look = inspect_file) -> None:
-    """What the process does: answers line after line until its input ends. `look` is another one in tests only."""
+    """Run the process's main loop: answer one request per line until end of input. Only tests override `look`."""
     for line in sys.stdin.buffer:
         fields = json.loads(line)
         _limit(fields["seconds"], fields["memory_bytes"])
@@ -144,14 +147,14 @@ def serve(look: Look = inspect_file) -> None:
             answer = {"reason": error.reason, "message": str(error)}
         except MemoryError:
             answer = {"failed": ""}
-        except Exception as error:  # whatever it is: it is told, and this process is replaced
+        except Exception as error:  # report any failure; the parent then replaces this process
             answer = {"failed": f"failed with {type(error).__name__}: {str(error)[:200]}"}
         sys.stdout.buffer.write(json.dumps(answer).encode() + b"\n")
         sys.stdout.buffer.flush()
 
 
 def line_of(inspection: Inspection, *, seconds: float, memory_bytes: int) -> bytes:
-    """The line that asks for an inspection, within these limits."""
+    """Encode an inspection request with its time and memory limits as one line."""
     layout = inspection.layout
     fields = {
         "seconds": seconds,
@@ -195,7 +198,7 @@ def _inspection_of(fields: dict[str, Any]) -> Inspection:
 
 
 def _limit(seconds: float, memory_bytes: int) -> None:
-    """The kernel's own limits, from now on: they hold even when nobody is there any more to watch the clock."""
+    """Set kernel resource limits, which apply even if the parent is no longer there to enforce the timeout."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     cpu_seconds = math.ceil(used.ru_utime + used.ru_stime + seconds) + 1
     resource.setrlimit(resource.RLIMIT_CPU, (cpu_seconds, _NO_LIMIT))

@@ -1,9 +1,10 @@
-"""The processes that look at uploads: bytes from outside are parsed where a crash hurts nobody.
+"""A pool of processes that inspect uploads, so that a crash on untrusted bytes cannot affect the coordinator.
 
-The coordinator hands such a process the path of a file and takes from it nothing but an error's name and some numbers.
-A small file with the expected header to the byte, of which no more is asked, needs none: nothing in it is parsed.
-A process that dies, takes too long or needs too much memory costs its upload alone; the next upload gets a new one.
-Processes are started when first needed, never forked, and an idle one is kept for the next coordinator in this process.
+The coordinator sends a process the path of a file and receives only an error or some norms. A small file skips the
+pool if its header matches byte for byte and no further checks are needed, because nothing in it has to be parsed.
+
+If a process crashes or exceeds its time or memory limit, only that upload fails, and the next one gets a new process.
+Processes are started on demand and never forked. Idle ones are kept for the next coordinator in this process.
 """
 
 import asyncio
@@ -23,25 +24,25 @@ from raflora.common.errors import AdapterMismatch, InspectionFailed, by_reason
 from raflora.common.settings import environment_with
 from raflora.coordinator.incoming.inspection import Inspection, is_plainly_right, line_of
 
-MAX_INSPECTIONS = 4  # at one time; more wait for their turn
+MAX_INSPECTIONS = 4  # concurrent inspections; further ones are queued
 MAX_ANSWER_BYTES = 1 << 20
-SMALL_FILE_BYTES = 64 << 10  # to look at so few numbers takes less than to ask somebody else
+SMALL_FILE_BYTES = 64 << 10  # checking a file this small in-process is faster than calling another process
 _COMMAND = (sys.executable, "-P", "-m", "raflora.coordinator.incoming.inspection")
 
 
 @dataclass(frozen=True)
 class Allowance:
-    """What one inspection may use."""
+    """The time and memory limits of one inspection."""
 
     seconds: float
     memory_bytes: int
 
 
 class Inspectors:
-    """The processes of one coordinator. Call `close` at its end."""
+    """The inspection processes of one coordinator. Call `close` on shutdown."""
 
     def __init__(self, allowance: Allowance, command: tuple[str, ...] = _COMMAND) -> None:
-        """Another `command`, in tests, is asked about every file."""
+        """Tests can pass another `command`, which then inspects every file, including small ones."""
         self._allowance = allowance
         self._small_file_bytes = SMALL_FILE_BYTES if command == _COMMAND else 0
         self._command = command
@@ -49,11 +50,11 @@ class Inspectors:
         self._busy: set[_Process] = set()
 
     async def inspect(self, inspection: Inspection) -> tuple[float, ...]:
-        """What inspect_file gives and raises; InspectionFailed if the process does not survive the file."""
+        """Run `inspect_file` in a subprocess. Raises its errors, or InspectionFailed if the subprocess fails."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, self._inspect, inspection)
 
     def close(self) -> None:
-        """Ends what is still being looked at."""
+        """Abort all running and queued inspections."""
         for process in tuple(self._busy):
             process.kill()
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -75,7 +76,7 @@ class Inspectors:
 
 
 class _Process:
-    """One process that looks at one file after another."""
+    """A subprocess that inspects files one at a time."""
 
     def __init__(self, command: tuple[str, ...]) -> None:
         self.command = command
@@ -83,25 +84,25 @@ class _Process:
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,  # its answers say what went wrong; a library's last words are not ours
-            start_new_session=True,  # a Ctrl-C is for the coordinator, which still has answers to give
-            # One thread: BLAS reserves address space for each before the limit is known.
+            stderr=subprocess.DEVNULL,  # errors are reported in the responses; a library's crash output is dropped
+            start_new_session=True,  # Ctrl-C should reach only the coordinator, which still has calls to answer
+            # Use one thread: BLAS reserves address space per thread before the memory limit is set.
             env=environment_with(OPENBLAS_NUM_THREADS="1", OMP_NUM_THREADS="1"),
         )
-        self._lock = threading.Lock()  # no kill for being late reaches a process that has answered
+        self._lock = threading.Lock()  # keeps the timeout from killing a process that has already answered
         self._is_asked = False
         self._is_late = False
 
     @property
     def is_alive(self) -> bool:
-        """Whether it can be asked."""
+        """Whether the process is still running."""
         return self._running.poll() is None
 
     def ask(self, inspection: Inspection, allowance: Allowance) -> dict[str, Any]:
-        """Its answer. Raises InspectionFailed if there is none; then it must be ended."""
+        """Return the process's response. Raises InspectionFailed if there is none; the caller must then call `end`."""
         self._is_asked, self._is_late = True, False
         started = time.monotonic()
-        timer = threading.Timer(allowance.seconds, self._end_for_being_late)
+        timer = threading.Timer(allowance.seconds, self._kill_on_timeout)
         timer.daemon = True
         timer.start()
         try:
@@ -110,42 +111,42 @@ class _Process:
             timer.cancel()
             with self._lock:
                 self._is_asked = False
-        # On a busy machine an answer can come before the timer is heard; it is late all the same.
+        # On a busy machine, a late response can arrive before the timer fires. It still counts as late.
         self._is_late = self._is_late or time.monotonic() - started > allowance.seconds
         answer = {} if self._is_late else _answer_in(line)
         if answer.get("failed") is None and answer:
             return answer
         raise InspectionFailed(
-            f"{inspection.whose}: the process that looked at this update {self._ending(answer, allowance)}; "
-            "the update is forgotten"
+            f"{inspection.whose}: the process that inspected this update {self._describe_failure(answer, allowance)}; "
+            "the update is discarded"
         )
 
-    def _ending(self, answer: dict[str, Any], allowance: Allowance) -> str:
+    def _describe_failure(self, answer: dict[str, Any], allowance: Allowance) -> str:
         if answer:
             return str(answer["failed"]) or f"needed more than {allowance.memory_bytes} bytes of memory"
         if self._is_late:
             return f"took longer than {allowance.seconds:g} s"
-        self.kill()  # it may live, and have said nothing that can be understood
+        self.kill()  # the process may still be running after an unreadable response
         status = self._running.wait()
-        return f"was ended by {signal.Signals(-status).name}" if status < 0 else f"ended with status {status}"
+        return f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
 
     def kill(self) -> None:
-        """At once."""
+        """Kill the process without waiting for it."""
         self._running.kill()
 
     def end(self) -> None:
-        """And leaves nothing behind."""
+        """Kill the process, wait for it and close its pipes."""
         self.kill()
         self._running.wait()
         for pipe in (self._running.stdin, self._running.stdout):
             if pipe is not None:
-                with suppress(BrokenPipeError):  # what it was not yet told, it need not know
+                with suppress(BrokenPipeError):  # unsent input can be dropped
                     pipe.close()
 
     def _exchange(self, line: bytes) -> bytes:
         stdin, stdout = self._running.stdin, self._running.stdout
         if stdin is None or stdout is None:
-            raise RuntimeError("two pipes were asked for")
+            raise RuntimeError("the inspection process has no stdin or stdout pipe")
         try:
             stdin.write(line)
             stdin.flush()
@@ -153,7 +154,7 @@ class _Process:
         except BrokenPipeError:
             return b""
 
-    def _end_for_being_late(self) -> None:
+    def _kill_on_timeout(self) -> None:
         with self._lock:
             if self._is_asked:
                 self._is_late = True
@@ -190,7 +191,7 @@ def _end_the_parked() -> None:
 
 
 def _answer_in(line: bytes) -> dict[str, Any]:
-    """What the process said; nothing if it died over it."""
+    """Parse a response. Return an empty dict if it is unreadable, such as after a crash."""
     try:
         answer = json.loads(line)
     except ValueError:

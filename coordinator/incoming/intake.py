@@ -1,6 +1,6 @@
-"""What clients send: uploads and submissions.
+"""The intake of clients' uploads and submissions.
 
-The order of a submission is the promise: validate, make the bytes durable, append one event, answer.
+A submission always follows the same order: validate it, make its bytes durable, append one event, then respond.
 """
 
 import asyncio
@@ -40,15 +40,15 @@ from raflora.coordinator.stores.delivery import Delivery
 from raflora.coordinator.stores.uploads import Arrival, Upload
 
 MAX_METRICS = 64
-# Chunks that are hashed and written at one time: more threads, or more than cores, keep the event loop from its turn.
+# Chunks hashed and written concurrently. More threads than this, or than CPU cores, would starve the event loop.
 MAX_WRITES = min(4, os.cpu_count() or 1)
 MAX_SMALL_WRITES = 32
 SMALL_CHUNK_BYTES = 64 << 10
 _METRIC_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")
-MAX_METRIC = 1e30  # weighted means over a federation stay finite
+MAX_METRIC = 1e30  # keeps weighted means over a federation finite
 MAX_TRAINING_SECONDS = 1e9
-CHUNK_WAIT_SECONDS = 60.0  # a sender that is silent for longer has gone; it resumes at its offset
-STREAM_SECONDS = 600.0  # then it resumes too: who sends byte by byte must not hold a place that others need
+CHUNK_WAIT_SECONDS = 60.0  # a stream that is idle for longer is closed; the sender resumes at its offset
+STREAM_SECONDS = 600.0  # longest duration of a stream, so that a very slow sender cannot hold a slot indefinitely
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Collected:
-    """How much of an upload is durable, and where its next pieces may be put in the object store."""
+    """The number of durable bytes of a direct upload, and the presigned URLs for its next pieces."""
 
     committed_bytes: int
     read_bytes: int = 0
@@ -66,13 +66,13 @@ class Collected:
 
 
 class Intake:
-    """Takes bytes in and commits them. `known_member` says who may, and notes that it is alive."""
+    """Receives uploads and commits them. `known_member` authorizes a client and records that it is alive."""
 
     def __init__(
         self,
         foundation: CoordinatorContext,
         known_member: Callable[[str, str], Awaitable[Client]],
-        organisation_of: Callable[[str], str] = str,  # without certificates a client is its own organisation
+        organisation_of: Callable[[str], str] = str,  # without certificates, each client is its own organization
         inspectors: Inspectors | None = None,
     ) -> None:
         limits = foundation.config.limits
@@ -91,27 +91,28 @@ class Intake:
         self._writers = ThreadPoolExecutor(MAX_WRITES, thread_name_prefix="write")
         self._small_writers = ThreadPoolExecutor(MAX_SMALL_WRITES, thread_name_prefix="write-small")
         self._unfinished: set[asyncio.Task[Any]] = set()
-        self._announced: dict[str, tuple[BlobReference, int]] = {}  # by client: what it may send, under which lease
-        # By client; gone with the last user.
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._announced: dict[str, tuple[BlobReference, int]] = {}  # client -> (announced upload, lease token)
+        # One lock per client, dropped when it is no longer in use.
+        self._submit_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def close(self) -> None:
-        """Ends the inspections that are under way; what is being written is written to its end."""
+        """Abort running inspections. Writes in progress run to completion."""
         self._inspectors.close()
         for writers in (self._writers, self._small_writers):
             writers.shutdown(wait=False)
 
     async def begin_upload(self, client_id: str, enrol_key: str, lease_token: int, reference: BlobReference) -> int:
-        """How much of an upload is durable.
+        """Announce an upload and return how many of its bytes are already durable.
 
-        Raises UnknownTask without a task or lease, LeaseSuperseded, WrongRank or WrongSize if no task fits.
+        Raises UnknownTask if the client has no task or lease, LeaseSuperseded if the lease is stale, and WrongRank or
+        WrongSize if the size does not fit the task.
         """
         await self._known_member(client_id, enrol_key)
         check_digest(reference.digest, f"client {client_id!r}")
         assignment = self._training_task_of(client_id)
         if assignment and assignment.update is not None and assignment.update.digest == reference.digest:
-            return reference.size_bytes  # accepted before; the submission will say so
-        # Before anything is touched: an announcement drops what this client sent before.
+            return reference.size_bytes  # already accepted, as the submission will report
+        # Validate first, because an announcement drops the client's previous upload.
         self._expected.check_size(self._task_held_by(client_id, lease_token), reference.size_bytes)
         self.ledger.announce(client_id, reference.digest, reference.size_bytes, self._engine.now)
         self._announced[client_id] = (reference, lease_token)
@@ -120,26 +121,26 @@ class Intake:
     async def receive(
         self, client_id: str, enrol_key: str, digest: str, offset: int, chunks: AsyncIterator[bytes | memoryview]
     ) -> int:
-        """Takes a stream of chunks from an offset; what is durable at its end.
+        """Receive a stream of chunks from an offset, and return the number of durable bytes.
 
-        Raises UnknownBlob if it was not announced since this process started, LeaseSuperseded if a newer lease was
-        given since then, TooBusy if it takes too long.
+        Raises UnknownBlob if the upload was not announced since this process started, LeaseSuperseded if a newer lease
+        was granted since the announcement, and TooBusy if the stream takes too long.
         """
         reference = await self._announced_by(client_id, enrol_key, digest)
         committed = await self._receive(client_id, digest, offset, chunks)
         if committed == reference.size_bytes and self._foundation.config.store.blobs:
             self._foundation.deliveries.end(client_id)
-            # Here there is time for it: the submission is a small call, whose answer is expected soon.
+            # Upload to the object store now: the submission that follows is a small call with a short timeout.
             await self._foundation.in_store(self._send_ahead, client_id, digest)
         return committed
 
     async def collect(self, client_id: str, enrol_key: str, digest: str) -> Collected:
-        """Takes what the client has put into the object store of its announced upload; where the next pieces go.
+        """Read the pieces that the client has put in the object store, and return URLs for the next pieces.
 
-        Raises what `receive` does.
+        Raises the same errors as `receive`.
         """
         reference = await self._announced_by(client_id, enrol_key, digest)
-        return await self._to_the_end(self._collect(client_id, reference))
+        return await self._run_shielded(self._collect(client_id, reference))
 
     async def _collect(self, client_id: str, reference: BlobReference) -> Collected:
         digest, size_bytes, foundation = reference.digest, reference.size_bytes, self._foundation
@@ -147,7 +148,7 @@ class Intake:
         before = committed = await foundation.on_disk(self._uploads.committed_bytes, client_id, digest)
         delivery = foundation.deliveries.of(client_id, digest)
         if delivery is None:
-            if not committed:  # else the rest comes as the first bytes did
+            if not committed:  # an upload that started over gRPC continues over gRPC
                 delivery = await foundation.in_store(foundation.blobs.expect_delivery, digest, size_bytes)
             if delivery is None:
                 return Collected(committed)
@@ -162,15 +163,15 @@ class Intake:
         return Collected(committed, committed - before, addresses, delivery.piece_bytes)
 
     def _read_delivery(self, client_id: str, delivery: Delivery, stream: Callable[[], Upload], offset: int) -> int:
-        """Reads the pieces that have come, once; how much of the upload is durable then."""
-        upload = stream()  # first: a newer call takes over from one that is late
+        """Read each newly arrived piece once, and return the number of durable bytes."""
+        upload = stream()  # open the stream first, so that a newer call takes over from a stale one
         try:
             while offset < delivery.size_bytes and (piece := delivery.read(offset)):
                 upload.append(offset, piece)
                 offset += len(piece)
             committed = upload.finish()
         except CorruptTransfer:
-            self._foundation.deliveries.end(client_id)  # it comes anew, under other names
+            self._foundation.deliveries.end(client_id)  # the retry uses new object names
             self.ledger.forget(client_id)
             raise
         finally:
@@ -198,65 +199,65 @@ class Intake:
         on_disk, whose = self._foundation.on_disk, f"client {client_id!r}"
         arrival = self._uploads.arrival(client_id, digest)
         ends_at = asyncio.get_running_loop().time() + STREAM_SECONDS
-        writing = OneBehind(self._writers)  # hashed and written while the next chunk arrives
-        place = ExitStack()
-        place.enter_context(self.ledger.stream(client_id))  # until nothing is written any more
+        writing = OneBehind(self._writers)  # each chunk is hashed and written while the next one arrives
+        slot = ExitStack()
+        slot.enter_context(self.ledger.stream(client_id))  # held until the last write has finished
         try:
             while (chunk := await _next_of(chunks, ends_at, whose)) is not None:
                 if not chunk:
                     raise InvalidRequest(f"{whose}: an empty chunk at byte {offset}")
-                # A small chunk waits for the disk and not for a processor, and the disk serves many at once.
+                # Small chunks are I/O-bound, not CPU-bound, and the disk can serve many at once.
                 writers = self._writers if len(chunk) > SMALL_CHUNK_BYTES else self._small_writers
                 await writing.start(self._foundation.watched(partial(arrival.take, offset, chunk)), writers)
                 offset += len(chunk)
-                del chunk  # a sender that falls silent must not hold a megabyte
-                self._engine.hear(client_id)  # a long upload is a sign of life
+                del chunk  # do not keep a megabyte in memory for a sender that stalls
+                self._engine.hear(client_id)  # upload progress counts as a heartbeat
             await writing.settle()
             return arrival.committed_bytes if arrival.is_complete else await on_disk(arrival.end)
         except CorruptTransfer:
             self.ledger.forget(client_id)
             raise
         finally:
-            await self._to_the_end(self._wind_up(writing, arrival, place))
+            await self._run_shielded(self._clean_up(writing, arrival, slot))
 
     def _send_ahead(self, client_id: str, digest: str) -> None:
-        with suppress(UnknownBlob):  # the client has begun another upload
+        with suppress(UnknownBlob):  # the client has started another upload
             self._foundation.blobs.send_ahead(self._uploads.completed_path(client_id, digest), digest)
 
-    async def _wind_up(self, writing: OneBehind, arrival: Arrival, place: ExitStack) -> None:
-        with place:
+    async def _clean_up(self, writing: OneBehind, arrival: Arrival, slot: ExitStack) -> None:
+        with slot:
             await writing.abandon()
             if arrival.has_to_be_closed:
                 await self._foundation.on_disk(arrival.close)
 
     async def committed_bytes(self, client_id: str, enrol_key: str, digest: str) -> int:
-        """How much of an upload is durable."""
+        """Return how many bytes of an upload are durable."""
         await self._known_member(client_id, enrol_key)
         return await self._foundation.on_disk(self._uploads.committed_bytes, client_id, digest)
 
     async def submit_update(self, request: SubmitUpdate, enrol_key: str) -> Outcome:
-        """Validates, makes durable, records, and only then answers. Bad bytes are forgotten and change nothing."""
+        """Validate an update, store it durably and record it. An invalid update is discarded and changes no state."""
         client_id, update = request.client_id, request.update
         await self._known_member(client_id, enrol_key)
         _check_numbers(client_id, update.num_examples, update.metrics, update.training_seconds)
         self.ledger.check_examples(client_id, update.num_examples)
-        # One at a time for each client: a repetition finds what became of the first, not its half-moved files.
-        turn = self._turns.setdefault(client_id, asyncio.Lock())
-        await turn.acquire()
-        return await self._to_the_end(self._submit_in_turn(request, turn))
+        # Serialize each client's submissions, so that a retry sees the first attempt's outcome, not half-moved files.
+        lock = self._submit_locks.setdefault(client_id, asyncio.Lock())
+        await lock.acquire()
+        return await self._run_shielded(self._submit_and_unlock(request, lock))
 
     async def submit_evaluation(self, request: SubmitEvaluation, enrol_key: str) -> Outcome:
-        """Records an evaluation."""
+        """Validate and record an evaluation."""
         await self._known_member(request.client_id, enrol_key)
         _check_numbers(request.client_id, request.evaluation.num_examples, request.evaluation.metrics)
         self.ledger.check_examples(request.client_id, request.evaluation.num_examples)
         return (await self._engine.submit(request)).outcome
 
-    async def _submit_in_turn(self, request: SubmitUpdate, turn: asyncio.Lock) -> Outcome:
+    async def _submit_and_unlock(self, request: SubmitUpdate, lock: asyncio.Lock) -> Outcome:
         try:
             return await self._submit(request)
         finally:
-            turn.release()
+            lock.release()
 
     async def _submit(self, request: SubmitUpdate) -> Outcome:
         client_id, update, on_disk = request.client_id, request.update, self._foundation.on_disk
@@ -264,7 +265,7 @@ class Intake:
         assignment = state.takeable_by(client_id)
         opened, asked = state.open, (request.number, Kind.TRAIN)
         if assignment is not None and assignment.update is not None:
-            assignment = None  # of a masked round, which asks for more; the update was taken before
+            assignment = None  # the update was already accepted; secure aggregation keeps the task open for more steps
         if opened is None or assignment is None or (opened.number, opened.kind) != asked:
             return (await self._engine.submit(request)).outcome
         path = await on_disk(self._uploads.checked_path, client_id, update.digest)
@@ -297,15 +298,15 @@ class Intake:
         return opened.assignment_of(client_id) if opened and opened.kind is Kind.TRAIN else None
 
     def _task_held_by(self, client_id: str, lease_token: int) -> Assignment:
-        """The client's training task. Raises UnknownTask or LeaseSuperseded if this lease is not its present one."""
+        """Return the client's training task. Raises UnknownTask or LeaseSuperseded if the lease is not current."""
         assignment = self._training_task_of(client_id)
         newest = self._engine.state.last_lease_token
         check_lease_holds(assignment, lease_token, f"client {client_id!r}", newest=newest)
         assert assignment is not None, "a lease holds without a task"  # noqa: S101
         return assignment
 
-    async def _to_the_end(self, work: Coroutine[Any, Any, T]) -> T:
-        """The work's result. If the caller hangs up, the work goes on to its end."""
+    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await the work, shielding it so that it runs to completion even if the caller disconnects."""
         task = asyncio.create_task(work)
         self._unfinished.add(task)
         task.add_done_callback(self._unfinished.discard)
@@ -314,13 +315,13 @@ class Intake:
 
 
 def _note_error(task: asyncio.Task[Any]) -> None:
-    """Or asyncio tells the log that nobody did, if the caller has hung up."""
+    """Retrieve the task's exception, so that asyncio does not log it as unretrieved after the caller disconnects."""
     if not task.cancelled():
         task.exception()
 
 
 async def _next_of(chunks: AsyncIterator[bytes | memoryview], ends_at: float, whose: str) -> bytes | memoryview | None:
-    """The next chunk, or None after the last. Raises TooBusy if it does not come in time."""
+    """Return the next chunk, or None after the last one. Raises TooBusy on timeout."""
     now = asyncio.get_running_loop().time()
     try:
         if now >= ends_at:
@@ -329,8 +330,8 @@ async def _next_of(chunks: AsyncIterator[bytes | memoryview], ends_at: float, wh
             return await anext(chunks, None)
     except TimeoutError:
         raise TooBusy(
-            f"{whose}: an upload that is silent for {CHUNK_WAIT_SECONDS:g} s or takes longer than "
-            f"{STREAM_SECONDS:g} s gives its place to others; begin it again, it goes on where it was"
+            f"{whose}: the upload was idle for {CHUNK_WAIT_SECONDS:g} s or took longer than "
+            f"{STREAM_SECONDS:g} s, so its slot was released; start it again to resume where it stopped"
         ) from None
 
 
@@ -340,11 +341,11 @@ def _check_numbers(client_id: str, num_examples: int, metrics: Mapping[str, floa
     if len(metrics) > MAX_METRICS:
         raise InvalidRequest(f"client {client_id!r}: {len(metrics)} metrics; at most {MAX_METRICS} are accepted")
     for name in metrics:
-        # They stand in logs, on terminals and in columns of tables.
+        # Metric names appear in logs, on terminals and as table columns.
         if not _METRIC_NAME.fullmatch(name):
             raise InvalidRequest(
-                f"client {client_id!r}: {name[:63]!r} cannot be a metric's name; a small letter and up to 62 more "
-                "small letters, digits and underscores are accepted"
+                f"client {client_id!r}: {name[:63]!r} is not a valid metric name; expected a lowercase letter followed "
+                "by up to 62 lowercase letters, digits and underscores"
             )
     bad = [name for name, value in [*metrics.items(), ("training_seconds", seconds)] if not math.isfinite(value)]
     if bad:
@@ -354,7 +355,7 @@ def _check_numbers(client_id: str, num_examples: int, metrics: Mapping[str, floa
         raise InvalidRequest(f"client {client_id!r}: {huge} is {metrics[huge]:g}; at most {MAX_METRIC:g} is accepted")
     off = next((name for name in sorted(SHARES & metrics.keys()) if not 0.0 <= metrics[name] <= 1.0), None)
     if off is not None:
-        raise InvalidRequest(f"client {client_id!r}: {off} is {metrics[off]:g}; 0 to 1 is accepted, it is a share")
+        raise InvalidRequest(f"client {client_id!r}: {off} is {metrics[off]:g}; expected a fraction from 0 to 1")
     if not 0.0 <= seconds <= MAX_TRAINING_SECONDS:
         raise InvalidRequest(
             f"client {client_id!r}: training_seconds {seconds:g}; 0 to {MAX_TRAINING_SECONDS:g} are accepted"

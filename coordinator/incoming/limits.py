@@ -1,8 +1,8 @@
-"""What the operator lets clients and organisations send: the section [limits], as pure functions and one ledger.
+"""Enforcement of the [limits] section on what clients and organizations may send.
 
-Every refusal is a typed error and one line in the log with client, organisation, found and allowed
-(docs/operations.md). Nothing here reads a clock or a file: federation seconds and the state are arguments. The disk's
-quota and the limits of an inspection are kept elsewhere.
+Every rejection raises a typed error and logs one line with the client, the organization, the value found and the
+limit (see docs/reference/limits.md). This module reads no clock and no file: federation time and state are passed in.
+The disk quota and the inspection limits are enforced elsewhere.
 """
 
 from collections import Counter, deque
@@ -19,14 +19,14 @@ from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.state import State
 
-_BYTES_PER_NUMBER = 4  # the global adapter is float32, whatever travels
+_BYTES_PER_NUMBER = 4  # the global adapter is float32, regardless of the wire dtype
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class OrganisationBounds:
-    """What one organisation may do; None: no bound."""
+    """The limits of one organization. None means unlimited."""
 
     max_examples: int | None
     max_uploads: int
@@ -34,7 +34,7 @@ class OrganisationBounds:
 
 
 def bounds_of(limits: LimitsConfig, organisation: str) -> OrganisationBounds:
-    """The general limits, with those replaced that the first matching line of the table sets."""
+    """Return an organization's limits: the general ones, overridden by the first matching row of the table."""
     row = next((r for r in limits.organisations if fnmatchcase(organisation, r.organisation)), None)
     if row is None:
         return OrganisationBounds(limits.max_examples, limits.max_uploads, limits.upload_bytes_per_day)
@@ -46,7 +46,7 @@ def bounds_of(limits: LimitsConfig, organisation: str) -> OrganisationBounds:
 
 
 def check_founding_size(limits: LimitsConfig, spec: AdapterSpec, global_rank: int, whose: str) -> None:
-    """Raises InvalidRequest if a worker's spec would make the coordinator hold a larger adapter than allowed."""
+    """Raise InvalidRequest if a worker's spec would make the global adapter larger than allowed."""
     size_bytes = _BYTES_PER_NUMBER * numbers_of(spec, global_rank)
     if size_bytes > limits.adapter_bytes:
         log.warning("refused by a limit", limit="adapter_bytes", found=size_bytes, allowed=limits.adapter_bytes)
@@ -57,28 +57,28 @@ def check_founding_size(limits: LimitsConfig, spec: AdapterSpec, global_rank: in
 
 
 def partition_bounds(ranks: Sequence[int], rank: int) -> tuple[int, ...]:
-    """The upper ends of the rank partitions that an update of this rank touches, given the federation's ranks."""
+    """Return the upper bounds of the rank partitions that an update of `rank` covers, given the federation's ranks."""
     return tuple(sorted({min(level, rank) for level in ranks} | {rank}))
 
 
 class UploadLedger:
-    """Who sends what now, and what was announced in the last 24 hours of the federation's clock.
+    """Each organization's open streams and the bytes it announced in the last 24 hours of federation time.
 
-    Begins with what the journal knows: the accepted updates of the last day. What was announced and never accepted
-    is known until the coordinator ends.
+    The ledger starts from the last day's accepted updates in the journal. Uploads that were announced but never
+    accepted are counted only until the coordinator stops.
     """
 
     def __init__(self, limits: LimitsConfig, organisation_of: Callable[[str], str], state: State, now: float) -> None:
         self._limits = limits
         self._organisation_of = organisation_of
-        self._announced: dict[str, deque[tuple[float, int]]] = {}  # by organisation: when, bytes; the oldest first
-        self._current: dict[str, str] = {}  # the digest that a client announced last, paid for once
-        self._streams: dict[str, Counter[str]] = {}  # by organisation: the open streams of its clients
+        self._announced: dict[str, deque[tuple[float, int]]] = {}  # organization -> (time, bytes), oldest first
+        self._current: dict[str, str] = {}  # client -> last announced digest, which is charged only once
+        self._streams: dict[str, Counter[str]] = {}  # organization -> open streams per client
         for at, client_id, size_bytes in _accepted_since(state, now - DAY_SECONDS):
             self._announced.setdefault(organisation_of(client_id), deque()).append((at, size_bytes))
 
     def check_examples(self, client_id: str, num_examples: int) -> None:
-        """Raises TooManyExamples if the client claims more than its organisation may."""
+        """Raise TooManyExamples if the client claims more examples than its organization is allowed."""
         organisation, bounds = self._bounds_of(client_id)
         allowed = bounds.max_examples
         if allowed is not None and num_examples > allowed:
@@ -91,13 +91,13 @@ class UploadLedger:
             )  # fmt: skip
 
     def check_norms(self, client_id: str, bounds: Sequence[int], norms: Sequence[float]) -> None:
-        """Raises NormTooLarge for the first partition, given by its upper ends, that is above the operator's bound.
+        """Raise NormTooLarge for the first partition whose norm exceeds the limit. `bounds` are the upper bounds.
 
-        A norm behind those of the partitions is that of the cores which were trained beside slices.
+        If `norms` has an extra last value, it is the norm of the core matrices trained alongside the slices.
         """
         allowed = self._limits.max_partition_norm
         parts = [f"in the rank partition {low} to {high}" for low, high in zip((0, *bounds), bounds, strict=False)]
-        for part, norm in zip((*parts, "of its cores"), norms, strict=False):
+        for part, norm in zip((*parts, "of its core matrices"), norms, strict=False):
             if allowed is not None and not norm <= allowed:
                 _refuse(
                     NormTooLarge(
@@ -108,9 +108,9 @@ class UploadLedger:
                 )  # fmt: skip
 
     def announce(self, client_id: str, digest: str, size_bytes: int, now: float) -> None:
-        """Charges an upload to the client's organisation, once while it is the last that the client announced.
+        """Charge an upload to the client's organization. Repeating the client's latest announcement is free.
 
-        Raises QuotaExceeded, and charges nothing, if the day's bytes or the organisation's streams are used up.
+        Raises QuotaExceeded, and charges nothing, if the organization has used up its daily bytes or its streams.
         """
         self._check_streams(client_id)
         if self._current.get(client_id) == digest:
@@ -134,12 +134,12 @@ class UploadLedger:
         self._current[client_id] = digest
 
     def forget(self, client_id: str) -> None:
-        """The client's upload has come to its end, good or bad: whatever it announces next is charged anew."""
+        """Mark the client's upload as accepted or failed, so that its next announcement is charged again."""
         self._current.pop(client_id, None)
 
     @contextmanager
     def stream(self, client_id: str) -> Iterator[None]:
-        """Counts a stream while it is open. Raises QuotaExceeded if the organisation has as many as it may."""
+        """Count a stream while it is open. Raises QuotaExceeded if the organization is at its limit."""
         self._check_streams(client_id)
         organisation = self._organisation_of(client_id)
         streams = self._streams.setdefault(organisation, Counter())
@@ -155,12 +155,12 @@ class UploadLedger:
 
     def _check_streams(self, client_id: str) -> None:
         organisation, bounds = self._bounds_of(client_id)
-        # Clients and not streams: a worker that comes back takes its own place, before its old stream has noticed.
+        # Count clients, not streams, so that a reconnecting worker reuses its slot before its old stream has closed.
         others = self._streams.get(organisation, Counter()).keys() - {client_id}
         if len(others) >= bounds.max_uploads:
             _refuse(
                 QuotaExceeded(
-                    f"client {client_id!r} of {organisation!r}: {len(others)} other uploads of it are under way, and "
+                    f"client {client_id!r} of {organisation!r}: {len(others)} other uploads are in progress there, and "
                     f"the operator allows {bounds.max_uploads} (limits.max_uploads); try again in a moment"
                 ),
                 client_id, organisation, len(others) + 1, bounds.max_uploads,
@@ -184,7 +184,7 @@ def _refuse(error: RafloraError, client_id: str, organisation: str, found: float
 
 
 def _accepted_since(state: State, since: float) -> list[tuple[float, str, int]]:
-    """When, whose and how many bytes; the oldest first. A round's updates count from the round's end."""
+    """Return (time, client, bytes) per accepted update, oldest first. A closed round's updates use its closing time."""
     accepted = [
         (record.closed_at, c.client_id, c.update.size_bytes)
         for record in state.history

@@ -1,4 +1,4 @@
-"""What an update must be: the factors of an open round are looked at; of masked changes only the length can be told."""
+"""Validation of updates. Plain updates are fully inspected; with secure aggregation, only the size can be checked."""
 
 from pathlib import Path
 from typing import Protocol
@@ -13,39 +13,39 @@ from raflora.coordinator.initialization import CoordinatorContext
 
 
 class ExpectedUpdates(Protocol):
-    """The updates of a federation's rounds, as they arrive."""
+    """The checks that a federation applies to incoming updates."""
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
-        """Raises WrongRank or WrongSize for an announcement that no update of this task can have."""
+        """Raise WrongRank or WrongSize if no valid update for this task has the announced size."""
         ...
 
     async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
-        """The file's length. Raises AdapterMismatch and its kin for what cannot be merged."""
+        """Validate the file and return its size. Raises AdapterMismatch or a subclass if it cannot be aggregated."""
         ...
 
 
 class MaskedUpdates:
-    """See Updates. Any bytes may be masked changes."""
+    """ExpectedUpdates for secure aggregation, where any bytes of the right length may be a masked update."""
 
     def __init__(self, foundation: CoordinatorContext) -> None:
         self._foundation = foundation
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
-        """See Updates."""
+        """See ExpectedUpdates."""
         rank, expected = assignment.rank, self._foundation.known_manifest.update_bytes(assignment.rank)
         if size_bytes != expected:
             raise WrongSize(
-                f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced, but masked changes "
-                f"of rank {rank} are exactly {expected}"
+                f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced, but a masked update "
+                f"of rank {rank} is exactly {expected}"
             )
 
     async def inspect(self, _: Path, __: SubmitUpdate, assignment: Assignment) -> int:
-        """See Updates."""
+        """See ExpectedUpdates."""
         return self._foundation.known_manifest.update_bytes(assignment.rank)
 
 
 class OpenUpdates:
-    """See Updates. A process of its own looks at every number."""
+    """ExpectedUpdates without secure aggregation, where a separate process checks every value."""
 
     def __init__(self, foundation: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> None:
         self._foundation = foundation
@@ -53,19 +53,19 @@ class OpenUpdates:
         self._inspectors = inspectors
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
-        """See Updates."""
+        """See ExpectedUpdates."""
         manifest, rank = self._foundation.known_manifest, assignment.rank
         expected = manifest.update_bytes(rank)
         if size_bytes == expected:
             return
         announced = f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced"
         if manifest.trains_core:
-            cores = f"a core of rank {rank} for each layer, in {manifest.adapter.wire_dtype}, is exactly {expected}"
-            raise WrongSize(f"{announced}, but {cores}; LoRA factors and other cores are not taken")
-        besides = f" with a core of rank {manifest.core_beside} for each layer" if manifest.core_beside else ""
+            cores = f"one core matrix of rank {rank} per layer, in {manifest.adapter.wire_dtype}, is exactly {expected}"
+            raise WrongSize(f"{announced}, but {cores}; LoRA factors and core matrices of other ranks are not accepted")
+        besides = f" with one core matrix of rank {manifest.core_beside} per layer" if manifest.core_beside else ""
         needed = f"rank {rank}{besides} in {manifest.adapter.wire_dtype} is exactly {expected}"
-        # Sizes are linear in the rank but for some digits of the header, so three ranks at most can be meant;
-        # trying them all would let a bad request hold the event loop.
+        # The size is linear in the rank, except for a few header digits, so at most three ranks can match.
+        # Trying every rank would let a bad request block the event loop.
         per_rank = manifest.update_layout(rank + 1).size_bytes - expected
         nearest = rank + round((size_bytes - expected) / per_rank)
         for other in range(max(1, nearest - 1), min(manifest.adapter.global_rank, nearest + 1) + 1):
@@ -74,7 +74,7 @@ class OpenUpdates:
         raise WrongSize(f"{announced}, but {needed}")
 
     async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
-        """See Updates."""
+        """See ExpectedUpdates."""
         manifest = self._foundation.known_manifest
         keeps_lora_A = manifest.freezes_lora_A and assignment.slice_digest
         inspection = Inspection(

@@ -1,1 +1,1 @@
-"""The gRPC face of the coordinator: messages in, domain values in; errors become statuses in one interceptor."""
+"""The coordinator's gRPC servicers, which convert between messages and domain values, and their interceptors."""

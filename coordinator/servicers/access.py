@@ -1,6 +1,6 @@
-"""Asks every call of every service who makes it, and ends the calls of those who are shut out meanwhile.
+"""Access control for all services: authenticates each call, limits concurrent calls, and cancels revoked callers.
 
-It stands inside the ErrorInterceptor, which turns its refusals into statuses.
+This interceptor runs inside ErrorInterceptor, which converts its errors to gRPC statuses.
 """
 
 import asyncio
@@ -21,29 +21,29 @@ from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.servicers.interceptor import method_of
 from raflora.coordinator.servicers.requests import messages_in, only_message
 
-# A worker needs a long poll, a heartbeat and a transfer, and again those that a connection that broke left behind.
+# A worker needs a long poll, a heartbeat and a transfer, plus any calls left over from a broken connection.
 MAX_CALLS: Mapping[Role, int] = {
     Role.WORKER: 32,
-    Role.OBSERVER: 64,  # one identity may be behind many screens
+    Role.OBSERVER: 64,  # many viewers may share one identity
     Role.OPERATOR: 64,
-    Role.JOIN: 256,  # one token may be for a thousand workers that start in the same moment
+    Role.JOIN: 256,  # a thousand workers may share one token and start at the same time
 }
-MAX_CALLS_IN_THE_CLEAR = 10_000  # of everybody together: who they are is not known
-_CHECK_SECONDS = 1.0  # between two looks at the calls in progress
-_Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted when this runs
+MAX_CALLS_IN_THE_CLEAR = 10_000  # shared by all callers, since they cannot be identified without TLS
+_CHECK_SECONDS = 1.0  # interval between checks of the calls in progress
+_Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-_Read: TypeAlias = Callable[[_Context], Awaitable[Any]]  # what the method is given of what came
+_Read: TypeAlias = Callable[[_Context], Awaitable[Any]]  # reads the request that is passed to the method
 
 
 class Places:
-    """Counts calls in progress by caller."""
+    """A non-blocking limit on each caller's concurrent calls, across all of its connections."""
 
     def __init__(self) -> None:
         self._taken: dict[str, int] = {}
 
     @contextmanager
     def one_for(self, who: str, most: int) -> Iterator[None]:
-        """A place for one call. Raises TooBusy if this caller holds so many already."""
+        """Hold a slot for one call. Raises TooBusy if the caller already holds `most` slots."""
         taken = self._taken.get(who, 0)
         if taken >= most:
             raise TooBusy(f"{who}: {taken} calls are in progress, at most {most} at a time; try again later")
@@ -58,7 +58,7 @@ class Places:
 
 @dataclass(eq=False)
 class _Call:
-    """One in progress."""
+    """A call in progress."""
 
     certificate: Certificate
     task: "asyncio.Task[Any]"
@@ -66,27 +66,27 @@ class _Call:
 
 
 class AccessInterceptor(grpc.aio.ServerInterceptor):
-    """Lets a call reach its method only if the gate knows its caller; without a gate everybody is let in.
+    """Admits a call only if the gate accepts its caller. Without a gate, all callers are admitted.
 
-    Nothing is taken from the wire or parsed before that. `watch` must run beside the server.
+    No request is read or parsed before admission. `watch` must run alongside the server.
     """
 
     def __init__(self, gate: Gate | None) -> None:
         self._gate = gate
-        self._places = Places()
+        self._slots = Places()
         self._calls: set[_Call] = set()
 
     async def watch(self) -> None:
-        """Ends calls whose caller was revoked, or whose certificate has expired. Until cancelled."""
+        """Periodically cancel calls whose certificate was revoked or has expired. Runs until canceled."""
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
             self.end_calls_of_the_refused()
 
     def end_calls_of_the_refused(self) -> None:
-        """One look at all of them."""
+        """Check all calls in progress once, and cancel those that the gate now rejects."""
         for call in tuple(self._calls):
             try:
-                cast(Gate, self._gate).check(call.certificate)  # without one there are none
+                cast(Gate, self._gate).check(call.certificate)  # without a gate, no calls are tracked
             except TooBusy:
                 continue  # the registry cannot be read now
             except RafloraError as error:
@@ -111,7 +111,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
             stream = handler.request_streaming
             return messages_in(context, method, parse) if stream else await only_message(context, method, parse)
 
-        # A stream on the wire looks the same, and of it gRPC takes nothing before it is asked to.
+        # Treat every request as a stream. The wire format is the same, and gRPC reads a stream only on demand.
         of_stream, of_one = grpc.stream_stream_rpc_method_handler, grpc.stream_unary_rpc_method_handler
         kind: Any = of_stream if handler.response_streaming else of_one
         return kind(guard(inner, method, read), None, handler.response_serializer)
@@ -134,18 +134,18 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
     @asynccontextmanager
     async def _admitted(self, context: _Context, method: str) -> AsyncIterator[None]:
         if self._gate is None:
-            with self._places.one_for("in the clear", MAX_CALLS_IN_THE_CLEAR):
+            with self._slots.one_for("callers without TLS", MAX_CALLS_IN_THE_CLEAR):
                 yield
             return
         caller = self._gate.admit(_shown(context), method)
         set_present_caller(caller)
         subject = caller.certificate.subject
-        with self._places.one_for(str(subject), MAX_CALLS[subject.role]):
-            async with self._ended_if_refused(caller.certificate):
+        with self._slots.one_for(str(subject), MAX_CALLS[subject.role]):
+            async with self._cancel_if_rejected(caller.certificate):
                 yield
 
     @asynccontextmanager
-    async def _ended_if_refused(self, certificate: Certificate) -> AsyncIterator[None]:
+    async def _cancel_if_rejected(self, certificate: Certificate) -> AsyncIterator[None]:
         task = cast("asyncio.Task[Any]", asyncio.current_task())  # a call is always served by a task
         call = _Call(certificate, task)
         self._calls.add(call)
@@ -153,15 +153,15 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
             yield
         except asyncio.CancelledError:
             if call.refusal is None or task.uncancel() > 0:
-                raise  # the caller hung up, or the server ends
+                raise  # the caller disconnected, or the server is stopping
             raise call.refusal from None
         finally:
             self._calls.discard(call)
 
 
 def _shown(context: _Context) -> bytes:
-    # The published types of auth_context say less than it is: lists of bytes by name.
+    # The type stubs of auth_context are imprecise: it maps names to lists of bytes.
     shown: Any = context.auth_context().get("x509_pem_cert", [])
     if not shown:
-        raise NotAuthenticated("the caller showed no certificate")
+        raise NotAuthenticated("the caller presented no certificate")
     return bytes(shown[0])

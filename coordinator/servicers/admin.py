@@ -1,4 +1,4 @@
-"""AdminService: the operator's levers. Every answer is the explanation of how things stand now."""
+"""AdminService: the operator's commands. Responses describe the resulting state of the federation."""
 
 from typing import Any, TypeAlias
 
@@ -22,33 +22,33 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         self._service = service
 
     async def Pause(self, request: pb.PauseRequest, context: _Context) -> pb.PauseResponse:
-        """Opens no further round."""
-        return pb.PauseResponse(explanation=await self._order(Pause()))
+        """Stop opening new rounds."""
+        return pb.PauseResponse(explanation=await self._execute(Pause()))
 
     async def Resume(self, request: pb.ResumeRequest, context: _Context) -> pb.ResumeResponse:
-        """Goes on."""
-        return pb.ResumeResponse(explanation=await self._order(Resume()))
+        """Resume opening rounds."""
+        return pb.ResumeResponse(explanation=await self._execute(Resume()))
 
     async def CloseRound(self, request: pb.CloseRoundRequest, context: _Context) -> pb.CloseRoundResponse:
-        """Closes with what is here."""
-        return pb.CloseRoundResponse(explanation=await self._order(CloseRound(request.round)))
+        """Close the round with the results received so far."""
+        return pb.CloseRoundResponse(explanation=await self._execute(CloseRound(request.round)))
 
     async def AbortRound(self, request: pb.AbortRoundRequest, context: _Context) -> pb.AbortRoundResponse:
-        """Throws the round's results away."""
-        return pb.AbortRoundResponse(explanation=await self._order(AbortRound(request.round)))
+        """Discard the round's results."""
+        return pb.AbortRoundResponse(explanation=await self._execute(AbortRound(request.round)))
 
     async def EvictClient(self, request: pb.EvictClientRequest, context: _Context) -> pb.EvictClientResponse:
-        """Shuts a client out."""
-        order = Evict(request.client_id, plain(request.reason, MAX_FAILURE_CHARS) or "no reason given")
-        return pb.EvictClientResponse(explanation=await self._order(order))
+        """Evict a client."""
+        command = Evict(request.client_id, plain(request.reason, MAX_FAILURE_CHARS) or "no reason given")
+        return pb.EvictClientResponse(explanation=await self._execute(command))
 
     async def SetClientRank(self, request: pb.SetClientRankRequest, context: _Context) -> pb.SetClientRankResponse:
-        """Grants a rank."""
-        order = SetRank(request.client_id, request.lora_rank)
-        return pb.SetClientRankResponse(explanation=await self._order(order))
+        """Set a client's rank."""
+        command = SetRank(request.client_id, request.lora_rank)
+        return pb.SetClientRankResponse(explanation=await self._execute(command))
 
     async def RemoveSite(self, request: pb.RemoveSiteRequest, context: _Context) -> pb.RemoveSiteResponse:
-        """Takes a site out for good."""
+        """Remove a site permanently, or preview the removal."""
         removal = self._service.removal
         removed = await (removal.preview(request.site) if request.preview else removal.remove(request.site))
         return pb.RemoveSiteResponse(
@@ -61,8 +61,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
             dropped_round=removed.dropped_round,
         )
 
-    async def _order(self, request: Request) -> str:
-        self._service.foundation.known_manifest  # noqa: B018 - raises before there is anything to order
+    async def _execute(self, request: Request) -> str:
+        self._service.foundation.known_manifest  # noqa: B018 - raises if the federation is not initialized
         transition = await self._service.engine.submit(request)
         log.info("operator", order=type(request).__name__, outcome=transition.outcome)
         return self._service.explanation()

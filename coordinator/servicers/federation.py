@@ -1,4 +1,8 @@
-"""FederationService: what workers call. Each method reads a message, asks the service, writes a message."""
+"""FederationService: the RPCs that workers call.
+
+Each method decodes a request, calls the coordinator service and encodes the response. The conversions for the steps
+of secure aggregation are also here.
+"""
 
 import asyncio
 import math
@@ -27,7 +31,6 @@ from raflora.coordinator.identity.caller import own_client_id, own_enrol_key, pr
 from raflora.coordinator.incoming.intake import MAX_METRICS
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
-from raflora.coordinator.servicers import federation
 from raflora.coordinator.servicers.handshake import greeting
 from raflora.coordinator.servicers.streams import Wanted, chunks_of_download, data_of
 from raflora.coordinator.slices import BlobReference
@@ -36,9 +39,9 @@ from raflora.v1 import federation_pb2_grpc
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
-_LONGEST_HEARTBEAT_SECONDS = 10.0  # a person watches the progress
+_LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
 _MAX_DEVICE_CHARS = 200
-_MAX_WORD_CHARS = 50  # an activity, a version
+_MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
 _OFFSET = re.compile(r"[0-9]{1,18}")
 _OUTCOMES = {
     Outcome.ACCEPTED: pb.SUBMIT_OUTCOME_ACCEPTED,
@@ -66,10 +69,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     def __init__(self, service: CoordinatorService) -> None:
         self._service = service
-        self._downloads = 0  # under way
+        self._downloads = 0  # downloads in progress
 
     async def Handshake(self, request: pb.HandshakeRequest, context: _Context) -> pb.HandshakeResponse:
-        """The protocol to speak, and what to load."""
+        """Negotiate the protocol version and tell the worker which model to load."""
         loading, now = self._service.counters.loading, self._service.engine.now
         if request.client_id:
             loading.begins(request.client_id, now)
@@ -80,14 +83,14 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         return greeting(config, digest, protocol)
 
     async def Join(self, request: pb.JoinRequest, context: _Context) -> pb.JoinResponse:
-        """A place, and the granted rank."""
+        """Admit a client and grant it a rank."""
         with self._service.counters.loading.noting(request.client_id, self._service.engine.now):
             return await self._join(request)
 
     async def _join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         _agree(request.protocol, request.protocol, request.software_version)
-        self._check_knows(request)
-        spec = _spec_of(request.spec)  # at once: nobody else's turn comes while entries beyond the limit are here
+        self._check_capabilities(request)
+        spec = _spec_of(request.spec)  # before any await, so that oversized requests cannot pile up in memory
         profile = Profile(
             max_rank=request.profile.max_rank,
             num_examples=request.profile.num_examples,
@@ -124,7 +127,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
 
     async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
-        """Work, as soon as there is some."""
+        """Return the client's next task as soon as there is one (long poll)."""
         task = await self._service.next_task(
             request.client_id, request.enrol_key, request.wait_seconds, request.session
         )
@@ -135,24 +138,24 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             task=None if task is None else self._message_of(task),
             finished=is_finished,
             result=await self._result_for(request.client_id) if is_finished and request.wants_result else None,
-            # Why there is none; the sentence looks at the whole cohort, and a cohort asks in the same moment.
+            # Explain only the absence of a task: the explanation scans the whole cohort, which polls all at once.
             status_sentence="" if task is not None else self._service.explanation_to_sites(),
         )
 
     async def Heartbeat(self, request: pb.HeartbeatRequest, context: _Context) -> pb.HeartbeatResponse:
-        """Whether to go on."""
+        """Record the client's progress and tell it whether to continue."""
         await self._service.known_member(request.client_id, request.enrol_key)
         self._service.sessions.hear(request.client_id, request.session, self._service.engine.now)
-        said = request.progress
-        loss, waiting = (one if math.isfinite(one) else 0.0 for one in (said.train_loss, said.waiting_seconds))
-        activity = plain(said.activity, _MAX_WORD_CHARS)
-        progress = Progress(activity, said.step, said.total_steps, loss, max(0.0, waiting))
-        goes_on = self._service.holds_lease(request.client_id, request.lease_token, progress)
-        directive = pb.LEASE_DIRECTIVE_CONTINUE if goes_on else pb.LEASE_DIRECTIVE_STOP
+        reported = request.progress
+        loss, waiting = (one if math.isfinite(one) else 0.0 for one in (reported.train_loss, reported.waiting_seconds))
+        activity = plain(reported.activity, _MAX_WORD_CHARS)
+        progress = Progress(activity, reported.step, reported.total_steps, loss, max(0.0, waiting))
+        has_lease = self._service.holds_lease(request.client_id, request.lease_token, progress)
+        directive = pb.LEASE_DIRECTIVE_CONTINUE if has_lease else pb.LEASE_DIRECTIVE_STOP
         return pb.HeartbeatResponse(directive=directive)
 
     async def DownloadAdapter(self, request: pb.DownloadAdapterRequest, context: _Context) -> AsyncIterator[Any]:
-        """The slice's bytes from an offset, as Chunks (see streams.py)."""
+        """Stream a rank slice from an offset, as Chunk objects (see streams.py)."""
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
         number_bytes = self._service.foundation.known_manifest.adapter.wire_dtype.number_bytes
         wanted = Wanted(await self._service.foundation.path_of(digest), request.offset, request.encodings)
@@ -168,13 +171,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             self._downloads -= 1
 
     async def LocateAdapter(self, request: pb.LocateAdapterRequest, context: _Context) -> pb.LocateAdapterResponse:
-        """The slice's addresses in the object store."""
+        """Return presigned URLs for a rank slice in the object store."""
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
         addresses, piece_bytes = await asyncio.to_thread(self._service.blobs.addresses, digest, request.offset)
         return pb.LocateAdapterResponse(addresses=addresses, piece_bytes=piece_bytes)
 
     async def BeginUpload(self, request: pb.BeginUploadRequest, context: _Context) -> pb.BeginUploadResponse:
-        """Where to go on."""
+        """Announce an upload and return the offset to resume from."""
         committed = await self._service.intake.begin_upload(
             request.client_id,
             request.enrol_key,
@@ -185,21 +188,21 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         return pb.BeginUploadResponse(committed_bytes=committed, encodings=[pb.CONTENT_ENCODING_BYTE_PLANES])
 
     async def UploadAdapter(self, request: AsyncIterator[Any], context: _Context) -> pb.UploadAdapterResponse:
-        """Takes Chunks (see streams.py); the metadata says of what and from where."""
-        said = _metadata_of(context)
+        """Receive Chunk objects (see streams.py). The call's metadata gives the digest and the offset."""
+        metadata = _metadata_of(context)
         try:
-            offset = _offset_in(said["raflora-offset"])
-            client_id, enrol_key = said["raflora-client-id"], said["raflora-enrol-key"]
-            who = (own_client_id(client_id), own_enrol_key(enrol_key), said["raflora-digest"])
+            offset = _offset_in(metadata["raflora-offset"])
+            client_id, enrol_key = metadata["raflora-client-id"], metadata["raflora-enrol-key"]
+            who = (own_client_id(client_id), own_enrol_key(enrol_key), metadata["raflora-digest"])
         except (KeyError, ValueError) as error:
-            raise InvalidRequest(f"upload: the call's metadata lacks or garbles {error}") from None
+            raise InvalidRequest(f"upload: missing or malformed metadata: {error}") from None
         async with aclosing(data_of(request, who[0], self._service.counters)) as chunks:
             committed = await self._service.intake.receive(*who, offset, chunks)
         reach("upload.answering")
         return pb.UploadAdapterResponse(committed_bytes=committed)
 
     async def CollectUpload(self, request: pb.CollectUploadRequest, context: _Context) -> pb.CollectUploadResponse:
-        """Takes what lies in the object store."""
+        """Read the pieces that the client has uploaded directly to the object store."""
         collected = await self._service.intake.collect(request.client_id, request.enrol_key, request.digest)
         self._service.counters.bytes_received += collected.read_bytes
         return pb.CollectUploadResponse(
@@ -207,12 +210,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
 
     async def QueryUpload(self, request: pb.QueryUploadRequest, context: _Context) -> pb.QueryUploadResponse:
-        """How much is durable."""
+        """Return how many bytes of an upload are durable."""
         committed = await self._service.intake.committed_bytes(request.client_id, request.enrol_key, request.digest)
         return pb.QueryUploadResponse(committed_bytes=committed)
 
     async def SubmitUpdate(self, request: pb.SubmitUpdateRequest, context: _Context) -> pb.SubmitUpdateResponse:
-        """Commits an upload to the round."""
+        """Commit an upload to the round."""
         update = Update(
             digest=request.blob.digest,
             size_bytes=request.blob.size_bytes,
@@ -233,15 +236,15 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         return pb.SubmitUpdateResponse(outcome=_OUTCOMES[outcome])
 
     async def AnswerStep(self, request: pb.AnswerStepRequest, context: _Context) -> pb.AnswerStepResponse:
-        """Takes a small part of a masked sum."""
-        outcome = await self._service.masked.answer(federation.answer_of(request), request.enrol_key, request.content)
+        """Accept a client's answer to a step of secure aggregation."""
+        outcome = await self._service.masked.answer(answer_of(request), request.enrol_key, request.content)
         reach("step.answering")
         return pb.AnswerStepResponse(outcome=_OUTCOMES[outcome])
 
     async def SubmitEvaluation(
         self, request: pb.SubmitEvaluationRequest, context: _Context
     ) -> pb.SubmitEvaluationResponse:
-        """Commits an evaluation."""
+        """Commit an evaluation."""
         submission = SubmitEvaluation(
             client_id=request.client_id,
             lease_token=request.lease_token,
@@ -255,10 +258,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         return pb.SubmitEvaluationResponse(outcome=_OUTCOMES[outcome])
 
     async def FailTask(self, request: pb.FailTaskRequest, context: _Context) -> pb.FailTaskResponse:
-        """Takes a task back."""
+        """Record that a task failed, and tell the client whether it will be retried."""
         reason, message = request.reason[:MAX_FAILURE_CHARS], request.message[:MAX_FAILURE_CHARS]
         failure = f"{reason}: {message}" if message else reason
-        # Workers up to 0.2 say it in these words alone.
+        # Workers up to version 0.2 report an upload timeout only through this text.
         is_upload = request.upload_timed_out or failure.startswith("time_limit: upload")
         who = (request.client_id, request.enrol_key, request.lease_token)
         again = await self._service.fail_task(*who, failure, is_upload=is_upload)
@@ -266,20 +269,20 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         return pb.FailTaskResponse(will_retry=again)
 
     async def ReportGain(self, request: pb.ReportGainRequest, context: _Context) -> pb.ReportGainResponse:
-        """Keeps what the federation gained a site."""
+        """Record a site's gain over local-only training."""
         await self._service.known_member(request.client_id, request.enrol_key)
         gain = Gain(request.alone, request.together, request.home, request.give_or_take, request.kept)
         await self._service.change(ReportGain(request.client_id, gain))
         return pb.ReportGainResponse()
 
     async def Leave(self, request: pb.LeaveRequest, context: _Context) -> pb.LeaveResponse:
-        """Good-bye; who has a reason may never have joined."""
+        """Record that a client is leaving. A client that gives a reason may never have joined."""
         await self._service.leave(request.client_id, request.enrol_key, request.reason)
         reach("leave.answering")
         return pb.LeaveResponse()
 
     async def _result_for(self, client_id: str) -> pb.Result | None:
-        """The last adapter at this client's rank; None if nothing was ever published."""
+        """Return the final adapter at this client's rank, or None if no adapter was ever published."""
         state, foundation = self._service.engine.state, self._service.foundation
         if state.round == 0:
             return None
@@ -292,17 +295,17 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             scaling=foundation.known_manifest.scaling(rank),
         )
 
-    def _check_knows(self, request: pb.JoinRequest) -> None:
-        """Raises ProtocolTooOld for a worker that does not know what this federation asks of everybody."""
+    def _check_capabilities(self, request: pb.JoinRequest) -> None:
+        """Raise ProtocolTooOld if the worker lacks a feature that this federation requires."""
         config, lacks = self._service.config, ""
         if config.adapter.gives_whole_adapter and not request.takes_remainder:
-            lacks = "compute with the whole adapter, which this federation hands out (adapter.download)"
+            lacks = "use the full adapter, which this federation distributes (adapter.download)"
         if config.aggregation.masked and not request.masks_updates:
-            lacks = "mask its updates, as this federation does (aggregation.masked)"
+            lacks = "use secure aggregation, which this federation requires (aggregation.masked)"
         if make_method(config.aggregation.options).trains_core and not request.trains_cores:
-            lacks = "train a core, as all sites of this federation do (aggregation.method)"
+            lacks = "train a core matrix, which this federation requires (aggregation.method)"
         if config.adapter.core and not request.trains_cores_beside:
-            lacks = "train a core beside its slice, as all sites of this federation do (adapter.core)"
+            lacks = "train a core matrix alongside its slice, which this federation requires (adapter.core)"
         if lacks:
             raise ProtocolTooOld(f"{_worker_of(request.software_version)} cannot {lacks}; upgrade the worker")
 
@@ -330,9 +333,41 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             deadline_seconds=task.deadline_seconds,
             manifest_digest=self._service.foundation.known_manifest.digest,
             num_rounds=self._service.engine.state.known_rules.num_rounds,
-            masked=None if task.masked is None else federation.message_of(task.masked),
+            masked=None if task.masked is None else message_of(task.masked),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )
+
+
+def message_of(task: MaskedTask) -> pb.MaskedTask:
+    """Encode a client's task for a step of secure aggregation."""
+    return pb.MaskedTask(
+        step=_STEPS[task.step],
+        min_organisations=task.min_organisations,
+        members=[
+            pb.MaskedMember(
+                client_id=member.client_id,
+                lora_rank=member.rank,
+                keys=member.offer,
+                sealed=member.sealed,
+                has_arrived=member.has_arrived,
+            )
+            for member in task.letters
+        ],
+    )
+
+
+def answer_of(request: pb.AnswerStepRequest) -> AnswerStep:
+    """Decode the answer to a step, without reading its content. Raises InvalidRequest if the step takes no answer."""
+    if request.step not in _ANSWERED:
+        raise InvalidRequest(f"client {request.client_id[:80]!r}: step {request.step} does not take an answer")
+    return AnswerStep(
+        client_id=request.client_id,
+        lease_token=request.lease_token,
+        number=request.round,
+        attempt=request.attempt,
+        step=_ANSWERED[request.step],
+        digest="",
+    )
 
 
 def _reference(blob: BlobReference) -> pb.BlobReference:
@@ -340,14 +375,14 @@ def _reference(blob: BlobReference) -> pb.BlobReference:
 
 
 def _claim(profile: pb.RankProfile) -> PrivacyClaim | None:
-    """Raises InvalidRequest for one that means nothing, and could not be written down."""
+    """Return the profile's privacy claim, if any. Raises InvalidRequest if epsilon or delta is out of range."""
     if not profile.HasField("privacy"):
         return None
     claim = profile.privacy
     if not (0 < claim.epsilon < math.inf and 0 < claim.delta < 1):
         raise InvalidRequest(
-            f"profile.privacy: epsilon {claim.epsilon:g} and delta {claim.delta:g}; numbers above 0 are expected, "
-            "delta below 1"
+            f"profile.privacy: epsilon {claim.epsilon:g} and delta {claim.delta:g}; expected a finite epsilon above 0 "
+            "and a delta between 0 and 1"
         )
     return PrivacyClaim(claim.epsilon, claim.delta)
 
@@ -369,7 +404,7 @@ def _worker_of(version: str) -> str:
 
 
 def _agree(lowest: int, highest: int, version: str) -> int:
-    """The newest protocol that both sides speak. Raises ProtocolTooOld."""
+    """Return the newest protocol version that both sides support. Raises ProtocolTooOld if there is none."""
     if highest < PROTOCOL_OLDEST or lowest > PROTOCOL:
         raise ProtocolTooOld(
             f"{_worker_of(version)} speaks protocol {lowest} to {highest}, this coordinator ({software_version()}) "
@@ -379,13 +414,13 @@ def _agree(lowest: int, highest: int, version: str) -> int:
 
 
 def _metadata_of(context: _Context) -> dict[str, str]:
-    """Our own keys. Raises InvalidRequest for one that stands twice: two readers could take two different values."""
-    said: dict[str, str] = {}
+    """Return the call's metadata. Raises InvalidRequest for a repeated raflora key, whose value would be ambiguous."""
+    metadata: dict[str, str] = {}
     for key, value in context.invocation_metadata() or ():
-        if str(key) in said and str(key).startswith("raflora-"):
-            raise InvalidRequest(f"upload: the metadata key {key} stands twice")
-        said[str(key)] = str(value)
-    return said
+        if str(key) in metadata and str(key).startswith("raflora-"):
+            raise InvalidRequest(f"upload: the metadata key {key} appears twice")
+        metadata[str(key)] = str(value)
+    return metadata
 
 
 def _offset_in(text: str) -> int:
@@ -395,50 +430,18 @@ def _offset_in(text: str) -> int:
 
 
 def _metrics_of(request: pb.SubmitUpdateRequest | pb.SubmitEvaluationRequest) -> dict[str, float]:
-    if len(request.metrics) > MAX_METRICS:  # before anything is made of them
+    if len(request.metrics) > MAX_METRICS:  # check before copying them
         raise InvalidRequest(f"{len(request.metrics)} metrics; at most {MAX_METRICS} are accepted")
     return dict(request.metrics)
 
 
 def _spec_of(message: pb.AdapterSpec) -> AdapterSpec:
     entries, axes = len(message.modules) + len(message.tensors), max((len(t.shape) for t in message.tensors), default=0)
-    if entries > MAX_TENSORS or axes > MAX_AXES:  # before anything is made of them
+    if entries > MAX_TENSORS or axes > MAX_AXES:  # check before converting them
         raise InvalidRequest(
             f"adapter spec: {entries} entries of up to {axes} axes; at most {MAX_TENSORS} of {MAX_AXES} are accepted"
         )
     return AdapterSpec(
         tuple(ModuleShape(m.name, m.out_features, m.in_features) for m in message.modules),
         tuple(TensorShape(t.name, tuple(t.shape)) for t in message.tensors),
-    )
-
-
-def message_of(task: MaskedTask) -> pb.MaskedTask:
-    """What a client is asked for."""
-    return pb.MaskedTask(
-        step=_STEPS[task.step],
-        min_organisations=task.min_organisations,
-        members=[
-            pb.MaskedMember(
-                client_id=letter.client_id,
-                lora_rank=letter.rank,
-                keys=letter.offer,
-                sealed=letter.sealed,
-                has_arrived=letter.has_arrived,
-            )
-            for letter in task.letters
-        ],
-    )
-
-
-def answer_of(request: pb.AnswerStepRequest) -> AnswerStep:
-    """An answer, whose content is not looked at here. Raises InvalidRequest for a step that is not answered so."""
-    if request.step not in _ANSWERED:
-        raise InvalidRequest(f"client {request.client_id[:80]!r}: an answer to step {request.step}, which has none")
-    return AnswerStep(
-        client_id=request.client_id,
-        lease_token=request.lease_token,
-        number=request.round,
-        attempt=request.attempt,
-        step=_ANSWERED[request.step],
-        digest="",
     )

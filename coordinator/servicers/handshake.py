@@ -1,6 +1,7 @@
-"""The answer to a handshake: what a worker must load, and what rounds will ask of it.
+"""The handshake response: which model a worker must load, and what the rounds will require.
 
-From settings and a digest alone, so that whoever has only the settings (`raflora probe --federation`) reads the same.
+The response depends only on the settings and a digest, so `raflora probe --federation` can build the same one from a
+settings file.
 """
 
 import time
@@ -12,7 +13,7 @@ from raflora.v1 import federation_pb2 as pb
 
 
 def greeting(config: CoordinatorConfig, base_model_digest: str, protocol: int = PROTOCOL) -> pb.HandshakeResponse:
-    """The whole answer; the digest is empty until the operator or the first worker has fixed it."""
+    """Build the handshake response. The digest is empty until the operator or the first worker has set it."""
     ranks = config.ranks
     return pb.HandshakeResponse(
         protocol=protocol,
@@ -21,7 +22,7 @@ def greeting(config: CoordinatorConfig, base_model_digest: str, protocol: int = 
         wall_time_seconds=time.time(),
         batch_size=config.training.batch_size,
         lora_dropout=config.training.lora_dropout,
-        rank_levels=sorted(set(ranks.levels)),  # only the policies cycle and hardware have some
+        rank_levels=sorted(set(ranks.levels)),  # only the `cycle` and `hardware` policies have levels
         memory_share=ranks.memory_share,
         hands_out_remainder=config.adapter.gives_whole_adapter,
         trains_core=make_method(config.aggregation.options).trains_core,

@@ -1,4 +1,4 @@
-"""IdentityService: a signing request in, a certificate out."""
+"""IdentityService: issues and renews certificates from signing requests."""
 
 import asyncio
 from collections.abc import Callable
@@ -25,18 +25,18 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
     """See proto/raflora/v1/identity.proto."""
 
     def __init__(self, issuer: Issuer, clock: Callable[[], float]) -> None:
-        """`clock` counts seconds, for how often somebody may renew."""
+        """`clock` returns seconds and is used to rate-limit renewals."""
         self._issuer = issuer
         self._clock = clock
-        self._pace = RateLimiter()
-        self._quiet = LogThrottle()
+        self._rate_limiter = RateLimiter()
+        self._log_throttle = LogThrottle()
 
     async def Enrol(self, request: pb.EnrolRequest, context: _Context) -> pb.EnrolResponse:
-        """A worker's first certificate. To its end even if the caller hangs up: it comes again with the same key."""
+        """Issue a worker's first certificate. This completes even on disconnect; a retry uses the same key."""
         certificate, client_id = await asyncio.to_thread(
             self._issuer.enrol, _caller(), request.signing_request, request.worker
         )
-        if self._quiet.unsaid(client_id, self._clock()) >= 0:
+        if self._log_throttle.unsaid(client_id, self._clock()) >= 0:
             log.info("worker let in", client=client_id)
         reach("identity.answering")
         return pb.EnrolResponse(
@@ -44,11 +44,11 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
         )
 
     async def Renew(self, request: pb.RenewRequest, context: _Context) -> pb.RenewResponse:
-        """The next certificate of the same key."""
+        """Issue a new certificate for the same key."""
         caller = _caller()
         who, now = str(caller.subject), self._clock()
-        self._pace.check(who, now)
-        self._pace.spend(who, now)
+        self._rate_limiter.check(who, now)
+        self._rate_limiter.spend(who, now)
         certificate = await asyncio.to_thread(self._issuer.renew, caller, request.signing_request)
         log.info("certificate renewed", who=who)
         return pb.RenewResponse(certificate=certificate, authority=self._issuer.authority.certificate)

@@ -1,4 +1,4 @@
-"""The one place where errors become gRPC statuses: code, message and the stable reason in the trailing metadata."""
+"""Converts errors to gRPC statuses: a code, a message, and a stable reason in the trailing metadata."""
 
 import inspect
 import time
@@ -29,24 +29,24 @@ from raflora.coordinator.identity.caller import shown_subject
 from raflora.coordinator.log_throttle import LogThrottle
 
 log = structlog.get_logger()
-MAX_MESSAGE_CHARS = 600  # at most 12 bytes each as gRPC escapes them: under its 8 KiB of trailers
+MAX_MESSAGE_CHARS = 600  # gRPC escapes each to at most 12 bytes, which stays under its 8 KiB limit for trailers
 _SHUT_OUT = (NotAuthenticated, NotAllowed, Revoked, BadJoinToken)
 _OF_SITES = "/raflora.v1.FederationService/"
-_STORE_AWAY = "the federation's object store is away or full; nothing is lost, and its operator is told what to mend"
-_Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted when this runs
+_STORE_AWAY = "the federation's object store is unavailable or full; nothing is lost, and the operator has the details"
+_Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Refuse: TypeAlias = Callable[[_Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
 
 
 _quiet = LogThrottle()
-refusals: Counter[str] = Counter()  # by reason, since this process started; the reasons are those of common/errors.py
+refusals: Counter[str] = Counter()  # rejected calls since this process started, by reason (see common/errors.py)
 
 
 class ErrorInterceptor(grpc.aio.ServerInterceptor):
-    """Wraps every method of every service; a bug is INTERNAL with a fixed text, and its traceback in the log.
+    """Wraps every method of every service. An unexpected error is logged and returned as INTERNAL with a fixed text.
 
-    A StorageFailed is not the caller's: `end_with` is told, and the caller that the coordinator cannot be reached.
-    Where there are several coordinators, `confirm` raises Unavailable if this one may not know what it refuses.
+    StorageFailed is not the caller's fault: it is passed to `end_with`, and the caller gets Unavailable. With several
+    coordinators, `confirm` raises Unavailable if this one may be rejecting the call based on stale state.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
     ) -> None:
         self._end_with = end_with
         self._confirm = confirm
-        self._guarded: dict[str, _Handler] = {}  # by method: a handler is the same for every call
+        self._guarded: dict[str, _Handler] = {}  # cached by method, since every call uses the same handler
 
     async def intercept_service(
         self,
@@ -69,7 +69,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
         if handler is None:
             return None
         kind, inner = method_of(handler)
-        # A method that streams its answers is a generator, or a coroutine that writes them to the context.
+        # A method with streaming responses is either a generator or a coroutine that writes to the context.
         guard = _guard_stream if inspect.isasyncgenfunction(inner) else _guard
         guarded = guard(inner, handler_call_details.method, self._refuse)
         made = kind(guarded, handler.request_deserializer, handler.response_serializer)
@@ -79,9 +79,9 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
     async def _refuse(self, context: _Context, error: Exception | BaseExceptionGroup, method: str) -> None:
         if isinstance(error, StorageFailed):
             self._end_with(error)
-            error = Unavailable("the coordinator is ending: its disk failed; ask again later")
+            error = Unavailable("the coordinator is stopping because its disk failed; try again later")
         if isinstance(error, StoreAway) and method.startswith(_OF_SITES):
-            error = StoreAway(_STORE_AWAY)  # its own words are advice about the coordinator's settings
+            error = StoreAway(_STORE_AWAY)  # the original message is advice about the coordinator's settings
         if not isinstance(error, RafloraError):
             await _abort_unknown(context, error, method)
             return
@@ -94,7 +94,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
 
 
 def method_of(handler: _Handler) -> tuple[Any, Any]:
-    """How to make a handler of the same kind, and the method behind this one."""
+    """Return the factory for a handler of the same kind, and the method that this handler wraps."""
     match handler.request_streaming, handler.response_streaming:
         case False, False:
             return grpc.unary_unary_rpc_method_handler, handler.unary_unary
@@ -133,33 +133,33 @@ async def _abort(context: _Context, error: RafloraError, method: str) -> None:
     if isinstance(error, WrongOffset):
         metadata.append((COMMITTED_BYTES_KEY, str(error.committed_bytes)))
     _say_quietly(error, method, shown_subject() or _host_of(context.peer()))
-    # Cut and without control characters: gRPC drops a call whose trailers are too long, and with it the reason.
+    # Truncate and sanitize the message: gRPC drops a call whose trailers are too long, and the reason with it.
     await context.abort(grpc.StatusCode[error.code], plain(str(error), MAX_MESSAGE_CHARS), tuple(metadata))
 
 
 def _say_quietly(error: RafloraError, method: str, who: str) -> None:
-    """One line a while for the same refusal of the same caller, who may go on knocking all day.
+    """Log a rejection, throttled per method, reason and caller, since a caller may retry indefinitely.
 
-    The sentence itself may hold the caller's own words, so it does not tell two refusals apart.
+    The message is not part of the throttle key, because it may contain text chosen by the caller.
     """
-    unsaid = _quiet.unsaid(f"{method} {error.reason} {who}", time.monotonic())
-    if unsaid < 0:
+    suppressed = _quiet.unsaid(f"{method} {error.reason} {who}", time.monotonic())
+    if suppressed < 0:
         return
     message = plain(str(error), MAX_MESSAGE_CHARS)
     if isinstance(error, _SHUT_OUT):
-        log.warning("shut out", method=method, reason=error.reason, message=message, unsaid=unsaid)
+        log.warning("shut out", method=method, reason=error.reason, message=message, unsaid=suppressed)
     else:
-        log.info("refused", method=method, reason=error.reason, message=message, unsaid=unsaid)
+        log.info("refused", method=method, reason=error.reason, message=message, unsaid=suppressed)
 
 
 def _host_of(peer: str) -> str:
-    return peer.rpartition(":")[0]  # a caller has a new port as often as it likes
+    return peer.rpartition(":")[0]  # drop the port, which a caller can change at will
 
 
 async def _abort_unknown(context: _Context, error: BaseException, method: str) -> None:
     if isinstance(error, (grpc.aio.AbortError, grpc.aio.UsageError)):
         raise error
-    if isinstance(error, NotImplementedError):  # a method that the health library describes and does not have
+    if isinstance(error, NotImplementedError):  # a method that the health library declares but does not implement
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, f"{method} is not served here")
     if shortage := shortage_of(error):
         log.error("shortage", what=shortage, method=method)

@@ -1,6 +1,6 @@
-"""What callers send: taken from the wire when it is known who sends it, bounded by its call, and then parsed.
+"""Reads and parses requests only after the caller is authenticated, with a size limit per method.
 
-gRPC would take and parse it first and ask afterwards: four megabytes of empty entries become ninety in memory.
+By default, gRPC parses a request before any check runs, and 4 MB of empty entries expand to 90 MB in memory.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -15,42 +15,42 @@ from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.identity.caller import own_client_id, own_enrol_key
 from raflora.v1 import federation_pb2 as pb
 
-MAX_REQUEST_BYTES = 64 << 10  # of every call that is not named below
+MAX_REQUEST_BYTES = 64 << 10  # limit for every method that is not listed below
 _MAX_BYTES: Mapping[str, int] = {
     "/raflora.v1.FederationService/UploadAdapter": MAX_MESSAGE_BYTES,
-    "/raflora.v1.FederationService/AnswerStep": 2 << 20,  # the secrets' shares for a thousand members are half of it
-    "/raflora.v1.FederationService/Join": MAX_TENSORS * 64,  # a module of PEFT's with its sizes
+    "/raflora.v1.FederationService/AnswerStep": 2 << 20,  # secret shares for a thousand members take half of this
+    "/raflora.v1.FederationService/Join": MAX_TENSORS * 64,  # 64 bytes fit a PEFT module name and its sizes
 }
 Parse: TypeAlias = Callable[[bytes], Any]
 _Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 
 
 async def only_message(context: _Context, method: str, parse: Parse) -> Any:
-    """The message of a call that has one. Raises what `message_in` does, InvalidRequest without one."""
+    """Read the request of a unary call. Raises InvalidRequest if there is none, and the errors of `message_in`."""
     raw = await context.read()
     if raw is grpc.aio.EOF:
-        raise InvalidRequest("the call ended without its message")
+        raise InvalidRequest("the call ended without a request message")
     return message_in(raw, method, parse)
 
 
 def message_in(raw: bytes, method: str, parse: Parse) -> Any:
-    """The message, in the name of the present caller.
+    """Parse a request and bind it to the current caller's identity.
 
-    Raises InvalidRequest for bytes that are too many or no message, NotAllowed for somebody else's name.
+    Raises InvalidRequest if the request is too large or malformed, and NotAllowed if it names another client.
     """
     most = _MAX_BYTES.get(method, MAX_REQUEST_BYTES)
     if len(raw) > most:
-        raise InvalidRequest(f"{len(raw)} bytes; a message of this call has at most {most}")
+        raise InvalidRequest(f"the request has {len(raw)} bytes; this method accepts at most {most}")
     try:
         return _in_the_callers_name(parse(raw))
     except DecodeError as error:
-        raise InvalidRequest(f"{len(raw)} bytes that are not the message of this call: {error}") from None
+        raise InvalidRequest(f"{len(raw)} bytes are not a valid request for this method: {error}") from None
 
 
 async def messages_in(context: _Context, method: str, parse: Parse) -> AsyncIterator[Any]:
-    """The messages of a stream. Takes none before it is wanted, and keeps none while the next one is waited for.
+    """Yield the requests of a stream. Each is read on demand and released before waiting for the next.
 
-    A thousand senders may fall silent. (gRPC's own iterator keeps the message.)
+    gRPC's own iterator keeps the last message, which adds up when a thousand senders stall.
     """
 
     async def next_one() -> list[Any]:
@@ -62,10 +62,10 @@ async def messages_in(context: _Context, method: str, parse: Parse) -> AsyncIter
 
 
 def _in_the_callers_name(request: Any) -> Any:
-    """The request with the client id of the certificate. A worker's only: an operator names clients of others."""
+    """Set the request's client ID from the certificate. This applies only to workers: operators name other clients."""
     fields = getattr(getattr(request, "DESCRIPTOR", None), "fields_by_name", {})
-    only_asks = isinstance(request, pb.HandshakeRequest) and not request.client_id  # and will not join then
-    if "client_id" in fields and not only_asks:
+    is_probe = isinstance(request, pb.HandshakeRequest) and not request.client_id  # this caller will not join
+    if "client_id" in fields and not is_probe:
         request.client_id = own_client_id(request.client_id)
     if "enrol_key" in fields:
         request.enrol_key = own_enrol_key(request.enrol_key)

@@ -1,4 +1,4 @@
-"""StatusService: what anybody who may look can ask."""
+"""StatusService: read-only RPCs for monitoring a federation and fetching its adapter."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ from raflora.v1 import status_pb2_grpc
 MAX_PAGE = 100
 _DEFAULT_PAGE = 20
 _WATCH_PAUSE_SECONDS = 0.5  # at most twice a second
-_WATCH_IDLE_SECONDS = 2.0  # progress inside a round is volatile and makes no event
+_WATCH_IDLE_SECONDS = 2.0  # refresh this often anyway, since progress within a round produces no event
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -30,13 +30,13 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         self._status = SharedStatus(service)
 
     async def GetStatus(self, request: pb.GetStatusRequest, context: _Context) -> pb.GetStatusResponse:
-        """The federation as it stands."""
+        """Return the federation's current status."""
         return pb.GetStatusResponse(status=self._status.newest())
 
     async def WatchStatus(
         self, request: pb.WatchStatusRequest, context: _Context
     ) -> AsyncIterator[pb.WatchStatusResponse]:
-        """Again and again; ends with the federation."""
+        """Stream status updates until the federation finishes or the coordinator stops."""
         engine = self._service.engine
         while True:
             version, is_last = engine.version, engine.state.phase is Phase.FINISHED or engine.is_stopping
@@ -47,7 +47,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             await engine.wait_for_change(version, _WATCH_IDLE_SECONDS)
 
     async def ListRounds(self, request: pb.ListRoundsRequest, context: _Context) -> pb.ListRoundsResponse:
-        """Finished rounds, oldest first."""
+        """List the finished rounds, oldest first."""
         state, size = self._service.engine.state, _page_size(request.page_size)
         records = [r for r in state.history if r.number > request.after_round]
         if not records:
@@ -56,7 +56,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         return pb.ListRoundsResponse(rounds=rounds, more=len(records) > size)
 
     async def ListClients(self, request: pb.ListClientsRequest, context: _Context) -> pb.ListClientsResponse:
-        """Every client that ever joined, by id."""
+        """List every client that has ever joined, sorted by ID."""
         size, known = _page_size(request.page_size), self._service.engine.state.clients
         clients = [known[name] for name in sorted(known) if name > request.after_client_id]
         summaries = [client_summary(self._service, client) for client in clients[:size]]
@@ -65,7 +65,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
     async def FetchAdapter(
         self, request: pb.FetchAdapterRequest, context: _Context
     ) -> AsyncIterator[pb.FetchAdapterResponse]:
-        """A published adapter cut to a rank: first what it is, then its bytes from the offset."""
+        """Stream a published adapter truncated to a rank: first a header, then the bytes from the offset."""
         found = await self._service.published_slice(request.lora_rank, best=request.best)
         if request.digest and check_digest(request.digest, "FetchAdapter") != found.reference.digest:
             which = "best" if request.best else "newest"
@@ -93,7 +93,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         )
 
 
-def _page_size(asked: int) -> int:
-    if asked > MAX_PAGE:
-        raise InvalidRequest(f"page_size {asked}: at most {MAX_PAGE}")
-    return asked or _DEFAULT_PAGE
+def _page_size(requested: int) -> int:
+    if requested > MAX_PAGE:
+        raise InvalidRequest(f"page_size {requested}: at most {MAX_PAGE}")
+    return requested or _DEFAULT_PAGE

@@ -1,4 +1,4 @@
-"""The federation's state as messages for people and machines: nothing is asked of anybody and nothing changed."""
+"""Builds status messages from the federation's state, without making calls or changing anything."""
 
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -18,13 +18,13 @@ from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.watching.warnings import founding_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
 
-FRESH_CLIENTS = 100  # for so few, everybody who looks is given a status of his own
-# Above that a status costs the event loop 10 to 20 µs a client: shared for so long, at most a tenth of its time.
+FRESH_CLIENTS = 100  # with up to this many clients, every request gets a freshly built status
+# A status costs the event loop 10 to 20 µs per client. Caching it this long per client keeps that under 10 %.
 SHARED_SECONDS_A_CLIENT = 2.5e-4
 
 
 class SharedStatus:
-    """One status for all who look in the same moment; the moment is longer the more clients there are."""
+    """A status message cached across callers. The more clients there are, the longer it is cached."""
 
     def __init__(self, service: CoordinatorService) -> None:
         self._service = service
@@ -33,19 +33,19 @@ class SharedStatus:
         self._status = pb.FederationStatus()
 
     def newest(self) -> pb.FederationStatus:
-        """Everything at a glance; the phase, the round and whether it is paused are never old. Not to be changed."""
+        """Return the status, which callers must not modify. The phase, round and pause flag are always current."""
         engine = self._service.engine
         state, now = engine.state, engine.now
-        stands = (state.phase, state.round, state.attempt, state.is_paused)
+        key = (state.phase, state.round, state.attempt, state.is_paused)
         shared_seconds = SHARED_SECONDS_A_CLIENT * max(0, len(state.clients) - FRESH_CLIENTS)
-        if stands != self._made_in or now - self._made_at >= shared_seconds:
+        if key != self._made_in or now - self._made_at >= shared_seconds:
             self._status = status_of(self._service)
-            self._made_at, self._made_in = now, stands
+            self._made_at, self._made_in = now, key
         return self._status
 
 
 def status_of(service: CoordinatorService) -> pb.FederationStatus:
-    """Everything at a glance."""
+    """Build the federation's status message."""
     engine, config, state = service.engine, service.config, service.engine.state
     opened, here = state.open, [c for c in state.active_clients if not engine.is_unheard(c.client_id)]
     status = pb.FederationStatus(
@@ -108,15 +108,16 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig) -> str:
     masked = ""
     if aggregation.masked:
         masked = (
-            f"updates are masked: the coordinator learns sums of {aggregation.min_organisations} organisations or more"
+            f"secure aggregation: the coordinator sees only sums over {aggregation.min_organisations} or more "
+            "organizations"
         )
     sites = state.enrolled_to_train
     claimed = [site.profile.privacy.epsilon for site in sites if site.profile.privacy is not None]
     if not claimed:
         return masked
     return (f"{masked}; " if masked else "") + (
-        f"{len(claimed)} of {len(sites)} sites claim differential privacy for each of their records, epsilon "
-        f"{min(claimed):g}{f' to {max(claimed):g}' if max(claimed) > min(claimed) else ''}; nobody else can check it"
+        f"{len(claimed)} of {len(sites)} sites claim record-level differential privacy, epsilon "
+        f"{min(claimed):g}{f' to {max(claimed):g}' if max(claimed) > min(claimed) else ''}; this cannot be verified"
     )
 
 
@@ -136,7 +137,7 @@ def _best(best: Best, state: State) -> pb.BestAdapter:
 
 
 def forecast_of(service: CoordinatorService) -> pb.CollapseForecast:
-    """What a rank-agnostic average would do to these clients."""
+    """Return the rank collapse forecast: what rank-agnostic averaging would do with these clients."""
     forecast = service.forecast()
     return pb.CollapseForecast(
         smallest_rank=forecast.smallest_rank,
@@ -148,12 +149,12 @@ def forecast_of(service: CoordinatorService) -> pb.CollapseForecast:
 
 
 def rounds_of(state: State, manifest: Manifest, records: Sequence[RoundRecord]) -> list[pb.RoundSummary]:
-    """Finished rounds, as they stand in the journal."""
+    """Summarize finished rounds as the journal records them."""
     return [_round(state, manifest, record) for record in records]
 
 
 def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSummary:
-    """One client."""
+    """Summarize one client."""
     manifest = service.foundation.manifest
     return pb.ClientSummary(
         client_id=client.client_id,
@@ -199,7 +200,7 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
         status.step, status.total_steps = progress.step, progress.total_steps
         status.train_loss = progress.train_loss
         if progress.waiting_seconds:
-            status.waiting_seconds = progress.waiting_seconds + silent  # it goes on waiting between two heartbeats
+            status.waiting_seconds = progress.waiting_seconds + silent  # add the wait since the last heartbeat
     return status
 
 
@@ -247,14 +248,14 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
                 client_id=c, lora_rank=r, num_examples=e.num_examples, metrics=dict(e.metrics), central=e.is_central
             )
             for c, r, e in record.evaluations
-            if c != NO_NAME  # of who has withdrawn it counts in the means alone
+            if c != NO_NAME  # evaluations of withdrawn clients count only in the means
         ],
         accuracy=scores.federated.metrics.get("accuracy", 0.0),
         eval_loss=scores.federated.metrics.get("eval_loss", 0.0),
         rank_levels=[_rank_level(rank, score) for rank, score in scores.by_rank],
         federated_metrics=dict(scores.federated.metrics),
         central_metrics=dict(scores.central.metrics),
-        # What one clean transfer each costs; the running totals in the status include repetitions.
+        # The cost of one transfer per client. The running totals in the status also include retries.
         bytes_sent=sum(
             manifest.layout(c.rank).size_bytes + manifest.remainder_bytes(c.rank) for c in record.contributions
         ),

@@ -1,4 +1,4 @@
-"""Streams of bytes over gRPC, in chunks that protobuf does not copy."""
+"""Byte streams over gRPC, in chunks that bypass protobuf's copying."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Generator
@@ -19,14 +19,14 @@ from raflora.coordinator.service import Counters
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
 
-FEW_DOWNLOADS = 4  # at once: so many may have larger chunks, which cost less each; three of them are held for a stream
-LARGE_CHUNK_BYTES = 2 << 20  # well under gRPC's 4 MiB
+FEW_DOWNLOADS = 4  # up to this many concurrent downloads use large chunks, which are faster; a stream buffers three
+LARGE_CHUNK_BYTES = 2 << 20  # well under gRPC's 4 MiB message limit
 _SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
 
 
 def add_to_server(servicer: federation_pb2_grpc.FederationServiceServicer, server: grpc.aio.Server) -> None:
-    """Serves a FederationService whose UploadAdapter takes chunks and whose DownloadAdapter gives them."""
-    own: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+    """Register a FederationService whose UploadAdapter and DownloadAdapter exchange Chunk objects."""
+    handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         "UploadAdapter": grpc.stream_unary_rpc_method_handler(
             servicer.UploadAdapter, upload_chunk_of, pb.UploadAdapterResponse.SerializeToString
         ),
@@ -34,15 +34,15 @@ def add_to_server(servicer: federation_pb2_grpc.FederationServiceServicer, serve
             servicer.DownloadAdapter, pb.DownloadAdapterRequest.FromString, message_of
         ),
     }
-    # Of generic handlers the first that knows a method answers, and of registered ones the last; older releases of
-    # grpcio ignore the registered ones.
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, own),))
+    # The first matching generic handler wins, but the last registered method handler does. Older releases of grpcio
+    # ignore registered method handlers, so add both.
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, handlers),))
     federation_pb2_grpc.add_FederationServiceServicer_to_server(servicer, server)
-    server.add_registered_method_handlers(_SERVICE, own)
+    server.add_registered_method_handlers(_SERVICE, handlers)
 
 
 def upload_chunk_of(message: bytes) -> Chunk:
-    """The chunk in an UploadAdapterRequest. Raises DecodeError."""
+    """Return the chunk in a serialized UploadAdapterRequest. Raises DecodeError if the message is malformed."""
     chunk = chunk_in(message)
     if chunk is None:
         parsed = pb.UploadAdapterRequest.FromString(message)
@@ -53,14 +53,14 @@ def upload_chunk_of(message: bytes) -> Chunk:
 async def data_of(
     chunks: AsyncIterator[Chunk], client_id: str, counters: Counters
 ) -> AsyncGenerator[bytes | memoryview, None]:
-    """The bytes of an upload's chunks, which are counted as they came. Raises InvalidRequest."""
-    # Nothing of a chunk is kept while the next one is waited for: a thousand senders may fall silent.
+    """Yield the decoded bytes of an upload's chunks and count their wire size. Raises InvalidRequest for a bad one."""
+    # Release each chunk before waiting for the next, since a thousand senders may stall.
     async for chunk in chunks:
         counters.bytes_received += len(chunk.data)
         try:
             data = await asyncio.to_thread(chunk.plain) if chunk.is_planes else chunk.data
         except BadPlanes as error:
-            raise InvalidRequest(f"client {client_id!r}: a chunk in byte planes: {error}") from None
+            raise InvalidRequest(f"client {client_id!r}: invalid byte planes in a chunk: {error}") from None
         del chunk
         yield data
         del data
@@ -68,17 +68,18 @@ async def data_of(
 
 @dataclass(frozen=True)
 class Wanted:
-    """What a download is to send: the bytes of a file from an offset."""
+    """A download request: the bytes of a file from an offset."""
 
     path: Path
     offset: int
-    encodings: "Collection[pb.ContentEncoding]"  # that the caller understands
+    encodings: "Collection[pb.ContentEncoding]"  # the encodings that the caller supports
 
 
 def chunks_of_download(wanted: Wanted, number_bytes: int, num_downloads: int) -> Generator[Chunk]:
-    """As byte planes, of numbers of so many bytes, for who understands them; else as they are, larger for a few.
+    """Yield a download's chunks, as byte planes of `number_bytes`-byte values if the caller supports them.
 
-    Raises WrongOffset beyond its end, UnknownBlob if it is gone.
+    Otherwise the chunks are raw, and larger when few downloads are running. Raises WrongOffset if the offset is past
+    the end of the file, and UnknownBlob if the file no longer exists.
     """
     if pb.CONTENT_ENCODING_BYTE_PLANES in wanted.encodings:
         return _as_planes(wanted, number_bytes)
