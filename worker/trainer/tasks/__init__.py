@@ -1,1 +1,1 @@
-"""From the rows of a site's data to examples that a model learns from, for each kind of task."""
+"""The task types, which turn the rows of a site's data into training examples."""

@@ -1,6 +1,6 @@
-"""This site's data: finds its records, splits them, and has every one prepared as an example.
+"""Loading of this site's data: finding the records, splitting them and preparing them as examples.
 
-Nothing here sends anything. How files become rows stands in worker/tables. Every complaint names file, row and column.
+This module sends nothing. File parsing is in worker/readers. Every error names the file, row and column.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -20,8 +20,8 @@ from raflora.worker.trainer.tasks.hold_out import Given, Mark, divide, tell_shar
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes, passed_over, pictures_of
 from raflora.worker.trainer.tasks.remarks import tell_passed_over
 
-Example: TypeAlias = Mapping[str, Any]  # what the task's collator takes
-KEEP_BYTES = 1 << 30  # of prepared examples, where they are prepared on access
+Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
+KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
 _HUB_BATCH_ROWS = 1024
 _READ_BESIDE = {
     "answer_column": ("choices_column",),
@@ -31,26 +31,26 @@ _READ_BESIDE = {
 
 @dataclass(frozen=True)
 class Prepared:
-    """What a task made of records."""
+    """The examples that a task prepared from records."""
 
     examples: Sequence[Example]
-    num_records: int  # that are in them: a task may leave some out, or make one example of several
+    num_records: int  # records in the examples; a task may drop records or pack several into one example
 
 
 class Prepares(Protocol):
-    """What makes examples of records: the preparation of a task."""
+    """The part of a task's preparation that turns records into examples."""
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
-        """The records as examples, at least one. Raises DataError for the first that cannot be used."""
+        """Return at least one example for the records. Raises DataError for the first unusable record."""
         ...
 
 
 @runtime_checkable
 class FindsCopies(Protocol):
-    """What a preparation can do besides: tell which records are copies of each other, whatever their labels say."""
+    """The optional interface of a preparation that detects duplicate records, regardless of their labels."""
 
     def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
-        """What the model is given of each, the same for copies; None for a record of which it cannot be told."""
+        """Return a fingerprint of each record's model input, or None for a record that has none."""
         ...
 
 
@@ -58,21 +58,21 @@ class FindsCopies(Protocol):
 class LocalData:
     """The examples of this site, ready for the model."""
 
-    train: Sequence[Example]  # none at an evaluator
+    train: Sequence[Example]  # empty on an evaluator
     test: Sequence[Example]
-    test_rows: Sequence[Row] = ()  # what the test examples were made of, for answers that are generated or chosen
-    num_packed: int = 0  # records in `train`, if an example holds several
+    test_rows: Sequence[Row] = ()  # the source rows of `test`, for evaluation by generation or multiple choice
+    num_packed: int = 0  # the number of records in `train`, if an example holds several
 
     @property
     def num_examples(self) -> int:
-        """Records that are trained on: this site's weight."""
+        """The number of training records, which is this site's aggregation weight."""
         return self.num_packed or len(self.train)
 
 
 class ExamplesOnAccess(Sequence[Example]):
-    """Examples that are prepared when they are needed, and kept while there is room for them.
+    """A sequence of examples that are prepared on access and cached up to a size limit.
 
-    `check` sees every record at once and cheaply; what only `prepare` can find is found when the example is needed.
+    `check` runs a cheap validation of every record up front. Errors that only `prepare` detects are raised on access.
     """
 
     def __init__(
@@ -87,11 +87,11 @@ class ExamplesOnAccess(Sequence[Example]):
             check(row)
         self._rows = rows
         self._prepare = prepare
-        self._room = keep_bytes
-        self._kept: dict[int, Example] = {}
+        self._free_bytes = keep_bytes
+        self._cache: dict[int, Example] = {}
 
     def __len__(self) -> int:
-        """How many records there are."""
+        """Return the number of records."""
         return len(self._rows)
 
     @overload
@@ -99,24 +99,24 @@ class ExamplesOnAccess(Sequence[Example]):
     @overload
     def __getitem__(self, index: slice) -> Sequence[Example]: ...
     def __getitem__(self, index: int | slice) -> Example | Sequence[Example]:
-        """One example, or some. Raises DataError if a record turns out to be unusable."""
+        """Return one example or a slice. Raises DataError if a record turns out to be unusable."""
         if isinstance(index, slice):
             return [self[number] for number in range(*index.indices(len(self)))]
-        number = range(len(self))[index]  # also what counts from the end, and IndexError
-        if number in self._kept:
-            return self._kept[number]
+        number = range(len(self))[index]  # resolves negative indices and raises IndexError
+        if number in self._cache:
+            return self._cache[number]
         example = self._prepare(self._rows[number])
         size = sum(getattr(value, "nbytes", 0) for value in example.values())
-        if size <= self._room:
-            self._room -= size
-            self._kept[number] = example
+        if size <= self._free_bytes:
+            self._free_bytes -= size
+            self._cache[number] = example
         return example
 
 
 def load_data(config: DataConfig, preparation: Prepares, *, seed: int, offline: bool) -> LocalData:
-    """Reads everything and has it prepared. Without `config.test` a part is held out, chosen by `seed` alone.
+    """Read and prepare all data. Without `config.test`, a test split is held out, chosen only by `seed`.
 
-    Without `config.train` there is nothing to train on. Raises DataError for the first row that cannot be used.
+    Without `config.train`, the training split is empty. Raises DataError for the first unusable row.
     """
     if not config.train and config.test is None:
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
@@ -135,27 +135,27 @@ def load_data(config: DataConfig, preparation: Prepares, *, seed: int, offline: 
 
 
 def read_first(config: DataConfig, *, offline: bool) -> Row:
-    """The first record of the training data, or of an evaluator's. Raises DataError."""
+    """Return the first training record, or an evaluator's first test record. Raises DataError."""
     source, split = (config.train, config.train_split) if config.train else (config.test or "", config.test_split)
     path = Path(source).expanduser()
     if kind_of(path) in FILE_KINDS:
         for row in read_rows(path, columns_of(config)):
             return row
-    first = split if "[" in split else f"{split}[:1]"  # a part of a part cannot be named
+    first = split if "[" in split else f"{split}[:1]"  # a sliced split cannot be sliced again
     return read_source(source, config.subset, first, offline=offline, asked=columns_of(config))[0]
 
 
 def columns_of(config: DataConfig) -> frozenset[str]:
-    """The columns that some kind of task looks for by these settings."""
+    """Return the columns that any task type may read with these settings."""
     return frozenset(str(value) for key, value in config if key.endswith("_column") and value)
 
 
 def read_source(
     source: str, subset: str | None, split: str, *, offline: bool, asked: Collection[str] = ()
 ) -> list[Row]:
-    """The records of a file or of a hub data set's split, at least one. Raises DataError.
+    """Return the records of a file or of a Hub dataset split. Raises DataError if there are none.
 
-    `asked` are the columns that somebody looks for, as read_rows takes them.
+    `asked` lists the requested columns, as in `read_rows`.
     """
     path = Path(source).expanduser()
     if kind_of(path) in FILE_KINDS:
@@ -170,33 +170,34 @@ def read_source(
         rows = _hub_rows(source, subset, split, offline, asked)
     if not rows:
         raise DataError(
-            f"{source}: holds no records, so there is nothing to train or evaluate on; put records into it, or name "
-            "another file or data set with data.train and data.test"
+            f"{source}: holds no records, so there is nothing to train or evaluate on; add records, or set "
+            "data.train and data.test to another file or dataset"
         )
     return rows
 
 
 def _records(config: DataConfig, source: str, split: str, *, offline: bool) -> list[Row]:
-    """Those that stand."""
+    """Return the records of a source, without those that an annotation tool rejected."""
     rows = read_source(source, config.subset, split, offline=offline, asked=columns_of(config))
     return standing(rows, _columns_with_content(config, rows[0].values))
 
 
-def _columns_with_content(config: DataConfig, there: Collection[str]) -> frozenset[str]:
-    """Those that [data] names. Two are read only beside others, and else may say whether a record stands.
+def _columns_with_content(config: DataConfig, present: Collection[str]) -> frozenset[str]:
+    """Return the columns in [data] that hold content, as opposed to a review status.
 
-    Prodigy calls its verdict "answer", and trl what people thought of a response "label".
+    The answer and label columns count only if their companion columns exist, because Prodigy stores its review status
+    in "answer" and trl stores the rating of a response in "label".
     """
     named = {str(value) for key, value in config if key.endswith("_column") and key not in _READ_BESIDE}
     return frozenset(named).union(
         str(getattr(config, key))
         for key, others in _READ_BESIDE.items()
-        if any(getattr(config, other) in there for other in others)
+        if any(getattr(config, other) in present for other in others)
     )
 
 
 def _pictures(folder: Path, split: str) -> list[Row]:
-    """Those of a folder with a folder for each class, with the columns `image` and `label`."""
+    """Return rows with the columns `image` and `label` for a folder that has one subfolder per class."""
     part, is_slice, _ = split.partition("[")
     try:
         found = pictures_of(folder, part)
@@ -209,20 +210,20 @@ def _pictures(folder: Path, split: str) -> list[Row]:
 
 
 def _sliced(found: list[tuple[Path, str]], part: str, split: str) -> list[tuple[Path, str]]:
-    """The slice that `train[:80%]` names, as for data sets of the hub."""
-    from datasets import ReadInstruction  # noqa: PLC0415 # seconds that whole folders do not need
+    """Apply a slice such as `train[:80%]`, with the same syntax as for Hub datasets."""
+    from datasets import ReadInstruction  # noqa: PLC0415 # slow to import; unsliced folders do not need it
 
     return [
-        picture
+        image
         for piece in ReadInstruction.from_spec(split).to_absolute({part: len(found)})
-        for picture in found[piece.from_ : piece.to]
+        for image in found[piece.from_ : piece.to]
     ]
 
 
 def _sample(rows: list[Row], most: int | None, seed: int) -> list[Row]:
     if most is None or len(rows) <= most:
         return rows
-    # A sample, not the first ones: files are often sorted by label.
+    # Sample at random instead of taking the first rows, because files are often sorted by label.
     return [rows[i] for i in np.sort(_permutation(len(rows), seed)[:most])]
 
 
@@ -231,25 +232,24 @@ def _permutation(count: int, seed: int) -> np.ndarray[Any, np.dtype[np.int64]]:
 
 
 def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked: Collection[str]) -> list[Row]:
-    import datasets  # noqa: PLC0415 # seconds that local files do not need
+    import datasets  # noqa: PLC0415 # slow to import; local files do not need it
 
     if offline:
         datasets.config.HF_HUB_OFFLINE = True
     try:
         found = datasets.load_dataset(source, name=subset, split=split)
     except Exception as error:
-        # The library raises its own, the network's and plain errors; to the site all mean the same.
+        # The library raises its own errors, network errors and built-in errors, which the site need not distinguish.
         nowhere = "" if Path(source).expanduser().exists() else f"{nothing_at(source)}; "
         raise DataError(
-            f"{source}: neither a file that ends in {', '.join(FILE_KINDS)} nor a data set that can be loaded: "
+            f"{source}: neither a file that ends in {', '.join(FILE_KINDS)} nor a dataset that can be loaded: "
             f"{nowhere}{error}"
         ) from error
     for name, feature in found.features.items():
-        if isinstance(feature, datasets.Image):  # bytes, so that there is one way to decode an image
+        if isinstance(feature, datasets.Image):  # keep the bytes, so that all images go through the same decoder
             found = found.cast_column(name, datasets.Image(decode=False))
-    inner = {
-        name: getattr(feature, "feature", feature) for name, feature in found.features.items()
-    }  # of a list's cells
+    # For a list column, use the feature of its elements.
+    inner = {name: getattr(feature, "feature", feature) for name, feature in found.features.items()}
     class_names = {n: f.names for n, f in inner.items() if isinstance(f, datasets.ClassLabel) and f.names}
     names, rows = Columns(asked).named(tuple(found.column_names)), list[Row]()
     for batch in found.iter(batch_size=_HUB_BATCH_ROWS):

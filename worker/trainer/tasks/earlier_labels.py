@@ -1,6 +1,7 @@
-"""Sites that took part when a class's number, from 0, named it also where the labels are other numbers: they go on so.
+"""Backward compatibility for sites whose records use class indices although the class names are other numbers.
 
-With the labels 3 and 7 nobody else is understood to mean them by 0 and 1. Nothing here imports torch.
+With the labels 3 and 7, the values 0 and 1 are read as indices only at a site that has already sent results. This
+module does not import torch.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +26,7 @@ log = structlog.get_logger()
 
 
 def prepare_data(config: WorkerConfig, model: "AdaptedModel", seed: int) -> "tuple[Preparation, LocalData]":
-    """This site's data as the model's task takes them. Raises DataError."""
+    """Load and prepare this site's data for the model's task. Raises DataError."""
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
 
     def read(labels: Sequence[str]) -> "tuple[Preparation, LocalData]":
@@ -39,24 +40,25 @@ def prepare_data(config: WorkerConfig, model: "AdaptedModel", seed: int) -> "tup
 
 
 def read_as_before(read: Callable[[Sequence[str]], Read], labels: Sequence[str], state_dir: Path) -> tuple[Read, str]:
-    """What `read` makes of this site's records by the labels' names, or by their numbers if it has always been so.
+    """Call `read` with the label names, and fall back to class indices if this site has always used them.
 
-    Beside it stands, for people, what the numbers mean; empty: names. Raises DataError, that of the names.
+    Returns the result and a message that explains the indices, which is empty if the names were used. If the fallback
+    does not apply or fails, raises the DataError from reading with the names.
     """
     try:
         return read(labels), ""
-    except DataError as refusal:
+    except DataError as original_error:
         numbers = tuple(map(str, range(len(labels))))
         if not _could_mean_nothing_else(numbers, labels) or not egress.has_sent_results(state_dir):
             raise
         try:
             found = read(numbers)
         except DataError:
-            raise refusal from None
-    meant = ", ".join(f"{number} is {label}" for number, label in zip(numbers[:5], labels, strict=False))
+            raise original_error from None
+    mapping = ", ".join(f"{number} is {label}" for number, label in zip(numbers[:5], labels, strict=False))
     return found, (
-        f"the records hold the classes' numbers ({meant}), as when this site took part before; write the classes' "
-        "names if that is not what they mean"
+        f"the records hold class indices ({mapping}), as when this site took part before; use the class names if that "
+        "is not what they mean"
     )
 
 

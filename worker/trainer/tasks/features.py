@@ -1,7 +1,7 @@
-"""The top of a text encoder with a frozen head, for texts whose features the layers below computed once.
+"""The top layers of a text encoder with a frozen head, for features that the lower layers computed in advance.
 
-An ordinary transformers model in an ordinary folder (config.json, model.safetensors), but of a type of our own, which
-this file makes known; so no code ever comes with it. It reads no data and no text: its inputs are numbers.
+This is an ordinary transformers model folder (config.json, model.safetensors) with a custom model type. This module
+registers the type, so the folder never contains code. The model takes feature vectors and reads no data or text itself.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,18 +16,18 @@ from transformers.modeling_outputs import SequenceClassifierOutput
 from transformers.models.bert.modeling_bert import BertEncoder
 
 MODEL_TYPE = "raflora-features"
-PROJECTION = "projection"  # the layer that LoRA goes on where no encoder layer is trained
+PROJECTION = "projection"  # the LoRA target when no encoder layer is trained
 
 
 class FeatureConfig(BertConfig):  # type: ignore[no-untyped-call] # transformers' own __init_subclass__
-    """A BERT's shape; `num_hidden_layers` counts the layers on top of the features, 0 for pooled features."""
+    """A BERT configuration. `num_hidden_layers` counts the layers above the features, and is 0 for pooled features."""
 
     model_type = MODEL_TYPE
-    logit_scale: float = 20.0  # what a cosine is multiplied by
+    logit_scale: float = 20.0  # multiplies the cosine similarities
 
     @classmethod
     def from_dict(cls, config_dict: dict[str, Any], **kwargs: Any) -> Any:
-        """As any configuration; raises ValueError for one of another kind of model, which has no place here."""
+        """Build the configuration from a dict. Raises ValueError if the dict describes another model type."""
         found = config_dict.get("model_type")
         if found != MODEL_TYPE:
             raise ValueError(f"its config.json describes a model of type {found!r}; {MODEL_TYPE!r} is expected")
@@ -35,10 +35,10 @@ class FeatureConfig(BertConfig):  # type: ignore[no-untyped-call] # transformers
 
 
 class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
-    """Features -> body -> mean over the tokens -> length 1 -> cosine with each class, times the scale.
+    """A cosine classifier: features -> body -> mean pooling -> L2 normalization -> scaled cosine with each class.
 
     The body is the identity map for pooled features [batch, hidden], or the encoder's top layers for token features
-    [batch, tokens, hidden]. The rows of `classifier.weight` have length 1.
+    [batch, tokens, hidden]. The rows of `classifier.weight` have unit length.
     """
 
     config_class = FeatureConfig
@@ -57,7 +57,7 @@ class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
     def embed(
         self, features: torch.Tensor, attention_mask: torch.Tensor | None = None, *, may_pack: bool = True
     ) -> torch.Tensor:
-        """[batch, hidden], each of length 1."""
+        """Return unit-length embeddings, [batch, hidden]."""
         features = features.to(next(self.body.parameters()).dtype)
         if features.ndim == 2:
             return functional.normalize(self.body(features), dim=-1)
@@ -66,19 +66,19 @@ class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
         is_token = attention_mask.bool()
         texts, longest, width = features.shape
         tokens = int(is_token.sum())
-        # The cost of a token is in proportion to 6 x hidden (its linear layers) + what it may attend to.
+        # The cost per token is proportional to 6 x hidden (the linear layers) + the number of tokens it can attend to.
         if may_pack and tokens * (6 * width + tokens) < texts * longest * (6 * width + longest):
             sums = self._sum_of_packed(features, is_token)
         else:
             bias = _attention_bias(is_token[:, None, None, :], features.dtype)
             hidden = self.body(features, attention_mask=bias).last_hidden_state
             sums = (hidden * is_token.unsqueeze(-1)).sum(dim=1)
-        # A mean and a sum differ by their length only, which becomes 1.
+        # The mean and the sum are equal after normalization.
         return functional.normalize(sums, dim=-1)
 
     def _sum_of_packed(self, features: torch.Tensor, is_token: torch.Tensor) -> torch.Tensor:
-        """All tokens as one long text, in which each sees its own text alone: no work is done for padding."""
-        text = is_token.nonzero()[:, 0]  # [tokens], to which each belongs
+        """Sum each text's hidden states, packing all texts into one sequence with block attention to avoid padding."""
+        text = is_token.nonzero()[:, 0]  # [tokens], the index of each token's text
         bias = _attention_bias(text[:, None] == text[None, :], features.dtype)[None, None]
         hidden = self.body(features[is_token][None], attention_mask=bias).last_hidden_state[0]
         sums: torch.Tensor = hidden.new_zeros(len(features), hidden.shape[-1]).index_add(0, text, hidden)
@@ -87,12 +87,12 @@ class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
     def forward(
         self,
         features: torch.Tensor,
-        attention_mask: torch.Tensor | None = None,  # [batch, tokens], 1 where there is a token
+        attention_mask: torch.Tensor | None = None,  # [batch, tokens], 0 for padding
         labels: torch.Tensor | None = None,
-        may_pack: bool = True,  # all texts as one row, which is faster but mixes what goes into a layer
-        **_: Any,  # the Trainer says num_items_in_batch, and divides by it itself
+        may_pack: bool = True,  # packing all texts into one row is faster, but mixes the examples in a layer's input
+        **_: Any,  # the Trainer passes num_items_in_batch, but divides by it itself
     ) -> SequenceClassifierOutput:
-        """The logits [batch, labels] and, given labels, the mean cross entropy."""
+        """Return the logits [batch, labels] and, if labels are given, the mean cross-entropy."""
         embedded = self.embed(features, attention_mask, may_pack=may_pack).to(self.classifier.weight.dtype)
         logits = self.config.logit_scale * self.classifier(embedded)
         loss = None if labels is None else functional.cross_entropy(logits.float(), labels)
@@ -100,25 +100,25 @@ class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
 
 
 def _attention_bias(is_seen: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """What is added to attention scores: nothing, or so little that nothing is left."""
+    """Return the additive attention mask: 0 for visible positions, and the dtype's minimum for masked ones."""
     return torch.zeros(is_seen.shape, dtype=dtype, device=is_seen.device).masked_fill(~is_seen, torch.finfo(dtype).min)
 
 
 class IdentityMap(nn.Module):
-    """A linear layer that changes nothing until LoRA does."""
+    """A linear layer that is the identity until LoRA adapts it."""
 
     def __init__(self, hidden_size: int) -> None:
         super().__init__()
         self.projection = nn.Linear(hidden_size, hidden_size, bias=False)
 
     def forward(self, features: torch.Tensor) -> torch.Tensor:
-        """[batch, hidden] as it came in, before LoRA."""
+        """Project features [batch, hidden]. Without LoRA, the output equals the input."""
         mapped: torch.Tensor = self.projection(features)
         return mapped
 
 
 def collate_features(examples: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """A batch of `features` and `labels`; token features are padded with zeros to the longest and get a mask."""
+    """Collate `features` and `labels`. Token features are zero-padded to the longest and get an attention mask."""
     features: list[np.ndarray[Any, Any]] = [example["features"] for example in examples]
     labels = torch.tensor([example["labels"] for example in examples])
     if features[0].ndim == 1:

@@ -1,7 +1,7 @@
-"""Which records a site evaluates on: none whose copy is trained on, and none of a group that is.
+"""Selection of a site's test split, so that no duplicate and no group spans the training and test splits.
 
-Without copies and groups the choice depends on the number of records and the seed alone. What cannot be kept apart is
-told with a count.
+Without duplicates and groups, the split depends only on the number of records and the seed. Overlap that cannot be
+avoided is logged with a count.
 """
 
 import re
@@ -19,28 +19,28 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import as_read
 from raflora.worker.readers.rows import DataError, Row, is_nothing
 
-# What two records have in common if the one tells about the other; None: it cannot be told.
+# A key that two records share if one leaks information about the other; None if unknown.
 Mark: TypeAlias = Hashable | None
-Sides: TypeAlias = NDArray[np.bool_]  # [rows], whether a record is evaluated on
+Sides: TypeAlias = NDArray[np.bool_]  # [rows], whether a record is in the test split
 Marked = TypeVar("Marked", bound=Hashable)
-Given: TypeAlias = Callable[[Sequence[Row]], Sequence[Mark]]  # what a model is given of each record
+Given: TypeAlias = Callable[[Sequence[Row]], Sequence[Mark]]  # fingerprints the model input of each record
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff"))
-# Columns that say whose a record is, without what stands between their words.
+# Names of columns that identify the subject of a record, with word separators removed.
 _OWNERS = re.compile(
     r"(patient|subject|participant|proband|speaker|donor|group)s?|mrn|"
     r"(pat|patient|subject|participant|proband|speaker|donor|group|person|user|customer|author|family|household|animal|case"
     r"|study|scan|slide|lesion|video|document|doc|conversation|patienten|probanden|fall)(u?id|no|nr|num|number|nummer|key)"
 )
-_FEWEST_OWNERS = 5  # whose records are a fifth or more of all, is rather a kind of record
-_MOST_ANSWERS = 16  # to one question; what stands before more answers is an instruction
-_SHOWN = 3  # columns in a sentence
+_FEWEST_OWNERS = 5  # a value that covers over a fifth of the records is more likely a category than a subject
+_MOST_ANSWERS = 16  # per question; a prompt with more answers is treated as a shared instruction
+_SHOWN = 3  # the maximum number of columns to suggest
 
 log = structlog.get_logger()
 
 
 def mark_of(*texts: str) -> bytes:
-    """The same for texts that differ in blanks, letter case or invisible signs alone."""
+    """Return a fingerprint of the texts that ignores whitespace differences, letter case and invisible characters."""
     found = blake2b(digest_size=16)
     for text in texts:
         plain = text if text.isascii() else normalize("NFKC", text).translate(_INVISIBLE)
@@ -49,7 +49,7 @@ def mark_of(*texts: str) -> bytes:
 
 
 def marks(rows: Sequence[Row], mark: Callable[[Row], Marked]) -> list[Marked | None]:
-    """Of each record; None for one that cannot be used: who prepares it says why."""
+    """Return the fingerprint of each record, or None for an unusable one. Its error is reported during preparation."""
     found = list[Marked | None]()
     for row in rows:
         try:
@@ -60,32 +60,32 @@ def marks(rows: Sequence[Row], mark: Callable[[Row], Marked]) -> list[Marked | N
 
 
 def marks_of_answers(asked: Sequence[tuple[bytes, bytes] | None]) -> list[Mark]:
-    """Of questions with their answers: the question, or both where so many share it that it is an instruction."""
+    """Fingerprint question-answer pairs by the question, or by both if the question is a widely shared instruction."""
     count = Counter(pair[0] for pair in asked if pair is not None)
     most = min(_MOST_ANSWERS, len(asked) // 5)
     return [pair if pair is None or count[pair[0]] > most else pair[0] for pair in asked]
 
 
 def divide(rows: list[Row], config: DataConfig, given: Given, order: Sequence[int]) -> tuple[list[Row], list[Row]]:
-    """What is trained on and what is held out, by the first records in this order that can be. Raises DataError."""
+    """Return the training and test splits, holding out the first eligible records in `order`. Raises DataError."""
     wanted = max(1, round(len(rows) * config.holdout))
     if wanted >= len(rows):
         raise DataError(
             f"{config.train}: {len(rows)} record(s) are too few to hold out {config.holdout:.0%} for evaluation; "
-            "give more data or a test file"
+            "provide more data or a test file"
         )
     copies, groups = given(rows), _groups_in(rows, config.group_column)
-    by_group, families = _families(groups), _families(copies, groups)
-    if config.group_column is not None and _largest(families) > max(2 * wanted, _largest(by_group)):
-        families = by_group  # a text that many groups share would tie them together
-    held = _choose(families, order, wanted)
+    by_group, components = _families(groups), _families(copies, groups)
+    if config.group_column is not None and _largest(components) > max(2 * wanted, _largest(by_group)):
+        components = by_group  # a text that many groups share would merge those groups
+    held = _choose(components, order, wanted)
     most = min(len(rows) - 1, max(wanted + wanted // 2, len(rows) // 3))
-    if len(held) > most:  # of a few texts, each many times: too little would be left to learn
+    if len(held) > most:  # with a few often repeated texts, too little would be left for training
         held = _choose(by_group, order, wanted)
     if len(held) == len(rows):
         raise DataError(
-            f"{config.train}: data.group_column {config.group_column!r} names one group for all {len(rows)} "
-            "records, so none can be held out; give a test file with data.test"
+            f"{config.train}: data.group_column {config.group_column!r} has the same group for all {len(rows)} "
+            "records, so none can be held out; set data.test to a test file"
         )
     is_held = np.zeros(len(rows), dtype=bool)
     is_held[held] = True
@@ -96,7 +96,7 @@ def divide(rows: list[Row], config: DataConfig, given: Given, order: Sequence[in
 
 
 def tell_shared(train: Sequence[Row], test: Sequence[Row], config: DataConfig, given: Given) -> None:
-    """Says how many records of a test file are trained on, too."""
+    """Warn if records of a test file overlap with the training data."""
     rows = [*train, *test]
     is_test = np.arange(len(rows)) >= len(train)
     shared = _on_both_sides(given(rows), is_test)
@@ -105,7 +105,7 @@ def tell_shared(train: Sequence[Row], test: Sequence[Row], config: DataConfig, g
             "test records are copies of training records",
             copies=shared,
             of=len(test),
-            why="the evaluation measures what was learnt by heart; take them out of data.train or data.test",
+            why="the evaluation measures memorization; remove them from data.train or data.test",
         )
     if config.group_column is None:
         _propose(rows, is_test, config)
@@ -115,44 +115,48 @@ def tell_shared(train: Sequence[Row], test: Sequence[Row], config: DataConfig, g
         )
 
 
-def _largest(families: Sequence[int]) -> int:
-    return max(Counter(families).values())
+def _largest(components: Sequence[int]) -> int:
+    return max(Counter(components).values())
 
 
-def _choose(families: Sequence[int], order: Sequence[int], wanted: int) -> list[int]:
-    """Whole families, the first ones in the order that bring the number nearer to what is wanted; one at least."""
-    size, held, number = Counter(families), set[int](), 0
+def _choose(components: Sequence[int], order: Sequence[int], wanted: int) -> list[int]:
+    """Hold out whole components, in `order`, as long as each brings the count closer to `wanted`. Take at least one."""
+    size, held, number = Counter(components), set[int](), 0
     for record in order:
-        family = families[record]
-        if family not in held and size[family] < 2 * (wanted - number) and number + size[family] < len(families):
-            held.add(family)
-            number += size[family]
+        component = components[record]
+        if (
+            component not in held
+            and size[component] < 2 * (wanted - number)
+            and number + size[component] < len(components)
+        ):
+            held.add(component)
+            number += size[component]
         if number >= wanted:
             break
     if not held:
-        held = {min((families[record] for record in order), key=size.__getitem__)}
-    return [record for record, family in enumerate(families) if family in held]
+        held = {min((components[record] for record in order), key=size.__getitem__)}
+    return [record for record, component in enumerate(components) if component in held]
 
 
-def _families(*marks: Sequence[Mark]) -> list[int]:
-    """A number for each record: the same for two that share a mark, also through others."""
-    above = list(range(len(marks[0])))
+def _families(*key_lists: Sequence[Mark]) -> list[int]:
+    """Return a component ID for each record. Records that share a key, directly or transitively, get the same ID."""
+    parent = list(range(len(key_lists[0])))
 
-    def top(record: int) -> int:
-        while above[record] != record:
-            above[record] = record = above[above[record]]
+    def root(record: int) -> int:
+        while parent[record] != record:
+            parent[record] = record = parent[parent[record]]
         return record
 
-    for kind in marks:
+    for keys in key_lists:
         first: dict[Mark, int] = {}
-        for record, mark in enumerate(kind):
+        for record, mark in enumerate(keys):
             if mark is not None:
-                above[top(record)] = top(first.setdefault(mark, record))
-    return [top(record) for record in range(len(above))]
+                parent[root(record)] = root(first.setdefault(mark, record))
+    return [root(record) for record in range(len(parent))]
 
 
 def _groups_in(rows: Sequence[Row], column: str | None) -> list[Mark]:
-    """The group of each record, if the site names a column. Raises DataError if no record has one."""
+    """Return each record's group, if a group column is set. Raises DataError if no record has a group."""
     if column is None:
         return [None] * len(rows)
     groups: list[Mark] = [_group(row.values.get(column)) for row in rows]
@@ -160,7 +164,7 @@ def _groups_in(rows: Sequence[Row], column: str | None) -> list[Mark]:
         _ = rows[0][column]
     if missing := groups.count(None):
         log.warning(
-            "records without a group", column=column, records=missing, of=len(rows), why="each is one by itself"
+            "records without a group", column=column, records=missing, of=len(rows), why="each is a separate group"
         )
     return groups
 
@@ -171,9 +175,9 @@ def _group(value: Any) -> str | None:
     return as_read(str(int(value) if isinstance(value, float) and value.is_integer() else value))
 
 
-def _on_both_sides(marks: Iterable[Mark], is_test: Sides) -> int:
-    """Test records whose mark a training record has, too."""
-    pairs = list(zip(marks, is_test, strict=True))
+def _on_both_sides(keys: Iterable[Mark], is_test: Sides) -> int:
+    """Count the test records that share their key with a training record."""
+    pairs = list(zip(keys, is_test, strict=True))
     trained = {mark for mark, out in pairs if not out and mark is not None}
     return sum(1 for mark, out in pairs if out and mark in trained)
 
@@ -185,7 +189,7 @@ def _tell(copies: Sequence[Mark], is_held: Sides, wanted: int) -> None:
             "held-out records are copies of records that are trained on",
             copies=shared,
             of=held,
-            why="so many are alike that they cannot be kept apart; give a test file with data.test",
+            why="there are too many duplicates to keep them apart; set data.test to a test file",
         )
     elif repeated := len(known := [mark for mark in copies if mark is not None]) - len(set(known)):
         log.info("copies of a record are held out together, or trained on together", copies=repeated, of=total)
@@ -194,7 +198,7 @@ def _tell(copies: Sequence[Mark], is_held: Sides, wanted: int) -> None:
 
 
 def _propose(rows: Sequence[Row], is_test: Sides, config: DataConfig) -> None:
-    """Names a column that says whose a record is, if records of one owner are on both sides."""
+    """Suggest a group column if a column identifies subjects and a subject has records in both splits."""
     read = {value for key, value in config if key.endswith("_column")}
     columns = (str(name) for name in rows[0].values if name not in read)
     for name in [name for name in columns if _OWNERS.fullmatch(re.sub(r"\W|_", "", name).lower())][:_SHOWN]:
@@ -205,5 +209,5 @@ def _propose(rows: Sequence[Row], is_test: Sides, config: DataConfig) -> None:
                 f"test records of one {name} with training records",
                 records=shared,
                 of=int(sum(is_test)),
-                why=f'with data.group_column = "{name}" all records of one stay on one side',
+                why=f'set data.group_column = "{name}" to keep each group in a single split',
             )

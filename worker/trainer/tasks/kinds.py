@@ -1,6 +1,6 @@
-"""The kinds of task: the model class of each, how a row becomes an example and examples a batch, what is measured.
+"""The task types. Each defines a model class, the conversion of rows to examples and batches, and its metrics.
 
-A new kind of task is one more class here; model, data and training know none of them by name.
+To add a task type, add a class here. The model, data and training code does not refer to task types by name.
 """
 
 from abc import ABC, abstractmethod
@@ -50,7 +50,7 @@ from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 
 def task_named(name: str) -> TaskType:
-    """The task of that name. Raises InvalidRequest that lists those there are."""
+    """Return the task type with this name. Raises InvalidRequest, listing the known names, if there is none."""
     tasks: Mapping[str, Callable[[], TaskType]] = {
         SequenceClassification.name: SequenceClassification,
         ImageClassification.name: ImageClassification,
@@ -59,58 +59,58 @@ def task_named(name: str) -> TaskType:
         "causal-lm": _causal_language_model,
     }
     if name == CUSTOM:
-        raise InvalidRequest(f"task {name!r}: trained by code of the sites' own, which is not asked here")
+        raise InvalidRequest(f"task {name!r}: needs a custom training script, which is not used here")
     if name not in tasks:
-        raise InvalidRequest(f"task {name!r}: this worker knows {', '.join(tasks)}")
+        raise InvalidRequest(f"task {name!r}: this worker supports {', '.join(tasks)}")
     return tasks[name]()
 
 
 def _token_classification() -> TaskType:
-    from raflora.worker.trainer.tasks.entities.recognition import TokenClassification  # noqa: PLC0415 # it loads what measures entities
+    from raflora.worker.trainer.tasks.entities.recognition import TokenClassification  # noqa: PLC0415 # imports the NER metrics
 
     return TokenClassification()
 
 
 def _causal_language_model() -> TaskType:
-    from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel  # noqa: PLC0415 # it loads trl, which others do not need
+    from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel  # noqa: PLC0415 # imports trl, which other tasks do not need
 
     return CausalLanguageModel()
 
 
 class _Classification:
-    """What the classification tasks share."""
+    """The base class of the classification tasks."""
 
     trainer_class = ExactTrainer
     evaluation_batch = 64
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
-        """The share of examples whose largest logit is that of their label."""
+        """Return the accuracy: the fraction of examples whose label has the largest logit."""
         return {"accuracy": float(np.mean(self.outcomes(prediction)))}
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
-        """Right or wrong."""
+        """Return 1 for each correct prediction and 0 for each wrong one."""
         logits = prediction.predictions[0] if isinstance(prediction.predictions, tuple) else prediction.predictions
         right: list[float] = (np.argmax(logits, axis=-1) == prediction.label_ids).astype(float).tolist()
         return right
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
-        """Those of their labels."""
+        """Return the number of distinct labels among the examples."""
         return len(np.unique(np.asarray(prediction.label_ids)))
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
-        """The cross entropy of each."""
+        """Return the cross-entropy of each example."""
         logits = live(**{name: value for name, value in inputs.items() if name != "labels"}).logits
         return functional.cross_entropy(logits.float(), inputs["labels"], reduction="none")
 
 
 class SequenceClassification(_Classification):
-    """A label for a text or a pair of texts."""
+    """Classification of a text or a text pair."""
 
     name = "sequence-classification"
     auto_class = AutoModelForSequenceClassification
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
-        """Loads the tokenizer; a model without a padding token pads with its end-of-sequence token."""
+        """Load the tokenizer. A model without a padding token pads with its end-of-sequence token."""
         tokenizer = tokenizer_in(folder)
         pad_by_end(tokenizer, model.config)
         pad_behind(tokenizer, model)
@@ -118,13 +118,13 @@ class SequenceClassification(_Classification):
 
 
 class ImageClassification(_Classification):
-    """A label for an image."""
+    """Classification of an image."""
 
     name = "image-classification"
     auto_class = AutoModelForImageClassification
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
-        """Loads the image processor that lies beside the model."""
+        """Load the image processor from the model's folder."""
         processor = image_processor_in(folder)
         if config.image_size is not None:
             scale_to(config.image_size, processor, model)
@@ -133,23 +133,23 @@ class ImageClassification(_Classification):
 
 
 class FeatureClassification(_Classification):
-    """A label for the features that a frozen encoder computed once."""
+    """Classification of features that a frozen encoder computed in advance."""
 
     name = "feature-classification"
     auto_class = FeatureClassifier
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
-        """The model's configuration says what features look like; nothing need lie beside it."""
+        """Read the feature shape from the model's configuration. No other file is needed."""
         shape = _FeatureShape(model.config.hidden_size, of_tokens=model.config.num_hidden_layers > 0)
         return _Features(shape, labels, config)
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
-        """The cross entropy of each."""
+        """Return the cross-entropy of each example, with packing disabled."""
         return super().example_losses(live, {**inputs, "may_pack": False})
 
 
 def image_processor_in(folder: Path) -> Any:
-    """What prepares pictures for the model that lies in a folder. Raises ModelError if it cannot be loaded."""
+    """Load the image processor from a model folder. Raises ModelError if it cannot be loaded."""
     try:
         return AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
             folder, local_files_only=True, trust_remote_code=False
@@ -162,13 +162,13 @@ def image_processor_in(folder: Path) -> Any:
 
 
 class _AtOnce(ABC):
-    """Rows that are prepared once: their examples are small."""
+    """A preparation that converts all rows up front, for tasks whose examples are small."""
 
-    _names: Sequence[str]  # of the classes
+    _names: Sequence[str]  # the class names
 
     @abstractmethod
     def example(self, row: Row) -> Example:
-        """One record as the model takes it."""
+        """Convert one record to model inputs."""
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
         found = [self.example(row) for row in rows]
@@ -183,32 +183,33 @@ class _Texts(_AtOnce):
         self._names, self._label = labels, LabelColumn(config.label_column, labels)
         self._columns = [c for c in (config.text_column, config.text_pair_column) if c is not None]
         self._max_length = min(config.max_length, tokenizer.model_max_length, longest_input(model))
-        self._num_cut = 0
+        self._num_truncated = 0
         self.collator: Collator = DataCollatorWithPadding(tokenizer)
 
     def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
-        """The texts."""
+        """Return a fingerprint of each record's texts."""
         return marks(rows, lambda row: mark_of(*self._read(row)))
 
     def example(self, row: Row) -> Example:
         tokens = self._tokenizer(*self._read(row), truncation=True, max_length=self._max_length)
         check_known(tokens["input_ids"], self._num_known, row.where)
-        self._num_cut += self._is_cut(tokens, row)
+        self._num_truncated += self._is_truncated(tokens, row)
         return {**tokens, "labels": self._label.number(row)}
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
-        self._num_cut = 0
+        self._num_truncated = 0
         found = super().examples(rows, is_training=is_training)
         texts = [example["input_ids"] for example in found.examples]
-        tell_cut(num_cut=self._num_cut, num_records=len(rows), max_length=self._max_length)
-        if self._tokenizer.unk_token_id != self._tokenizer.eos_token_id:  # one that knows all letters names it for both
+        tell_cut(num_cut=self._num_truncated, num_records=len(rows), max_length=self._max_length)
+        # A tokenizer that covers all characters uses the same token for both.
+        if self._tokenizer.unk_token_id != self._tokenizer.eos_token_id:
             tell_unknown(texts, self._tokenizer.unk_token_id)
         return found
 
-    def _is_cut(self, tokens: Any, row: Row) -> bool:
+    def _is_truncated(self, tokens: Any, row: Row) -> bool:
         if len(tokens["input_ids"]) < self._max_length:
             return False
-        if tokens.encodings:  # of a tokenizer in Rust, which says what it left out
+        if tokens.encodings:  # a fast tokenizer reports the truncated tokens
             return bool(tokens.encodings[0].overflowing)
         return bool(len(self._tokenizer(*self._read(row), verbose=False)["input_ids"]) > self._max_length)
 
@@ -221,43 +222,43 @@ class _Images:
         self._processor = processor
         self._mode = mode
         self._names, self._label = labels, LabelColumn(config.label_column, labels)
-        self._classes: set[str] = set()  # of the records that were looked at
+        self._classes: set[str] = set()  # the classes of the records checked so far
         self._column = config.image_column
-        self._deep: list[Found] = []  # pictures of more than 8 bits, until their levels are known
+        self._deep: list[Found] = []  # images of more than 8 bits whose intensity range is not yet measured
         self._scans = Scans(config.image_range)
         self.collator: Collator = default_data_collator
 
     def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
-        """The pictures' bytes. Where only one has so many, they need not be read."""
-        sizes = marks(rows, lambda row: picture_size(*self._found(row)))
-        alike = Counter(sizes)
+        """Return a fingerprint of each image's bytes. An image with a unique size is not read."""
+        sizes = marks(rows, lambda row: picture_size(*self._image_cell(row)))
+        size_counts = Counter(sizes)
         return [
-            picture_mark(*self._found(row)) if size is not None and alike[size] > 1 else None
+            picture_mark(*self._image_cell(row)) if size is not None and size_counts[size] > 1 else None
             for row, size in zip(rows, sizes, strict=True)
         ]
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
         self._classes.clear()
-        # As pixels a large data set fits into no memory; its files do.
+        # A large dataset fits in memory as encoded files, but not as decoded pixels.
         found = ExamplesOnAccess(rows, check=self._check, prepare=self.example)
         tell_missing(self._classes, self._names, is_training=is_training)
         self._scans.look_at(self._deep)
         self._deep.clear()
-        tell_dark([self._found(row) for row in rows], self._scans.range)
+        tell_dark([self._image_cell(row) for row in rows], self._scans.range)
         return Prepared(found, len(rows))
 
     def _check(self, row: Row) -> None:
         self._classes.add(self._names[self._label.number(row)])
-        if check_picture(*self._found(row)):
-            self._deep.append(self._found(row))
+        if check_picture(*self._image_cell(row)):
+            self._deep.append(self._image_cell(row))
 
     def example(self, row: Row) -> Example:
-        image = read_picture(*self._found(row), mode=self._mode, scale=self._scans.range)
+        image = read_picture(*self._image_cell(row), mode=self._mode, scale=self._scans.range)
         pixels = self._processor(images=image, return_tensors="pt")["pixel_values"][0]
         return {"pixel_values": pixels, "labels": self._label.number(row)}
 
-    def _found(self, row: Row) -> Found:
-        """The picture, where it stands, and where a path in it leads."""
+    def _image_cell(self, row: Row) -> Found:
+        """Return the image cell, its location for messages, and a function that resolves a path in the cell."""
         return row[self._column], f"{row.where}: column {self._column!r}", row.file
 
 
@@ -267,7 +268,7 @@ class _FeatureShape:
     of_tokens: bool
 
     def __str__(self) -> str:
-        return f"rows of {self.width} numbers, one a token," if self.of_tokens else f"{self.width} numbers"
+        return f"rows of {self.width} numbers, one per token," if self.of_tokens else f"{self.width} numbers"
 
 
 class _Features(_AtOnce):
@@ -278,7 +279,7 @@ class _Features(_AtOnce):
         self.collator: Collator = collate_features
 
     def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
-        """The numbers."""
+        """Return a fingerprint of each record's feature values."""
         return marks(rows, lambda row: blake2b(self._numbers(row).tobytes(), digest_size=16).digest())
 
     def example(self, row: Row) -> Example:
@@ -288,7 +289,7 @@ class _Features(_AtOnce):
         value = row[self._column]
         where = f"{row.where}: column {self._column!r}"
         try:
-            with np.errstate(over="ignore"):  # infinity is looked for below
+            with np.errstate(over="ignore"):  # infinite values are rejected below
                 numbers = np.asarray(value, dtype=np.float32)
         except (TypeError, ValueError, OverflowError):
             numbers = np.empty(0, dtype=np.float32)

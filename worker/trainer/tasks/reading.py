@@ -1,7 +1,7 @@
-"""What a site's tokenizer and image processor do, as digests that tell whether another site's do the same.
+"""Digests of the behavior of a site's tokenizer or image processor, used to check that all sites preprocess alike.
 
-They are of the numbers that become of the public texts and the drawn picture below, never of the site's own data; files
-that differ and do the same have the same digest.
+The digests cover the outputs for the public probe texts and the synthetic image below, never the site's own data.
+Different files with the same behavior have the same digest.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ from raflora.worker.trainer.tasks.kinds import image_processor_in
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, on_that_day
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
-# Article 1 of the Universal Declaration of Human Rights, or its beginning, and what else tells tokenizers apart.
+# Article 1 of the Universal Declaration of Human Rights, or its beginning, and texts that tokenizers treat differently.
 _TEXTS = (
     "All human beings are born free and equal in dignity and rights. They are endowed with reason and conscience and "
     "should act towards one another in a spirit of brotherhood.",
@@ -29,7 +29,7 @@ _TEXTS = (
     "don't DON'T I'm e.g. mg/kg COVID-19 \u2013 \u201cwhy\u201d \u00bd \ufb01 e\u0301 \u00a0 a\u200bb \U0001f600",
     "a b c d e f g h i j k l m n o p q r s t u v w x y z 0 1 2 3 4 5 6 7 8 9 . , : ; ! ? + - * / = ( ) % & @ #",
 )
-# That small vocabularies have, too; a tokenizer that keeps capitals may know them in one form alone.
+# Common words that even small vocabularies contain. A cased tokenizer may know them in only one capitalization.
 _WORDS = """
 a about after all also always an and any are arm as at away awful back bad be beautiful because before best better big
 blood body book boring both boy bread but by can cat child city clean cloudy cold come cough could day dirty do doctor
@@ -48,17 +48,17 @@ why will win window winter with woman wonderful word work world worse worst woul
 you young your zero
 """
 _CONVERSATION = ({"role": "user", "content": "Why is it cold?"}, {"role": "assistant", "content": "It is night."})
-# To them most words may be unknown, and alike; so it counts, too, what they make of the letters before.
+# These tokenizers may map most words to the unknown token, so their pre-tokenized text is hashed as well.
 _OF_WHOLE_WORDS = ("WordPiece", "WordLevel")
-_CUT = 8  # tokens of a text that is cut: from its end, or from its beginning
-_SIDE = 480  # pixels of the picture
-_FRAME = _SIDE // 20  # which goes where a processor cuts off the edge
-_LOOKED_AT = (0.02, 0.3, 0.7)  # of a side, far from where colours meet
+_CUT = 8  # the length in tokens of a truncated probe, which reveals the truncation side
+_SIDE = 480  # the side length of the probe image, in pixels
+_FRAME = _SIDE // 20  # a border that disappears if the processor crops the image
+_LOOKED_AT = (0.02, 0.3, 0.7)  # sampling positions as fractions of a side, far from color boundaries
 _DIGITS = 16
 
 
 def reading_of(model: AdaptedModel, image_size: int | None = None) -> Mapping[str, str]:
-    """Digests by what reads the records of this model's task; none where nothing but numbers is read."""
+    """Return a digest for each preprocessor of the model's task. A task with numeric features has none."""
     if model.task.name == "feature-classification":
         return {}
     if model.task.name == "image-classification":
@@ -70,7 +70,7 @@ def reading_of(model: AdaptedModel, image_size: int | None = None) -> Mapping[st
     tokenizer = tokenizer_in(model.folder)
     found = {"tokenizer": _digest(list(_ids(tokenizer)))}
     if model.task.name == "causal-lm" and tokenizer.chat_template:
-        with suppress(*REFUSALS):  # it takes no plain conversation; who has one to teach is told why
+        with suppress(*REFUSALS):  # a template may reject a plain conversation; training on one reports the reason
             found["chat template"] = _digest(_written(tokenizer))
     return found
 
@@ -94,13 +94,13 @@ def _written(tokenizer: Any) -> str:
 
 
 def _numbers_of_picture(processor: Any, mode: str) -> Any:
-    """Its shape, and numbers that are the same however a library scales a picture."""
+    """Return the shape of the processed probe image and pixel values that do not depend on the resampling method."""
     drawn = np.full((_SIDE, _SIDE, 3), 255, dtype=np.uint8)
     drawn[_FRAME:-_FRAME, _FRAME : _SIDE // 2] = (200, 100, 50)
     drawn[_FRAME:-_FRAME, _SIDE // 2 : -_FRAME] = (20, 160, 240)
     pixels = processor(images=Image.fromarray(drawn).convert(mode), return_tensors="pt")["pixel_values"][0].numpy()
     rows, columns = ([int(part * side) for part in _LOOKED_AT] for side in pixels.shape[-2:])
-    seen = pixels[..., rows, :][..., columns].astype(np.float64).round(1) + 0.0  # so that there is no -0.0
+    seen = pixels[..., rows, :][..., columns].astype(np.float64).round(1) + 0.0  # adding 0.0 turns -0.0 into 0.0
     return [pixels.shape, seen.tolist()]
 
 

@@ -1,6 +1,6 @@
-"""What of a site's data teaches or measures less than its owner may think: said with a count when the data is loaded.
+"""Warnings, with counts, about data that is less useful for training or evaluation than its owner may expect.
 
-It goes to the site's own log and nowhere else.
+They are logged when the data is loaded, and only to the site's own log.
 """
 
 from collections import Counter
@@ -9,14 +9,14 @@ from pathlib import Path
 
 import structlog
 
-_SHOWN = 5  # names in a line
-_MANY_UNKNOWN = 0.2  # of all tokens
+_SHOWN = 5  # names per log line
+_MANY_UNKNOWN = 0.2  # fraction of all tokens
 
 log = structlog.get_logger()
 
 
 def tell_cut(*, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int) -> None:
-    """Of records that are longer than the model reads."""
+    """Warn about records that exceed the maximum input length."""
     if num_cut or num_left_out:
         log.warning(
             "examples longer than data.max_length",
@@ -24,12 +24,14 @@ def tell_cut(*, num_cut: int, num_left_out: int = 0, num_records: int, max_lengt
             end_cut_off=num_cut,
             left_out=num_left_out,
             of=num_records,
-            why="left out is what would lose its whole answer" if num_left_out else "what is cut off is not read",
+            why="examples that would lose their whole answer are left out"
+            if num_left_out
+            else "the model does not see the truncated part",
         )
 
 
 def tell_unknown(texts: Iterable[Sequence[int]], unknown: int | None) -> None:
-    """Of texts, as tokens, that the model cannot read: another language, or capitals that it does not know."""
+    """Warn if many tokens are unknown to the model, for example because of another language or upper-case letters."""
     if unknown is None:
         return
     total = num_unknown = 0
@@ -41,26 +43,26 @@ def tell_unknown(texts: Iterable[Sequence[int]], unknown: int | None) -> None:
             "the model does not know many of the words",
             unknown=num_unknown,
             of=total,
-            why="they all look alike to it: is the tokenizer the base model's, and the language one that it knows?",
+            why="they all become the unknown token; check that the tokenizer is the base model's and fits the language",
         )
 
 
 def tell_missing(found: Collection[str], known: Sequence[str], *, is_training: bool) -> None:
-    """Of the federation's classes, or kinds of entities, that no record of this site has."""
+    """Warn about the federation's classes or entity types that occur in none of this site's records."""
     if missing := [name for name in known if name not in found]:
         log.warning(
             f"classes without a {'training' if is_training else 'test'} record",
             classes=", ".join(missing[:_SHOWN]) + (", ..." if len(missing) > _SHOWN else ""),
             missing=len(missing),
             of=len(known),
-            why="this site does not teach them" if is_training else "this site's evaluation says nothing of them",
+            why="this site does not train on them" if is_training else "this site's evaluation does not cover them",
         )
 
 
 def tell_passed_over(files: Sequence[Path]) -> None:
-    """Of files in a folder of pictures that are none, or belong to no class."""
+    """Warn about files in an image folder that are not images or belong to no class."""
     if files:
-        kinds = Counter(path.suffix.lower() or "no ending" for path in files)
+        kinds = Counter(path.suffix.lower() or "no extension" for path in files)
         log.warning(
             "files that are no picture of a class are passed over",
             files=len(files),

@@ -1,6 +1,6 @@
-"""What a kind of task is: the model class, how a row becomes an example and examples a batch, what is measured.
+"""The interface of a task type: its model class, the conversion of rows to examples and batches, and its metrics.
 
-The kinds themselves are in tasks and causal.
+The implementations are in `kinds`, `entities.recognition` and `language.causal`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,68 +17,68 @@ from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.data import Example, Prepared
 
 _UNBOUNDED = 1 << 30
-_POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # as transformers calls its tables of learnt positions
+_POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings
 
 Collator = Callable[[list[Any]], dict[str, Any]]
 
 
 class ModelError(RafloraError):
-    """The base model cannot be used as the federation asks; the message says why and what to do."""
+    """A base model that cannot be used as the federation requires. The message says why and what to do."""
 
     code = "FAILED_PRECONDITION"
     reason = "model_error"
 
 
 class Preparation(Protocol):
-    """What turns this site's rows into what the model takes; made once per load."""
+    """The converter from this site's rows to model inputs, created once per model load."""
 
     def example(self, row: Row) -> Example:
-        """One row as the model's inputs and `labels`. Raises DataError that names file, row and column."""
+        """Convert one row to model inputs and `labels`. Raises a DataError that names the file, row and column."""
         ...
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
-        """All of a file's or data set's rows. Raises DataError."""
+        """Convert all rows of a file or dataset. Raises DataError."""
         ...
 
     @property
     def collator(self) -> Collator:
-        """Makes a batch of a list of examples."""
+        """The function that collates a list of examples into a batch."""
         ...
 
 
 class TaskType(Protocol):
-    """One kind of task."""
+    """The interface of a task type."""
 
     name: str
-    auto_class: Any  # transformers' class with from_pretrained
-    trainer_class: Any  # ExactTrainer or its like: what a batch teaches depends on no division of it
-    evaluation_batch: int  # examples at once, at most; without gradients more fit than in training
+    auto_class: Any  # a transformers class with from_pretrained
+    trainer_class: Any  # ExactTrainer or similar: the gradient must not depend on the split into micro-batches
+    evaluation_batch: int  # the maximum batch size; without gradients, more examples fit than in training
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
-        """The preparation that belongs to the model in `folder`. Raises ModelError if its files are not there."""
+        """Return the preparation for the model in `folder`. Raises ModelError if its files are missing."""
         ...
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
-        """What is measured besides the loss."""
+        """Return the metrics other than the loss."""
         ...
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
-        """How right each example was, from 0 to 1, so that two adapters can be compared on the same ones."""
+        """Return a score from 0 to 1 for each example, for paired comparisons of two adapters."""
         ...
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
-        """How many classes occur among these examples; None for a task without classes."""
+        """Return the number of classes among these examples, or None for a task without classes."""
         ...
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
-        """Of a batch, with its labels: each example's own mean loss [examples], which no other example changes."""
+        """Return the mean loss of each example in a labeled batch, [examples], independent of the other examples."""
         ...
 
 
 def longest_input(model: Any) -> int:
-    """How many tokens the model reads (and writes) at most, in all; 2^30 if nothing bounds it.
+    """Return the model's maximum sequence length, input and output together, or 2^30 if it has no limit.
 
-    RoBERTa and its like count positions from behind that of the padding token, so their last ones are never reached.
+    RoBERTa-style models number their positions starting after the padding index, so fewer positions are usable.
     """
     most = int(getattr(model.config.get_text_config(), "max_position_embeddings", None) or _UNBOUNDED)
     for name, module in model.named_modules():
@@ -89,27 +89,27 @@ def longest_input(model: Any) -> int:
 
 
 def num_embeddings(model: Any) -> int:
-    """How many tokens the model knows; 2^30 if it has no table of them."""
+    """Return the model's vocabulary size, or 2^30 if it has no embedding table."""
     try:
         table = model.get_input_embeddings()
-    except NotImplementedError:  # of models that read letters
+    except NotImplementedError:  # raised by character-level models
         return _UNBOUNDED
-    return int(getattr(table, "num_embeddings", _UNBOUNDED))  # not its weight's: where that is divided it may be empty
+    return int(getattr(table, "num_embeddings", _UNBOUNDED))  # not the weight's shape: a sharded weight may be empty
 
 
 def check_known(ids: Sequence[int], known: int, where: str) -> None:
-    """Raises ModelError if there is a token that the model does not know."""
+    """Raise ModelError if a token ID is outside the model's vocabulary."""
     if max(ids, default=0) >= known:
         raise ModelError(
-            f"{where}: the tokenizer gives token {max(ids)}, but the model knows only {known}: it is another model's; "
-            "put the base model's own into its folder"
+            f"{where}: the tokenizer gives token {max(ids)}, but the model knows only {known}: the tokenizer belongs "
+            "to another model; put the base model's tokenizer into the model folder"
         )
 
 
 def pad_by_end(tokenizer: Any, config: Any) -> None:
-    """A tokenizer without a padding token that the model knows pads with its end of sequence.
+    """Pad with the end-of-sequence token if the tokenizer has no padding token in the model's vocabulary.
 
-    The model's configuration says what it pads with: some classifiers look for the last token that is no padding.
+    The padding token is also set in the model's configuration: some classifiers read the last non-padding token.
     """
     inner = config.get_text_config()
     known = range(getattr(inner, "vocab_size", None) or _UNBOUNDED)
@@ -123,19 +123,19 @@ def pad_by_end(tokenizer: Any, config: Any) -> None:
 
 
 def pad_behind(tokenizer: Any, model: Any) -> None:
-    """Where positions are learnt, padding before a text would move it, as far as the longest of its batch says."""
+    """Pad on the right if positions are learned. Left padding would shift a text by an amount that varies by batch."""
     if any(name.rpartition(".")[2] in _POSITIONS for name, _ in model.named_modules()):
         tokenizer.padding_side = "right"
 
 
 def tokenizer_in(folder: Path) -> Any:
-    """The tokenizer that lies in a folder. Raises ModelError if it cannot be loaded or knows no words."""
+    """Load the tokenizer from a folder. Raises ModelError if it cannot be loaded or has an empty vocabulary."""
     advice = f"put the tokenizer of the base model (tokenizer.json, tokenizer_config.json) into {folder}"
     try:
         tokenizer = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         raise ModelError(f"{folder}: no tokenizer that can be loaded; {advice}: {error}") from None
-    # Without a vocabulary transformers makes an empty tokenizer, to which every word is unknown.
+    # Without a vocabulary file, transformers builds an empty tokenizer that treats every word as unknown.
     if len(tokenizer) <= len(set(tokenizer.all_special_ids)):
-        raise ModelError(f"{folder}: the tokenizer knows no words; {advice}")
+        raise ModelError(f"{folder}: the tokenizer has an empty vocabulary; {advice}")
     return tokenizer

@@ -1,6 +1,6 @@
-"""transformers' Trainer made exact, and its arguments bound to the device that the site chose.
+"""The transformers Trainer with exact gradient accumulation, and training arguments pinned to the site's device.
 
-What a batch teaches does not depend on how many parts it is computed in. Nothing here decides what is trained.
+The gradient of a batch does not depend on the number of micro-batches. This module does not decide what is trained.
 """
 
 import random
@@ -16,10 +16,10 @@ from transformers import Trainer, TrainingArguments, set_seed
 
 
 class OneDevice:
-    """Training on the device that the site chose; the Trainer would take every GPU that it sees."""
+    """A mixin that restricts training to the site's device. By default, the Trainer uses every visible GPU."""
 
-    place_model_on_device = False  # it lies there; what is divided over a group must not be moved
-    should_save = False  # nothing, so no folder is made
+    place_model_on_device = False  # the model is already placed, and a sharded model must not be moved
+    should_save = False  # nothing is saved, so no output folder is created
 
     def __init__(self, *, chosen: torch.device, **settings: Any) -> None:
         self.chosen = chosen
@@ -27,82 +27,82 @@ class OneDevice:
 
     @cached_property
     def _setup_devices(self) -> torch.device:
-        """The Trainer's own would turn to the first GPU, and every process of a group take some of its memory."""
+        """The chosen device. By default, every process of a group would select GPU 0 and allocate memory on it."""
         AcceleratorState._reset_state(reset_partial_state=True)
-        # Of a CPU: accelerate then neither looks for GPUs nor chooses one.
+        # With cpu=True, accelerate neither looks for GPUs nor selects one.
         self.distributed_state = PartialState(cpu=True)
-        # Before there is an Accelerator, which keeps the device that it finds here, and moves models there.
+        # Set this before the Accelerator is created, which keeps the device that it finds here and moves models to it.
         self.distributed_state.device = self.chosen
-        self._n_gpu = int(self.chosen.type == "cuda")  # one at most, so that nothing is replicated
+        self._n_gpu = int(self.chosen.type == "cuda")  # at most one, so that the model is not replicated
         return self.chosen
 
 
 class OneDeviceArguments(OneDevice, TrainingArguments):
-    """The Trainer's."""
+    """TrainingArguments for a single device."""
 
 
 class TrainedPart(nn.Module):
-    """A model that computes whole, and shows those who walk through it only what is trained.
+    """A wrapper that runs the full model but exposes only its trainable parameters.
 
-    The Trainer does so many times a round, and several times a step, which for a small model takes as long as to
-    compute.
+    The Trainer traverses the model many times per round and several times per step. For a small model, that takes as
+    long as the computation itself.
     """
 
     def __init__(self, whole: nn.Module) -> None:
         super().__init__()
-        self._whole = (whole,)  # in a tuple, in which torch finds no module
+        self._whole = (whole,)  # the tuple keeps torch from registering it as a submodule
         self._trained = [(name, parameter) for name, parameter in whole.named_parameters() if parameter.requires_grad]
         self._mode: bool | None = None
-        self.config = getattr(whole, "config", None)  # that the Trainer looks into
+        self.config = getattr(whole, "config", None)  # read by the Trainer
 
     @property
     def whole(self) -> nn.Module:
-        """The model itself."""
+        """The wrapped model."""
         return self._whole[0]
 
     def forward(self, **inputs: Any) -> Any:
-        """The model's."""
+        """Run the wrapped model."""
         return self.whole(**inputs)
 
     def named_parameters(self, *_: Any, **__: Any) -> Iterator[tuple[str, nn.Parameter]]:
-        """Those that are trained, by their names in the whole model."""
+        """Iterate over the trainable parameters, with their names in the wrapped model."""
         return iter(self._trained)
 
     def train(self, mode: bool = True) -> "TrainedPart":
-        """Turns the model to training or evaluation, if it is not."""
+        """Switch the model to training or evaluation mode, unless it is already in that mode."""
         if mode != self._mode:
-            if any(module.training is not mode for module in self.whole.modules()):  # to set them takes far longer
+            if any(module.training is not mode for module in self.whole.modules()):  # much faster than setting it
                 self.whole.train(mode)
             self._mode = self.training = mode
         return self
 
 
 class ExactTrainer(Trainer):
-    """Accumulates a batch from parts as if it had been one: every example weighs the same, in a short part too.
+    """A Trainer with exact gradient accumulation: all examples have equal weight, even in a short micro-batch.
 
-    The Trainer would leave the division to any model whose forward takes `**kwargs`; classifiers do not divide.
+    The default Trainer leaves loss scaling to any model whose forward takes `**kwargs`, but classifiers do not scale.
     """
 
     arguments_class = OneDeviceArguments
-    extra_loss: Callable[[], torch.Tensor] | None = None  # of the parameters alone; counts once for a batch
+    extra_loss: Callable[[], torch.Tensor] | None = None  # depends only on the parameters; counted once per batch
 
     def __init__(self, *, model: nn.Module, **settings: Any) -> None:
         super().__init__(model=TrainedPart(model), **settings)
-        self.model_accepts_loss_kwargs = True  # so the examples of the whole batch are counted, whatever the model
+        self.model_accepts_loss_kwargs = True  # makes the Trainer count the examples of the full batch for any model
 
     def begin_anew(self, model: nn.Module, train_dataset: Any, *, seed: int, learning_rate: float) -> None:
-        """Trains as a new one would that differs in these alone; to make one takes as long as some small steps."""
+        """Reset the trainer as if newly created with these arguments. Creating one costs as much as a few steps."""
         _seed(seed, self.args.device)
         self.args.seed = self.args.data_seed = self.accelerator.dataloader_config.data_seed = seed
         self.args.learning_rate = learning_rate
-        self.model = self.model_wrapped = TrainedPart(model)  # its adapter may have another rank by now
+        self.model = self.model_wrapped = TrainedPart(model)  # the adapter's rank may have changed
         self.train_dataset = train_dataset
-        self.optimizer = None  # made anew, as is all that depends on it
+        self.optimizer = None  # the Trainer recreates it and everything that depends on it
 
     def compute_loss(
         self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
     ) -> Any:
-        """The part's share of the whole batch's mean loss."""
+        """Return the micro-batch's share of the full batch's mean loss."""
         loss, outputs = super().compute_loss(model, inputs, return_outputs=True)
         if self.extra_loss is not None:
             loss = loss + self.extra_loss()
@@ -111,26 +111,26 @@ class ExactTrainer(Trainer):
         return (loss, outputs) if return_outputs else loss
 
     def counted(self, inputs: Any) -> int:
-        """How many labels a part's mean loss is a mean of."""
+        """Return the number of labels that a micro-batch's loss is averaged over."""
         return len(inputs["labels"])
 
     def get_decay_parameter_names(self, model: Any) -> list[str]:
-        """By their names in the whole model."""
+        """Return the names, in the wrapped model, of the parameters that get weight decay."""
         return super().get_decay_parameter_names(model.whole) if self.args.weight_decay else []
 
     def floating_point_ops(self, inputs: Any) -> int:  # noqa: ARG002 # the Trainer passes it by position
-        """Nobody asks, and to count the parameters in every step would slow small models down."""
+        """Return 0. The value is unused, and counting the parameters in every step would slow down small models."""
         return 0
 
     def close(self) -> None:
-        """Leaves the model as it was before there was this trainer."""
+        """Restore the model to its state before this trainer was created."""
 
 
 def _seed(seed: int, device: torch.device) -> None:
-    """As transformers does. On a CPU without a word to devices that are not there, which takes longer than the rest."""
+    """Seed like transformers' set_seed. On a CPU, skip seeding absent accelerators, which is the slowest part."""
     if device.type != "cpu":
         set_seed(seed)
         return
     random.seed(seed)
-    np.random.seed(seed)  # the generator that libraries draw from
+    np.random.seed(seed)  # the global generator, which libraries use
     torch.default_generator.manual_seed(seed)

@@ -1,1 +1,1 @@
-"""Entities marked in texts: their places, and the tags that a model learns."""
+"""Named-entity recognition (NER): entity spans in texts, and the tags that a model learns."""

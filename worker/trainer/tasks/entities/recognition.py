@@ -1,7 +1,7 @@
-"""Entities in texts: token classification, from tags of tokens or from spans of a text, measured by entity.
+"""Named-entity recognition (NER) as token classification, from token tags or text spans, with entity-level metrics.
 
-Every record becomes words with a tag each, and the words' tokens learn the tags. A text that is longer than the model
-reads becomes several examples, so that nothing of a long letter is lost.
+Every record is converted to words with one tag each, and the words' tokens are trained on these tags. A text that
+exceeds the model's input length is split into several examples, so that no part of a long document is lost.
 """
 
 from bisect import bisect_left, bisect_right
@@ -39,31 +39,31 @@ from raflora.worker.trainer.tasks.task import (
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 OUTSIDE = "O"
-NOT_LEARNT = -100  # the label of a token that is not a word's first
-# Other ways to mark where an entity begins and ends, in IOB2's letters.
+NOT_LEARNT = -100  # the label of every token but the first of a word
+# The prefixes of other tagging schemes, mapped to IOB2.
 _LETTERS = {"B": "B", "I": "I", "S": "B", "U": "B", "E": "I", "L": "I", "M": "I"}
-_SHOWN = 60  # characters of a cell, in a message
+_SHOWN = 60  # characters of a cell shown in a message
 
-Word = tuple[int, str]  # where it begins in the text, and its tag
+Word = tuple[int, str]  # the start offset in the text, and the tag
 
 log = structlog.get_logger()
 
 
 class TokenTrainer(ExactTrainer):
-    """Weighs every tagged word alike, however a batch is divided; predictions are tags, which take little room."""
+    """A trainer that weights all tagged words equally across micro-batches and predicts tags to save memory."""
 
     def counted(self, inputs: Any) -> int:
-        """The words that are learnt."""
+        """Return the number of words that count toward the loss."""
         return int((inputs["labels"] != NOT_LEARNT).sum())
 
     def prediction_step(self, *arguments: Any, **named: Any) -> Any:
-        """The likeliest tag of every token."""
+        """Return the most likely tag of every token instead of the logits."""
         loss, logits, labels = super().prediction_step(*arguments, **named)
         return loss, None if logits is None else logits.argmax(-1), labels
 
 
 class TokenClassification:
-    """Names, drugs, diagnoses: what stands where in a text."""
+    """The task of finding entities such as names, drugs or diagnoses in a text."""
 
     name = "token-classification"
     auto_class = AutoModelForTokenClassification
@@ -74,19 +74,19 @@ class TokenClassification:
         self._labels: Sequence[str] = ()
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
-        """Loads the tokenizer that lies beside the model."""
+        """Load the tokenizer from the model's folder."""
         self._labels = labels
         tokenizer = tokenizer_in(folder)
         if not tokenizer.is_fast:
             raise ModelError(
-                f"{folder}: its tokenizer does not tell where a token stands; one with a tokenizer.json does"
+                f"{folder}: its tokenizer does not provide token offsets; use a tokenizer with a tokenizer.json"
             )
         pad_by_end(tokenizer, model.config)
         pad_behind(tokenizer, model)
         return _Entities(tokenizer, longest_input(model), Labels(labels), config)
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
-        """F1, precision and recall by entity: right is one of its kind, from the first word to the last."""
+        """Return entity-level F1, precision and recall. A match needs the right type and exact boundaries."""
         found, true = np.asarray(prediction.predictions), np.asarray(prediction.label_ids)
         counts = true >= 0
         tags_of, tags_in = self._tags(prediction)
@@ -96,17 +96,17 @@ class TokenClassification:
         return {"f1": strict.f1, "precision": strict.precision, "recall": strict.recall, "token_accuracy": accuracy}
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
-        """Each text's own F1 by entity; 1 where there is none and none was found."""
+        """Return the entity-level F1 of each text, which is 1 if no entity exists and none was predicted."""
         return [
             _f1(_entities_of(found), _entities_of(true)) for true, found in zip(*self._tags(prediction), strict=True)
         ]
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
-        """The kinds of entity, and no entity."""
+        """Return the number of entity types that occur, counting "no entity" as one."""
         return len({tag.partition("-")[2] for text in self._tags(prediction)[0] for tag in text})
 
     def _tags(self, prediction: EvalPrediction) -> tuple[list[list[str]], list[list[str]]]:
-        """Of the words of each text, as they are and as the model has them."""
+        """Return the true and the predicted tags of the words of each text."""
         found, true = np.asarray(prediction.predictions), np.asarray(prediction.label_ids)
         kept = [row >= 0 for row in true]
 
@@ -116,15 +116,15 @@ class TokenClassification:
         return named(true), named(found)
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
-        """The mean over each example's own tagged words: over those of a batch, one would change the others."""
+        """Return each example's mean loss over its own tagged words. A batch-wide mean would couple the examples."""
         labels = inputs["labels"]
         logits = live(**{name: inputs[name] for name in inputs if name != "labels"}).logits
-        losses = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none")  # 0 if not learnt
+        losses = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none")  # 0 if ignored
         return torch.div(losses.sum(dim=1), labels.ne(NOT_LEARNT).sum(dim=1).clamp_min(1))
 
 
 class _Entities:
-    """Makes examples of records: `input_ids`, and a label for the first token of every word."""
+    """The preparation for NER. An example has `input_ids` and a label for the first token of every word."""
 
     def __init__(self, tokenizer: Any, longest: int, labels: Labels, config: DataConfig) -> None:
         self._tokenizer = tokenizer
@@ -132,18 +132,18 @@ class _Entities:
         self._config = config
         self._max_length = min(config.max_length, tokenizer.model_max_length, longest)
         self.collator: Collator = DataCollatorForTokenClassification(tokenizer)
-        self._seen = Counter[bool]()  # entities in texts, by whether they begin or end within a word
+        self._seen = Counter[bool]()  # entity counts, by whether the entity begins or ends inside a word
 
     def example(self, row: Row) -> Example:
-        """The record, or the beginning of a long one."""
+        """Return the record as an example, or its first chunk if the record is long."""
         return next(self._pieces(row))
 
     def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
-        """The texts."""
+        """Return a fingerprint of each record's text."""
         return marks(rows, lambda row: mark_of(self._read(row)[0]))
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
-        """Every record in pieces that the model can read."""
+        """Convert all records, splitting each into chunks that fit the model's input length."""
         self._seen.clear()
         pieces = [piece for row in rows for piece in self._pieces(row)]
         if 2 * self._seen[True] > self._seen.total():
@@ -174,26 +174,26 @@ class _Entities:
             yield {"input_ids": ids, "attention_mask": tokens["attention_mask"][place], "labels": labels}
 
     def _read(self, row: Row) -> tuple[str, list[Word]]:
-        """The text and its words. Raises DataError."""
+        """Return the text and its tagged words. Raises DataError."""
         config = self._config
         if _is_a_text(row, config):
             text = row.text(config.text_column)
-            return self._marked(text, spans_in(row, text, config.spans_column))
+            return self._tagged_words(text, spans_in(row, text, config.spans_column))
         tokens, tags = listed(row[config.tokens_column]), listed(row[config.tags_column])
         if isinstance(tokens, list):
             tokens = [token.get("text") if isinstance(token, Mapping) else str(token) for token in tokens]
         if not (isinstance(tokens, list) and isinstance(tags, list) and len(tokens) == len(tags)) or None in tokens:
             raise DataError(
-                f"{row.where}: columns {config.tokens_column!r} and {config.tags_column!r} must hold two lists of one "
-                f"length, found {tokens!r:.{_SHOWN}} and {tags!r:.{_SHOWN}}"
+                f"{row.where}: columns {config.tokens_column!r} and {config.tags_column!r} must hold two lists of "
+                f"equal length, found {tokens!r:.{_SHOWN}} and {tags!r:.{_SHOWN}}"
             )
         named = list(as_iob2([self._named(tag) for tag in tags]))
         if is_spelled_out(tokens):
-            return self._marked("".join(tokens), _spans_of(tokens, named))
+            return self._tagged_words("".join(tokens), _spans_of(tokens, named))
         return _joined(tokens, named)
 
-    def _marked(self, text: str, spans: Sequence[Span]) -> tuple[str, list[Word]]:
-        """By words; where the text has none, or none that the model knows, by characters, as lists of tokens do."""
+    def _tagged_words(self, text: str, spans: Sequence[Span]) -> tuple[str, list[Word]]:
+        """Tag a text by word, or by character like a token list if it has no words that the model knows."""
         if is_unspaced(text):
             return _joined(list(text), _tags_of(text, spans))
         if not is_foreign(text):
@@ -209,7 +209,7 @@ class _Entities:
         return text, _words_of(text, spans)
 
     def _named(self, tag: object) -> str:
-        """A tag; a plain number is the place of one among the federation's labels."""
+        """Return the name of a tag. An integer is an index into the federation's labels."""
         names = self._labels.names
         if isinstance(tag, int) and not isinstance(tag, bool) and 0 <= tag < len(names):
             return names[tag]
@@ -219,14 +219,14 @@ class _Entities:
         found = self._labels.number_of(tag)
         if found is None:
             raise DataError(
-                f"{row.where}: the tag {tag!r:.{_SHOWN}} is none of the federation's {self._labels}; mend the record, "
-                "or the operator's model.labels"
+                f"{row.where}: the tag {tag!r:.{_SHOWN}} is none of the federation's {self._labels}; fix the record, "
+                "or ask the operator to change model.labels"
             )
         return found
 
 
 def as_iob2(tags: Sequence[str]) -> Iterator[str]:
-    """The same entities, each beginning with B-; from IOB1, IOBES, BILOU and tags without a letter."""
+    """Convert IOB1, IOBES, BILOU or unprefixed tags to IOB2, in which every entity starts with B-."""
     before = OUTSIDE
     for tag in tags:
         letter, dash, kind = tag.strip().partition("-")
@@ -241,7 +241,7 @@ def as_iob2(tags: Sequence[str]) -> Iterator[str]:
 
 
 def _entities_of(tags: Sequence[str]) -> set[Span]:
-    """By the numbers of their words."""
+    """Return the entities as spans of word indices."""
     return set(_spans_of(" " * len(tags), list(as_iob2(tags))))
 
 
@@ -250,7 +250,7 @@ def _f1(found: set[Span], true: set[Span]) -> float:
 
 
 def _is_a_text(row: Row, config: DataConfig) -> bool:
-    """Whether a record has its text whole; Prodigy writes the text's tokens beside it, as objects without tags."""
+    """Return whether a record holds a raw text. Prodigy also exports the tokens, as objects without tags."""
     if config.text_column not in row.values:
         return False
     tokens = listed(row.values.get(config.tokens_column))
@@ -259,13 +259,13 @@ def _is_a_text(row: Row, config: DataConfig) -> bool:
 
 
 def _joined(texts: Sequence[str], tags: Sequence[str]) -> tuple[str, list[Word]]:
-    """Tokens with a blank between them."""
+    """Join the tokens with spaces, and return the text and its tagged words."""
     begins = accumulate((len(text) + 1 for text in texts[:-1]), initial=0) if texts else ()
     return " ".join(texts), list(zip(begins, tags, strict=True))
 
 
 def _words_of(text: str, spans: Sequence[Span]) -> list[Word]:
-    """Every word with its tag; a word in which an entity begins or ends counts as two."""
+    """Return every word with its tag. An entity boundary inside a word splits that word in two."""
     words, at = list[Word](), 0
     for span in [*spans, Span(len(text), len(text), "")]:
         words += [(begin, OUTSIDE) for begin in words_in(text, at, span.begin)]
@@ -276,7 +276,7 @@ def _words_of(text: str, spans: Sequence[Span]) -> list[Word]:
 
 
 def _set_apart(text: str, spans: Sequence[Span], unknown: Sequence[tuple[int, int]]) -> tuple[str, Sequence[Span]]:
-    """With blanks around entities that stand in one unknown token with an emoji: their names would get lost."""
+    """Insert spaces at entity boundaries inside an unknown token, as next to an emoji, so the entity is not lost."""
     borders = {border for span in spans for border in (span.begin, span.end)}
     cuts = sorted(cut for cut in borders if any(begin < cut < end for begin, end in unknown))
     if not cuts:
@@ -289,7 +289,7 @@ def _set_apart(text: str, spans: Sequence[Span], unknown: Sequence[tuple[int, in
 
 
 def _tags_of(text: str, spans: Sequence[Span]) -> list[str]:
-    """A tag for every character."""
+    """Return a tag for every character."""
     tags = [OUTSIDE] * len(text)
     for span in spans:
         inside = [place for place in range(span.begin, span.end) if not text[place].isspace()]
@@ -299,7 +299,7 @@ def _tags_of(text: str, spans: Sequence[Span]) -> list[str]:
 
 
 def _spans_of(texts: Sequence[str], tags: Sequence[str]) -> list[Span]:
-    """The entities in the text that these characters make."""
+    """Return the entity spans in the concatenation of these tagged characters."""
     spans, at = list[Span](), 0
     for text, tag in zip(texts, tags, strict=True):
         if tag != OUTSIDE:
@@ -310,7 +310,7 @@ def _spans_of(texts: Sequence[str], tags: Sequence[str]) -> list[Span]:
 
 
 def _begin_of(text: str, begin: int, end: int) -> int:
-    """Where a token's first letter stands, for some tokenizers count the blank before it; -1 for one without text."""
+    """Return a token's start offset without the leading space that some tokenizers include, or -1 if it has no text."""
     while begin < end and text[begin].isspace():
         begin += 1
     return begin if begin < end else -1

@@ -1,6 +1,7 @@
-"""Entities that a record marks in its text: where each begins and ends, held against the words that it says it is.
+"""Parsing of a record's entity spans, with their offsets checked against the entity text that the record states.
 
-Pure: no tokenizer, no torch. Whatever a tool counts, here offsets count characters, and the end is the first one after.
+This module is pure and uses neither a tokenizer nor torch. The resulting offsets count characters and have an
+exclusive end, whatever convention the annotation tool uses.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,35 +13,36 @@ from unicodedata import combining, normalize
 from raflora.worker.readers.names import as_read
 from raflora.worker.readers.rows import DataError, Row, is_nothing, listed, unwrapped
 
-_KINDS = ("label", "labels", "entity", "entity_group", "type", "tag")  # of a span, as annotation tools call it
+_KINDS = ("label", "labels", "entity", "entity_group", "type", "tag")  # annotation tools' keys for the entity type
 _BEGINS, _ENDS = ("start", "begin", "start_offset", "start_char"), ("end", "end_offset", "end_char")
 _WORDS = "text"
-_OTHER_WORDS = ("word", "mention")  # which may be a name for the words, and then are nowhere in the text
-# What programs count instead of characters: bytes, units of UTF-16, line ends of one sign or two, letters with accents.
+_OTHER_WORDS = ("word", "mention")  # these may hold a name for the entity that does not occur in the text
+# Units that tools count offsets in: characters, bytes, UTF-16 code units, line breaks as one or as two characters, and
+# letters together with their accents.
 _SIZES: Sequence[Callable[[str], int]] = (
     len,
-    lambda sign: len(sign.encode()),
-    lambda sign: len(sign.encode("utf-16-le")) // 2,
-    lambda sign: 0 if sign == "\r" else 1,
-    lambda sign: 2 if sign == "\n" else 1,
-    lambda sign: 0 if combining(sign) else 1,
+    lambda char: len(char.encode()),
+    lambda char: len(char.encode("utf-16-le")) // 2,
+    lambda char: 0 if char == "\r" else 1,
+    lambda char: 2 if char == "\n" else 1,
+    lambda char: 0 if combining(char) else 1,
 )
-_ENDS_COUNTED = ((0, 0), (0, 1), (-1, 0), (-1, -1))  # the end is the last character, the first one is 1
-_SHOWN = 60  # characters of a cell, in a message
+_ENDS_COUNTED = ((0, 0), (0, 1), (-1, 0), (-1, -1))  # corrections for inclusive ends and 1-based offsets
+_SHOWN = 60  # characters of a cell shown in a message
 
 
 @dataclass(frozen=True, order=True, slots=True)
 class Span:
-    """An entity."""
+    """The character offsets and the type of an entity."""
 
     begin: int
     end: int
     kind: str
-    words: str = ""  # as the record writes them beside the offsets; mostly it does not
+    words: str = ""  # the entity text that the record states with the offsets; usually absent
 
 
 def spans_in(row: Row, text: str, column: str) -> list[Span]:
-    """The entities that a record names, in their order. Raises DataError."""
+    """Return a record's entities in text order. Raises DataError."""
     value = row.values.get(column)
     if column in row.values and is_nothing(value, may_lack=True):
         return []
@@ -49,14 +51,14 @@ def spans_in(row: Row, text: str, column: str) -> list[Span]:
     for one, following in pairwise([*found, Span(len(text), len(text), "")]):
         if not 0 <= one.begin < one.end <= following.begin:
             raise DataError(
-                f"{where}: an entity from {one.begin} to {one.end} overlaps the next one or leaves the text, which has "
-                f"{len(text)} characters; one entity can stand at a place"
+                f"{where}: an entity from {one.begin} to {one.end} overlaps the next one or is outside the text, which "
+                f"has {len(text)} characters; entities must not overlap"
             )
     return found
 
 
 def is_cut_out(span: Span, text: str) -> bool:
-    """Whether an entity begins or ends within a word, as it seldom does and wrongly counted ones mostly do."""
+    """Return whether an entity begins or ends inside a word, which is rare unless the offsets are wrong."""
     return any(
         text[max(0, border - 1) : border + 1].isalnum() and 0 < border < len(text) for border in (span.begin, span.end)
     )
@@ -70,10 +72,10 @@ def _list_in(row: Row, column: str) -> list[Any]:
 
 
 def _span(where: str, span: Any, text: str) -> Span:
-    """One entity, as [begin, end, kind] or as an object of an annotation tool's."""
+    """Parse one entity from [begin, end, kind] or from an annotation tool's object."""
     words: Any = ""
     if isinstance(span, Mapping):
-        span = span["value"] if isinstance(span.get("value"), Mapping) else span  # Label Studio's
+        span = span["value"] if isinstance(span.get("value"), Mapping) else span  # Label Studio's format
         parts = [_first(span, _BEGINS), _first(span, _ENDS), unwrapped(next(filter(None, map(span.get, _KINDS)), None))]
         words = span.get(_WORDS) or next((w for w in map(span.get, _OTHER_WORDS) if w and _is_in(text, w)), "")
     else:
@@ -96,18 +98,18 @@ def _is_in(text: str, words: object) -> bool:
 
 
 def _as_meant(spans: list[Span], text: str, where: str) -> list[Span]:
-    """The spans in characters, whatever their offsets count, if their words tell. Raises DataError if they do not."""
+    """Convert the spans to character offsets, inferring their unit from the entity text. Raises DataError otherwise."""
     wrong = next((span for span in spans if not _fits(span, text)), None)
     if wrong is None:
         return spans
     fitting = [found for found in _readings(spans, text) if all(_fits(span, text) for span in found)]
     exact = [found for found in fitting if all(_says_exactly(span, text) for span in found)]
-    readings = exact or fitting
-    if readings and all(found == readings[0] for found in readings):
-        return readings[0]
+    candidates = exact or fitting
+    if candidates and all(found == candidates[0] for found in candidates):
+        return candidates[0]
     raise DataError(
-        f"{where}: an entity from {wrong.begin} to {wrong.end} says that it is {wrong.words!r:.{_SHOWN}}, but "
-        f"{text[max(0, wrong.begin) : wrong.end]!r:.{_SHOWN}} stands there; offsets count characters from 0, and the "
+        f"{where}: an entity from {wrong.begin} to {wrong.end} is given as {wrong.words!r:.{_SHOWN}}, but the text "
+        f"there is {text[max(0, wrong.begin) : wrong.end]!r:.{_SHOWN}}; offsets count characters from 0, and the "
         "end is the first character after the entity"
     )
 
@@ -121,10 +123,10 @@ def _says_exactly(span: Span, text: str) -> bool:
 
 
 def _readings(spans: Sequence[Span], text: str) -> Iterator[list[Span]]:
-    """The spans by every other way to count."""
+    """Yield the spans as converted under each offset convention."""
     for size_of in _SIZES:
         counted = list(enumerate(accumulate(map(size_of, text), initial=0)))
-        for in_order in (counted, counted[::-1]):  # a sign that does not count may stand inside an entity or after it
+        for in_order in (counted, counted[::-1]):  # an uncounted character may be inside an entity or after it
             places = {at: place for place, at in in_order}
             for first, last in _ENDS_COUNTED:
                 ends = [(places.get(span.begin + first, -1), places.get(span.end + last, -1)) for span in spans]
@@ -133,7 +135,7 @@ def _readings(spans: Sequence[Span], text: str) -> Iterator[list[Span]]:
 
 
 def _number(value: object) -> object:
-    """An offset, also where a table made a text or a float of it."""
+    """Return an offset as an integer, even if the file stores it as a string or a float."""
     if isinstance(value, str) and value.isdecimal():
         return int(value)
     return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -1,1 +1,1 @@
-"""Pictures from files, folders and scans."""
+"""Image loading from files, class folders and high-bit-depth scans."""

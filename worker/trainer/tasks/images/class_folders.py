@@ -1,12 +1,12 @@
-"""Pictures that are sorted into a folder for each class, as photo collections and many data sets come.
+"""Image datasets with one folder per class, the usual layout of photo collections and many datasets.
 
-`photos/apple/1.jpg`, or in parts: `photos/train/apple/1.jpg` and `photos/test/apple/1.jpg`.
+The layout is `photos/apple/1.jpg`, or with splits `photos/train/apple/1.jpg` and `photos/test/apple/1.jpg`.
 """
 
 from collections.abc import Collection
 from pathlib import Path
 
-# Also those that nobody reads here: their reader names the first, and no class gets lost in silence.
+# Unsupported formats are included so that the reader reports the first such file and no class is silently dropped.
 _PICTURES = (
     *(".png", ".jpg", ".jpeg", ".jfif", ".jpe", ".tif", ".tiff"),
     *(".webp", ".heic", ".heif", ".avif", ".bmp", ".gif"),
@@ -16,30 +16,30 @@ _PARTS = frozenset({"train", "training", "test", "testing", "validation", "valid
 
 
 def holds_classes(folder: Path, *, tables: Collection[str]) -> bool:
-    """Whether there are pictures in folders of this folder, and no file with one of these endings that lists them."""
+    """Return whether the folder has images in subfolders and no index file with one of the extensions in `tables`."""
     return bool(_by_folder(folder)) and not any(path.suffix.lower() in tables for path in folder.rglob("*"))
 
 
 def pictures_of(folder: Path, part: str) -> list[tuple[Path, str]]:
-    """Every picture with the name of its class; where there are parts, of this one.
+    """Return the path and class name of every image. If the folder has splits, return only those of `part`.
 
-    Raises LookupError if there are parts, but not this one.
+    Raises LookupError if the folder has splits but `part` is not among them.
     """
     found = _by_folder(folder)
-    # Trains may be a class, too: parts have folders in them, and classes have pictures.
+    # "train" may also be a class. A split folder contains folders, whereas a class folder contains images.
     if all(name.lower() in _PARTS and not any(path.parent == folder / name for path in found[name]) for name in found):
-        own = next((name for name in found if name.lower() == part.lower()), None)
-        if own is None:
+        split = next((name for name in found if name.lower() == part.lower()), None)
+        if split is None:
             raise LookupError(
-                f"{folder}: its pictures are in {', '.join(found)}, and there is no {part!r}; name the part with "
+                f"{folder}: its images are in {', '.join(found)}, and there is no {part!r}; select the split with "
                 "data.train_split or data.test_split"
             )
-        found = _by_folder(folder / own)
+        found = _by_folder(folder / split)
     return [(path, name) for name, paths in found.items() for path in paths]
 
 
 def passed_over(folder: Path) -> list[Path]:
-    """The files that are no pictures by their names or lie in no class, without those that systems leave."""
+    """Return the files that have no image extension or are outside the class folders, except for system files."""
     return [
         path
         for path in folder.rglob("*")
@@ -49,10 +49,10 @@ def passed_over(folder: Path) -> list[Path]:
 
 
 def _by_folder(folder: Path) -> dict[str, list[Path]]:
-    """The pictures below each folder in this one, all in the order of their names."""
+    """Return the images under each subfolder, with both folders and images sorted by name."""
     found = {}
     for inner in sorted(path for path in folder.iterdir() if path.is_dir() and not path.name.startswith(".")):
-        # Systems leave hidden files of their own beside pictures (._1.jpg), which are none.
+        # Operating systems leave hidden files with image extensions (._1.jpg), which are not images.
         below = (path for path in inner.rglob("*") if path.suffix.lower() in _PICTURES and path.name[0] != ".")
         if paths := sorted(below):
             found[inner.name] = paths

@@ -1,6 +1,6 @@
-"""Pictures with more levels than the 256 that a model sees, such as scans: what of them is black and what is white.
+"""Conversion of high-bit-depth images, such as scans, to the 256 intensity levels that a model takes.
 
-One range for all pictures of a site, for in a scan brightness has a meaning. What has 8 bits is not touched here.
+All images of a site share one intensity range, because brightness is meaningful in a scan. 8-bit images are unaffected.
 """
 
 import sys
@@ -12,31 +12,31 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-Levels: TypeAlias = NDArray[Any]  # [height, width], or with colours and alpha as the last axis
+Levels: TypeAlias = NDArray[Any]  # [height, width], or with color and alpha channels as the last axis
 
-_MOST = 255  # of what a model sees
-_BITS = (8, 10, 12, 14, 16)  # that cameras, scanners and microscopes have
+_MOST = 255  # the maximum level in a model's input
+_BITS = (8, 10, 12, 14, 16)  # bit depths of cameras, scanners and microscopes
 _ALPHA = ("LA", "RGBA")
-# Of colours with 16 bits Pillow keeps the upper 8, and the lower ones if it takes the bytes the other way round.
+# Pillow keeps the high byte of a 16-bit color channel. Decoding with the opposite byte order yields the low byte.
 _SWAPPED = {"16B": "16L", "16L": "16B", "16N": "16B" if sys.byteorder == "little" else "16L"}
-_PHOTOMETRIC, _WHITE_IS_ZERO = 262, 0  # a tag of TIFF
+_PHOTOMETRIC, _WHITE_IS_ZERO = 262, 0  # a TIFF tag and one of its values
 
 
 @dataclass(frozen=True)
 class Range:
-    """What is black and what is white."""
+    """The intensity levels that map to black and to white."""
 
     black: float = 0.0
-    white: float = 65_535.0  # all that 16 bits have
+    white: float = 65_535.0  # the 16-bit maximum
 
 
 def is_deep(image: Image.Image) -> bool:
-    """Whether a picture, of which only the header was read, has more than 8 bits for a grey or a colour."""
+    """Return whether an image has more than 8 bits per channel. Only its header must have been read so far."""
     return _is_grey(image) or ";16" in _raw_mode(image)
 
 
 def range_of(extremes: Iterable[tuple[float, float]]) -> Range:
-    """The range of pictures with these darkest and brightest levels: that of a device, if it can be one."""
+    """Return a range that covers these (darkest, brightest) levels, preferring the full range of a common bit depth."""
     found = list(extremes)
     lowest, highest = min((low for low, _ in found), default=0.0), max((high for _, high in found), default=0.0)
     is_whole = all(float(level).is_integer() for pair in found for level in pair)
@@ -48,19 +48,19 @@ def range_of(extremes: Iterable[tuple[float, float]]) -> Range:
 
 
 def extremes_of(image: Image.Image, file: BinaryIO) -> tuple[float, float]:
-    """The darkest and the brightest level of a deep picture that was read from this file."""
+    """Return the darkest and the brightest level of a high-bit-depth image that was read from `file`."""
     levels = _colours_of(_levels_of(image, file), image)
     return float(levels.min()), float(levels.max())
 
 
 def in_eight_bits(image: Image.Image, file: BinaryIO, scale: Range) -> Image.Image:
-    """A deep picture that was read from this file, as a model sees it: darker than the range is black."""
+    """Convert a high-bit-depth image that was read from `file` to 8 bits. Levels outside `scale` are clipped."""
     if scale == Range() and not _is_grey(image):
-        return image  # as Pillow has it
+        return image  # Pillow's own conversion already uses the full 16-bit range
     levels = _levels_of(image, file)
-    colours = _colours_of(levels, image)
+    colors = _colours_of(levels, image)
     spread = scale.white - scale.black
-    seen = (colours - scale.black) * (_MOST / spread) if spread > 0 else np.zeros(colours.shape)
+    seen = (colors - scale.black) * (_MOST / spread) if spread > 0 else np.zeros(colors.shape)
     if getattr(image, "tag_v2", {}).get(_PHOTOMETRIC) == _WHITE_IS_ZERO:
         seen = _MOST - seen
     seen = np.round(seen.clip(0, _MOST)).astype(np.uint8)
@@ -74,7 +74,7 @@ def _is_grey(image: Image.Image) -> bool:
 
 
 def _colours_of(levels: Levels, image: Image.Image) -> Levels:
-    """Without what says how much of them is seen."""
+    """Return the levels without the alpha channel."""
     return levels if _is_grey(image) or image.mode not in _ALPHA else levels[..., :-1]
 
 
@@ -84,7 +84,7 @@ def _levels_of(image: Image.Image, file: BinaryIO) -> Levels:
     file.seek(0)
     lower = Image.open(file, formats=(str(image.format),))
     raw = _raw_mode(lower)
-    if raw.startswith("LA;"):  # both bytes of both, as if they were four colours
+    if raw.startswith("LA;"):  # decode the two bytes of gray and of alpha as four channels
         pairs = _as(lower, "RGBA").astype(np.uint16)
         return pairs[..., ::2] * 256 + pairs[..., 1::2]
     swapped = raw[:-3] + _SWAPPED[raw[-3:]]
@@ -92,7 +92,7 @@ def _levels_of(image: Image.Image, file: BinaryIO) -> Levels:
 
 
 def _as(image: Any, raw_mode: str) -> Levels:
-    """The pixels of a picture, of which only the header was read, if its bytes lay in this way."""
+    """Decode the pixels with `raw_mode`. Only the image's header must have been read so far."""
     image.tile = [
         tile._replace(args=(raw_mode, *tile.args[1:]) if isinstance(tile.args, tuple) else raw_mode)
         for tile in image.tile
@@ -101,6 +101,6 @@ def _as(image: Any, raw_mode: str) -> Levels:
 
 
 def _raw_mode(image: Any) -> str:
-    """How the colours lie in the file, by Pillow's name; empty once they are read."""
+    """Return Pillow's raw mode of the pixel data in the file, or an empty string once the pixels are loaded."""
     arguments = image.tile[0].args if image.tile else ""
     return str(arguments[0] if isinstance(arguments, tuple) else arguments)

@@ -1,7 +1,7 @@
-"""What a model sees of a picture: what a person sees who opens it.
+"""Image decoding that gives the model what a person would see in an image viewer.
 
-A picture is the bytes of a PNG, JPEG or TIFF, also written as base64 or hexadecimal digits, the path of such a file, or
-rows of grey values.
+An image is given as PNG, JPEG or TIFF bytes (raw, base64 or hexadecimal), as the path of such a file, or as rows of
+grayscale values.
 """
 
 import io
@@ -21,14 +21,13 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.images.levels import Range, extremes_of, in_eight_bits, is_deep
 
 GREY_LEVELS = 255
-_FORMATS = ("PNG", "JPEG", "TIFF")  # no more on purpose: fewer decoders stand open to a file from outside
+_FORMATS = ("PNG", "JPEG", "TIFF")  # deliberately few, to limit the decoders exposed to untrusted files
 _DATA_URL = "data:image/"
-_IN_BASE64 = ("iVBORw0KGgo", "/9j/", "SUkqA", "TU0AK")  # how a PNG, a JPEG and a TIFF begin
-_IN_HEX = re.compile(
-    r"(?:\\x|0x)(?=89504e47|ffd8ff|49492a00|4d4d002a)", re.IGNORECASE
-)  # the same, as databases write bytes into csv
-_SHOWN = 60  # characters of what was found, in a message
-# How the camera was held, beside the pixels, and what makes the picture upright.
+_IN_BASE64 = ("iVBORw0KGgo", "/9j/", "SUkqA", "TU0AK")  # the signatures of PNG, JPEG and TIFF
+# The same signatures in hexadecimal, which is how databases export bytes to CSV.
+_IN_HEX = re.compile(r"(?:\\x|0x)(?=89504e47|ffd8ff|49492a00|4d4d002a)", re.IGNORECASE)
+_SHOWN = 60  # characters of a value shown in a message
+# For each EXIF orientation, the transformation that makes the image upright.
 _TURNS = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -42,9 +41,9 @@ _DAMAGED = (OSError, ValueError, SyntaxError, struct.error, Image.DecompressionB
 
 
 def check_picture(value: object, where: str, find: Callable[[str], Path]) -> bool:
-    """Looks at the header alone: whether the picture has more than 8 bits for a grey or a colour.
+    """Validate an image's header and return whether the image has more than 8 bits per channel.
 
-    Raises DataError if there is no picture; `find` gives the file of a path.
+    `find` resolves a path to a file. Raises DataError if the value is not an image.
     """
     with _source(value, where, find) as source:
         return not isinstance(source, Image.Image) and is_deep(_opened(source, where))
@@ -53,26 +52,26 @@ def check_picture(value: object, where: str, find: Callable[[str], Path]) -> boo
 def read_picture(
     value: object, where: str, find: Callable[[str], Path], *, mode: str, scale: Range = Range()
 ) -> Image.Image:
-    """The picture upright, in colours ("RGB") or greys ("L"), on white where it is transparent. Raises DataError.
+    """Return the image upright, in color ("RGB") or grayscale ("L"), with a white background if it is transparent.
 
-    `scale` is for pictures of more than 8 bits.
+    `scale` applies to images of more than 8 bits. Raises DataError.
     """
     with _source(value, where, find) as source:
         if isinstance(source, Image.Image):
             return source.convert(mode)
         image = _opened(source, where)
         with _decoding(where):
-            has_more = is_deep(image)
+            is_high_depth = is_deep(image)
             image.load()
-            turn = _turn_of(image)
-            if has_more:
+            transposition = _turn_of(image)
+            if is_high_depth:
                 image = in_eight_bits(image, source, scale)
     seen = _on_white(image).convert(mode)
-    return seen if turn is None else seen.transpose(turn)
+    return seen if transposition is None else seen.transpose(transposition)
 
 
 def levels_in(value: object, where: str, find: Callable[[str], Path]) -> tuple[float, float]:
-    """The darkest and the brightest level of a picture of more than 8 bits. Raises DataError."""
+    """Return the darkest and the brightest level of an image of more than 8 bits. Raises DataError."""
     with _source(value, where, find) as source, _decoding(where):
         if isinstance(source, Image.Image):
             return 0.0, float(GREY_LEVELS)
@@ -82,13 +81,13 @@ def levels_in(value: object, where: str, find: Callable[[str], Path]) -> tuple[f
 
 
 def picture_size(value: object, where: str, find: Callable[[str], Path]) -> int:
-    """The number of its bytes, of which none is read. Raises DataError if there is no picture."""
+    """Return the size of an image in bytes, without reading it. Raises DataError if there is no image."""
     with _source(value, where, find) as source:
         return source.width * source.height if isinstance(source, Image.Image) else source.seek(0, io.SEEK_END)
 
 
 def picture_mark(value: object, where: str, find: Callable[[str], Path]) -> bytes:
-    """The same for pictures of the same bytes. Raises DataError likewise."""
+    """Return a fingerprint of an image's bytes. Raises DataError if there is no image."""
     with _source(value, where, find) as source:
         content = source.tobytes() + repr(source.size).encode() if isinstance(source, Image.Image) else source.read()
     return blake2b(content, digest_size=16).digest()
@@ -96,8 +95,8 @@ def picture_mark(value: object, where: str, find: Callable[[str], Path]) -> byte
 
 @contextmanager
 def _source(value: object, where: str, find: Callable[[str], Path]) -> Iterator[BinaryIO | Image.Image]:
-    """The bytes of a file, or the picture that grey values are."""
-    if isinstance(value, Mapping):  # the Image feature of data sets: bytes, or else a path
+    """Open the value as a binary file, or as an image if it holds rows of grayscale values."""
+    if isinstance(value, Mapping):  # the Image feature of `datasets`, which has bytes or a path
         value = value.get("bytes") or value.get("path")
     if isinstance(value, str) and (value.startswith((_DATA_URL, *_IN_BASE64)) or _IN_HEX.match(value)):
         value = _from_text(value, where)
@@ -115,9 +114,9 @@ def _from_text(text: str, where: str) -> bytes:
         if _IN_HEX.match(text):
             return bytes.fromhex(text[2:])
         return b64decode(text.partition(",")[2] if text.startswith(_DATA_URL) else text)
-    except ValueError as error:  # binascii.Error is one
+    except ValueError as error:  # includes binascii.Error
         raise DataError(
-            f"{where} holds {text!r:.{_SHOWN}}, which is no picture in base64 or hexadecimal digits: {error}"
+            f"{where} holds {text!r:.{_SHOWN}}, which is not an image in base64 or hexadecimal: {error}"
         ) from None
 
 
@@ -126,7 +125,7 @@ def _file(name: str, where: str, find: Callable[[str], Path]) -> Iterator[Binary
     path = find(name)
     try:
         file = path.open("rb")
-    except (OSError, ValueError) as error:  # the second for what no path can hold
+    except (OSError, ValueError) as error:  # ValueError: characters that are invalid in a path
         why = error.strerror if isinstance(error, OSError) else error
         raise DataError(f"{where} names the image {path!s:.300}, which cannot be read: {why}") from None
     with file:
@@ -134,12 +133,12 @@ def _file(name: str, where: str, find: Callable[[str], Path]) -> Iterator[Binary
 
 
 def _opened(file: BinaryIO, where: str) -> Image.Image:
-    """The image, of which only the header was read."""
+    """Open an image, reading only its header."""
     with _decoding(where):
         image = Image.open(file, formats=_FORMATS)
         count = getattr(image, "n_frames", 1) if image.format == "TIFF" else 1
     if count > 1:
-        raise DataError(f"{where} is a TIFF of {count} pictures; save each that is to be seen by itself")
+        raise DataError(f"{where} is a TIFF with {count} images; save each image that you need as a separate file")
     return image
 
 
@@ -148,13 +147,15 @@ def _decoding(where: str) -> Iterator[None]:
     try:
         yield
     except UnidentifiedImageError:
-        raise DataError(f"{where} is no PNG, JPEG or TIFF, whatever its name says; save it as one of them") from None
+        raise DataError(
+            f"{where} is not a PNG, JPEG or TIFF, whatever its name; save it in one of these formats"
+        ) from None
     except _DAMAGED as error:
-        raise DataError(f"{where} is no PNG, JPEG or TIFF that can be decoded: {error}") from None
+        raise DataError(f"{where} cannot be decoded as PNG, JPEG or TIFF: {error}") from None
 
 
 def _turn_of(image: Image.Image) -> Image.Transpose | None:
-    """What makes it upright. Whatever else a camera wrote beside the pixels, right or wrong, is nobody's business."""
+    """Return the transformation that makes the image upright. All other EXIF data, valid or not, is ignored."""
     try:
         return _TURNS.get(image.getexif().get(ExifTags.Base.Orientation, 1))
     except (*_DAMAGED, TypeError, KeyError):
@@ -162,23 +163,23 @@ def _turn_of(image: Image.Image) -> Image.Transpose | None:
 
 
 def _on_white(image: Image.Image) -> Image.Image:
-    """What lies under full transparency is anything, mostly black; nobody sees it."""
+    """Composite the image onto white. Fully transparent pixels have arbitrary colors, usually black."""
     if not image.has_transparency_data:
         return image
-    ground = Image.new("RGBA", image.size, "white")
-    ground.alpha_composite(image.convert("RGBA"))
-    return ground
+    background = Image.new("RGBA", image.size, "white")
+    background.alpha_composite(image.convert("RGBA"))
+    return background
 
 
 def _from_rows(value: object, where: str) -> Image.Image:
     try:
-        grey = np.asarray(value, dtype=np.float64)
+        gray = np.asarray(value, dtype=np.float64)
     except (TypeError, ValueError):
-        grey = np.empty(0)
-    if grey.ndim != 2 or grey.size == 0:
+        gray = np.empty(0)
+    if gray.ndim != 2 or gray.size == 0:
         raise DataError(
-            f"{where} holds {value!r:.{_SHOWN}}; PNG, JPEG or TIFF bytes, a path or rows of grey values are expected"
+            f"{where} holds {value!r:.{_SHOWN}}; PNG, JPEG or TIFF bytes, a path or rows of gray values are expected"
         )
-    if not np.all((grey >= 0) & (grey <= GREY_LEVELS) & (grey == np.round(grey))):
-        raise DataError(f"{where} holds grey values that are not whole numbers from 0 to {GREY_LEVELS}")
-    return Image.fromarray(grey.astype(np.uint8))
+    if not np.all((gray >= 0) & (gray <= GREY_LEVELS) & (gray == np.round(gray))):
+        raise DataError(f"{where} holds gray values that are not whole numbers from 0 to {GREY_LEVELS}")
+    return Image.fromarray(gray.astype(np.uint8))

@@ -1,4 +1,4 @@
-"""Pictures of another size than the model's files ask for: smaller ones are faster, larger ones show more."""
+"""Support for an image size other than the model's default. Smaller images are faster, and larger ones show more."""
 
 from typing import Any
 
@@ -9,18 +9,18 @@ from raflora.worker.trainer.tasks.task import ModelError
 
 
 def scale_to(pixels: int, processor: Any, model: Any) -> None:
-    """Makes the processor give squares of this side. Raises ModelError if the model does not take them."""
+    """Make the processor output squares of `pixels` per side. Raises ModelError if the model rejects that size."""
     square = {"height": pixels, "width": pixels}
-    cuts = bool(getattr(processor, "do_center_crop", None))
-    processor.size = type(processor.size)(**({"shortest_edge": pixels} if cuts else square))
-    if cuts:
+    crops = bool(getattr(processor, "do_center_crop", None))
+    processor.size = type(processor.size)(**({"shortest_edge": pixels} if crops else square))
+    if crops:
         processor.crop_size = type(processor.crop_size)(**square)
     blank = torch.zeros(1, getattr(model.config, "num_channels", 3), pixels, pixels, device=model.device)
     try:
-        with torch.no_grad() if blank.is_meta else asked(model):  # a model without weights is asked for its shape
+        with torch.no_grad() if blank.is_meta else asked(model):  # on the meta device, only shapes are checked
             model(pixel_values=blank.to(model.dtype))
     except (ValueError, RuntimeError) as error:
         raise ModelError(
-            f"data.image_size {pixels}: {type(model).__name__} does not take such pictures ({error}); leave it out, or "
-            "name a multiple of the model's patches"
+            f"data.image_size {pixels}: {type(model).__name__} does not accept this size ({error}); remove the "
+            "setting, or use a multiple of the model's patch size"
         ) from None

@@ -1,4 +1,4 @@
-"""What only many pictures of a site together tell: how dark and bright they are, and whether there is much to see."""
+"""Statistics over many of a site's images: their intensity range, and whether they have enough contrast."""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,18 +12,18 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.images.levels import Range, range_of
 from raflora.worker.trainer.tasks.images.reading import GREY_LEVELS, levels_in, read_picture
 
-Found: TypeAlias = tuple[object, str, Callable[[str], Path]]  # a picture, where it stands, and where a path leads
+Found: TypeAlias = tuple[object, str, Callable[[str], Path]]  # an image cell, its location, and a path resolver
 
-_MOST_READ = 2000  # pictures whose levels are looked at
-_MOST_SEEN = 32  # that are looked at as a model sees them
-_FEWEST_GREYS = 32  # between dark and bright, of 256
-_HARDLY_ANY = 0.1  # percent of a picture, which a spot or a frame may be
+_MOST_READ = 2000  # images sampled to determine the intensity range
+_MOST_SEEN = 32  # images sampled for the contrast check
+_FEWEST_GREYS = 32  # the minimum spread between dark and bright, out of 256 levels
+_HARDLY_ANY = 0.1  # percent of the pixels ignored at each extreme, such as a spot or a border
 
 log = structlog.get_logger()
 
 
 class Scans:
-    """The pictures of more than 8 bits, which share one range: the one that the site names, or what they need."""
+    """The shared intensity range of images of more than 8 bits, either configured by the site or measured."""
 
     def __init__(self, wanted: tuple[float, float] | None) -> None:
         self.range = Range() if wanted is None else Range(*wanted)
@@ -31,29 +31,29 @@ class Scans:
         self._extremes: list[tuple[float, float]] = []
 
     def look_at(self, pictures: Sequence[Found]) -> None:
-        """Takes more of them in; the range of all may change."""
+        """Include more images in the measurement, which may change the shared range."""
         if self._is_named or not pictures:
             return
-        for picture in _some(pictures, _MOST_READ):
-            with suppress(DataError):  # told when it is needed
-                self._extremes.append(levels_in(*picture))
+        for image in _some(pictures, _MOST_READ):
+            with suppress(DataError):  # reported when the image is used
+                self._extremes.append(levels_in(*image))
         self.range = range_of(self._extremes)
         log.info(
             "pictures of more than 8 bits",
             pictures=len(pictures),
             black=self.range.black,
             white=self.range.white,
-            why="one range for all; data.image_range names another",
+            why="all images share one intensity range; set data.image_range to override it",
         )
 
 
 def tell_dark(pictures: Sequence[Found], scale: Range) -> None:
-    """Says if a person would see next to nothing."""
+    """Warn if the images have so little contrast that almost nothing is visible."""
     darkest, brightest = [], []
-    for picture in _some(pictures, _MOST_SEEN):
+    for image in _some(pictures, _MOST_SEEN):
         with suppress(DataError):
-            greys = np.asarray(read_picture(*picture, mode="L", scale=scale))
-            low, high = np.percentile(greys, [_HARDLY_ANY, 100 - _HARDLY_ANY])
+            grays = np.asarray(read_picture(*image, mode="L", scale=scale))
+            low, high = np.percentile(grays, [_HARDLY_ANY, 100 - _HARDLY_ANY])
             darkest.append(low)
             brightest.append(high)
     if brightest and (spread := max(brightest) - min(darkest)) < _FEWEST_GREYS:
@@ -62,10 +62,10 @@ def tell_dark(pictures: Sequence[Found], scale: Range) -> None:
             greys=round(float(spread)) + 1,
             of=GREY_LEVELS + 1,
             looked_at=len(brightest),
-            why="what is in them lies in a small part of their range; save them with more contrast",
+            why="their content uses a small part of the intensity range; save them with more contrast",
         )
 
 
 def _some(pictures: Sequence[Found], most: int) -> Sequence[Found]:
-    """So many of them at most, from the first to the last: files are often sorted."""
+    """Return at most `most` evenly spaced images, because files are often sorted."""
     return pictures[:: max(1, -(-len(pictures) // most))]

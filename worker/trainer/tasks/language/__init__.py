@@ -1,1 +1,1 @@
-"""Language models: prompts and answers, conversations, plain text."""
+"""Causal language modeling on prompts with responses, conversations and plain text."""

@@ -1,6 +1,6 @@
-"""What counts as a right answer: when two texts are the same answer, and which of a record's choices is the right one.
+"""Answer matching: when two texts count as the same answer, and which of a record's choices is correct.
 
-Pure functions over texts and rows; no model is asked here.
+These are pure functions over texts and rows that do not use a model.
 """
 
 import re
@@ -14,9 +14,9 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, listed
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
-_MARK = "####"  # GSM8K's, before the answer
-# "-1,234.50" and "$.5"; the minus of "7-2" is no sign.
-_MINUS = "\u2212"  # as LaTeX and books print it
+_MARK = "####"  # precedes the final answer in GSM8K
+_MINUS = "\u2212"  # the minus sign of LaTeX and typeset text
+# Matches "-1,234.50" and "$.5". The minus in "7-2" is not read as a sign.
 _NUMBER = re.compile(rf"(?:(?<![\w.)])[-{_MINUS}])?\$?(?:[0-9][0-9,]*(?:\.[0-9]+)?|\.[0-9]+)")
 _FEWEST_CHOICES = 2
 _SHOWN = 5  # choices in a message
@@ -24,19 +24,19 @@ _SHOWN = 5  # choices in a message
 
 @dataclass(frozen=True)
 class Choices:
-    """What a record lets one choose from."""
+    """The choices of a multiple-choice record."""
 
     texts: tuple[str, ...]
-    right: int  # the index of the right one
+    right: int  # the index of the correct choice
 
 
 def substance(match: str, text: str) -> str | Decimal | None:
-    """What of an answer is compared: all but white space, or by "last-number" one number, if it has one."""
+    """Return the value to compare: the text with whitespace collapsed, or for "last-number" its number, if any."""
     return answered_number(text) if match == LAST_NUMBER else " ".join(text.split())
 
 
 def answered_number(text: str) -> Decimal | None:
-    """The number after the first `####` that has one after it, as GSM8K marks the answer, else the last one."""
+    """Return the first number after `####`, which marks the answer in GSM8K, or else the last number in the text."""
     _, mark, marked = text.partition(_MARK)
     found = _NUMBER.search(marked) if mark else None
     if found is None:
@@ -46,10 +46,10 @@ def answered_number(text: str) -> Decimal | None:
 
 
 def choices_of(row: Row, config: DataConfig) -> Choices:
-    """The record's choices. Raises DataError.
+    """Return the record's choices. Raises DataError.
 
-    They are a list of texts, the same as JSON in a cell of a csv file, or `{"text": [...], "label": [...]}` as in
-    ARC; the right one is named by its text or label, its letter, or its number from 0.
+    The choices are a list of texts (as JSON in a CSV cell), or `{"text": [...], "label": [...]}` as in ARC. The
+    correct choice is given by its text, its label, its letter or its zero-based index.
     """
     where = f"{row.where}: column {config.choices_column!r}"
     texts, labels = _texts_and_labels(row[config.choices_column], where)
@@ -60,7 +60,7 @@ def choices_of(row: Row, config: DataConfig) -> Choices:
     if right is None:
         shown = ", ".join(map(repr, texts[:_SHOWN])) + (", ..." if len(texts) > _SHOWN else "")
         raise DataError(
-            f"{row.where}: column {config.answer_column!r} holds {answer!r:.80}, which names none of the {len(texts)} "
+            f"{row.where}: column {config.answer_column!r} holds {answer!r:.80}, which is none of the {len(texts)} "
             f"choices ({shown}); its text, its letter (A is the first) or its number (0 is the first) is expected"
         )
     return Choices(tuple(texts), right)
@@ -80,9 +80,9 @@ def _texts_and_labels(value: Any, where: str) -> tuple[Sequence[Any], Sequence[A
 
 
 def _index_of(answer: Any, texts: Sequence[str], labels: Sequence[Any]) -> int | None:
-    """A text wins over a label, a label over a letter, a letter over a number.
+    """Return the index of the choice that `answer` refers to, trying texts, labels, letters and indices in that order.
 
-    What a file has as a number is a place, as in MMLU, unless the choices have labels: one of them may be that number.
+    A value stored as a number is an index, as in MMLU, unless the choices have labels, which may be numbers themselves.
     """
     if isinstance(answer, int | float) and not isinstance(answer, bool) and not labels:
         return int(answer) if answer in range(len(texts)) else None

@@ -1,7 +1,7 @@
-"""Causal language models: records become tokens of which the model learns the answers.
+"""The causal language modeling task, which tokenizes records and trains the model on their answers.
 
-They are made once, when the data is loaded. What a record says is the business of conversations, which tokens that
-are of tokens, and how they are trained of language_trainer.
+Records are tokenized once, when the data is loaded. `conversations` parses the records, `tokens` tokenizes them, and
+`language_trainer` trains on them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -57,11 +57,11 @@ from raflora.worker.trainer.tasks.task import (
 
 log = structlog.get_logger()
 
-_TRIED_TOKENS = 8  # of the texts that the model is tried with
+_TRIED_TOKENS = 8  # the length of the probe sequences used to check the model
 
 
 class CausalLanguageModel:
-    """The next token of a text, an answer or a turn."""
+    """The task of predicting the next token of a text, an answer or a chat turn."""
 
     name = "causal-lm"
     auto_class = AutoModelForCausalLM
@@ -69,25 +69,25 @@ class CausalLanguageModel:
     evaluation_batch = 8
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
-        """Loads the tokenizer, and tries whether the model computes in training what it computes by itself."""
+        """Load the tokenizer, and verify that the training code path matches the model's own forward pass."""
         check_reading(config)
         tokenizer = tokenizer_in(folder)
         if tokenizer.eos_token_id is None:
             raise ModelError(
-                f"{folder}: the tokenizer has no end-of-sequence token, so no model would learn where an answer ends; "
-                "name the base model's in tokenizer_config.json (eos_token)"
+                f"{folder}: the tokenizer has no end-of-sequence token, so the model cannot learn where an answer "
+                "ends; set eos_token in tokenizer_config.json to the base model's token"
             )
-        pad_by_end(tokenizer, model.config)  # behind the text, where nothing looks at it and nothing is learnt
+        pad_by_end(tokenizer, model.config)  # padding is on the right, where it affects neither attention nor the loss
         choose_kernels()
-        if model.device.type != "meta":  # without weights it computes nothing; who loads them comes here again
+        if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
             _check_model(model, config)
         most = min(config.max_length, tokenizer.model_max_length, longest_input(model))
         return LanguagePreparation(Tokens(tokenizer, folder), config, _Limits(most, num_embeddings(model)))
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
-        """The mean loss of a token, and the share of tokens that the model thought the likeliest.
+        """Return the mean loss per token and the top-1 token accuracy.
 
-        `whole_answers` is the share of examples of which it thought every token so, and so would generate them.
+        `whole_answers` is the fraction of examples in which every token is correct, so the model would generate them.
         """
         found, lengths = np.asarray(prediction.predictions, dtype=np.float64), np.asarray(prediction.label_ids)
         sums, tokens = found.sum(axis=0), int(lengths.sum())
@@ -98,27 +98,27 @@ class CausalLanguageModel:
         }
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
-        """The share of each text's tokens that the model thought the likeliest."""
+        """Return the top-1 token accuracy of each example."""
         right: list[float] = (np.asarray(prediction.predictions)[:, 1] / np.maximum(1, prediction.label_ids)).tolist()
         return right
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:  # noqa: ARG002
-        """A text has none."""
+        """Return None, because this task has no classes."""
         return None
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
-        """The mean over each example's own tokens to be learnt: over those of a batch, one would change the others."""
+        """Return each example's mean loss over its own target tokens. A batch-wide mean would couple the examples."""
         return losses_of_examples(live, inputs)
 
 
 @dataclass(frozen=True)
 class _Limits:
-    max_length: int  # tokens of an example
-    num_embeddings: int  # tokens that the model knows
+    max_length: int  # tokens per example
+    num_embeddings: int  # the model's vocabulary size
 
 
 class LanguagePreparation:
-    """Makes examples of records: `input_ids`, and `labels` that name only the tokens to be learnt."""
+    """The preparation for language models. An example has `input_ids`, and `labels` for the target tokens only."""
 
     def __init__(self, tokens: Tokens, config: DataConfig, limits: _Limits) -> None:
         self.tokenizer = tokens.tokenizer
@@ -129,8 +129,8 @@ class LanguagePreparation:
         self._limits = limits
 
     def example(self, row: Row) -> Example:
-        """The record, cut to the maximal length. Raises DataError if nothing of the answer is left."""
-        ids, labels = self._cut(*self._example(row, format_of(row, self._config)))
+        """Tokenize a record and truncate it to the maximum length. Raises DataError if the whole answer is cut off."""
+        ids, labels = self._truncate(*self._example(row, format_of(row, self._config)))
         if not _is_learnt(labels):
             raise DataError(
                 f"{row.where}: the answer begins after token {len(ids)}, which is the last (data.max_length)"
@@ -138,13 +138,13 @@ class LanguagePreparation:
         return {"input_ids": ids, "labels": labels}
 
     def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
-        """The questions, or the whole texts."""
-        return marks_of_answers(marks(rows, self._asked_and_answered))
+        """Return a fingerprint of each record's question, or of its whole text."""
+        return marks_of_answers(marks(rows, self._pair_fingerprints))
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
-        """The records that fit, and in training packed if the site says so. Raises DataError if none fits."""
+        """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
         kind = format_of(rows[0], self._config)
-        if is_training or not self._config.train:  # of a part that was held out all may lack what others have
+        if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
             check_columns(rows, self._config, kind)
         log.info(
             "data format",
@@ -156,32 +156,32 @@ class LanguagePreparation:
         kept: list[Example] = []
         num_cut = 0
         for row in rows:
-            whole = self._example(row, kind)
-            ids, labels = self._cut(*whole)
+            full = self._example(row, kind)
+            ids, labels = self._truncate(*full)
             if _is_learnt(labels):
-                num_cut += len(ids) < len(whole[0])
+                num_cut += len(ids) < len(full[0])
                 kept.append({"input_ids": ids, "labels": labels})
         longest, left_out = self._limits.max_length, len(rows) - len(kept)
         tell_cut(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
         if not kept:
             raise DataError(
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
-                f"({self._limits.max_length} tokens) before its answer begins, so nothing could be learnt; raise it"
+                f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
             )
         if is_training and self._config.packing:
             return Prepared(_packed(kept, self._limits.max_length), len(kept))
         return Prepared(as_dataset(kept), len(kept))
 
     def prompt(self, row: Row) -> Sequence[int]:
-        """The tokens before the (last) answer, as in training. Raises DataError."""
-        return self._tokens.of_prompt(self._asked(row), row.where)
+        """Return the tokens before the (last) answer, as in training. Raises DataError."""
+        return self._tokens.of_prompt(self._prompted_record(row), row.where)
 
     def response(self, row: Row) -> str:
-        """The (last) answer that the record gives, as the model is taught to write it. Raises DataError."""
-        return self._tokens.said(self._asked(row), row.where)
+        """Return the record's (last) answer as the model is trained to write it. Raises DataError."""
+        return self._tokens.said(self._prompted_record(row), row.where)
 
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
-        """The tokens of this text as an answer, without an end of sequence."""
+        """Tokenize `text` as an answer, without an end-of-sequence token."""
         return self._tokens.of_answer(text)
 
     def _example(self, row: Row, kind: str) -> tuple[list[int], list[int]]:
@@ -189,23 +189,26 @@ class LanguagePreparation:
         check_known(ids, self._limits.num_embeddings, row.where)
         return ids, labels
 
-    def _asked_and_answered(self, row: Row) -> tuple[bytes, bytes]:
+    def _pair_fingerprints(self, row: Row) -> tuple[bytes, bytes]:
         match read_record(row, self._config, format_of(row, self._config)):
             case Instruction(prompt, response):
                 return mark_of(prompt), mark_of(response)
             case PlainText(text):
                 return mark_of(text), b""
             case Conversation(messages):
-                said = [[turn.content for turn in messages if (turn.role == ASSISTANT) is own] for own in (False, True)]
-                return mark_of(*said[0]), mark_of(*said[1])
+                texts = [
+                    [turn.content for turn in messages if (turn.role == ASSISTANT) is is_answer]
+                    for is_answer in (False, True)
+                ]
+                return mark_of(*texts[0]), mark_of(*texts[1])
 
-    def _cut(self, ids: list[int], labels: list[int]) -> tuple[list[int], list[int]]:
+    def _truncate(self, ids: list[int], labels: list[int]) -> tuple[list[int], list[int]]:
         return ids[: self._limits.max_length], labels[: self._limits.max_length]
 
-    def _asked(self, row: Row) -> Instruction | Conversation:
+    def _prompted_record(self, row: Row) -> Instruction | Conversation:
         record = read_record(row, self._config, format_of(row, self._config))
         if isinstance(record, PlainText):
-            raise DataError(f"{row.where}: a plain text asks nothing; prompt and response, or messages, are expected")
+            raise DataError(f"{row.where}: plain text has no prompt; prompt and response, or messages, are expected")
         return record
 
 
@@ -215,21 +218,21 @@ def _is_learnt(labels: Sequence[int]) -> bool:
 
 def _packed(examples: Sequence[Example], max_length: int) -> Any:
     datasets.disable_progress_bars()
-    # In memory: nothing of a site's data is written to a disk here.
-    how = {"keep_in_memory": True, "load_from_cache_file": False}
-    return pack_dataset(as_dataset(examples), max_length, strategy="bfd", map_kwargs=how)
+    # Pack in memory, so that no site data is written to disk.
+    map_kwargs = {"keep_in_memory": True, "load_from_cache_file": False}
+    return pack_dataset(as_dataset(examples), max_length, strategy="bfd", map_kwargs=map_kwargs)
 
 
-# ---------------------------------------------------------------- what the model must be able to do
+# ---------------------------------------------------------------- model compatibility checks
 
 
 def _check_model(model: Any, config: DataConfig) -> None:
-    """Raises ModelError if this model cannot be trained here as it would train by itself."""
+    """Raise ModelError if training here would differ from the model's own forward pass."""
     head = model.get_output_embeddings()
     if head is None or isinstance(head, BaseTunerLayer):
         raise ModelError(
-            "target_modules: LoRA on a language model's head (lm_head) is not trained here, for the head is computed "
-            "without its layer to save memory; leave it out, or train it whole with modules_to_save"
+            "target_modules: LoRA on a language model's head (lm_head) is not supported, because the loss bypasses "
+            "that layer to save memory; leave it out, or train it fully with modules_to_save"
         )
     with asked(model):
         _check_head(model)
@@ -238,41 +241,42 @@ def _check_model(model: Any, config: DataConfig) -> None:
 
 
 def _check_head(model: Any) -> None:
-    """trl computes the loss from the last hidden states; an architecture that does more after them would be wrong."""
+    """Verify that trl's loss, computed from the last hidden states, is valid for this architecture."""
     if model.base_model is model:
         raise ModelError(
             f"{type(model).__name__}: trl, which trains language models here, does not find the layers below this "
             "architecture's head; choose another base model"
         )
     ids = _tokens_to_try(model, _TRIED_TOKENS)
-    own = float(model(input_ids=ids, labels=ids, use_cache=False).loss)
+    model_loss = float(model(input_ids=ids, labels=ids, use_cache=False).loss)
     with fused_head(model):
         fused = float(model(input_ids=ids, labels=ids, fused_lm_head=True).loss)
-    if not abs(own - fused) <= 32 * torch.finfo(model.dtype).eps * max(1.0, abs(own)):
+    if not abs(model_loss - fused) <= 32 * torch.finfo(model.dtype).eps * max(1.0, abs(model_loss)):
         raise ModelError(
-            f"{type(model).__name__}: the loss of a trial is {own:.4f} by the model itself, but {fused:.4f} as trl "
-            "computes it in training; this architecture does something after its last layer that trl does not know"
+            f"{type(model).__name__}: the loss on a test input is {model_loss:.4f} from the model itself, but "
+            f"{fused:.4f} as trl computes it in training; trl does not support what this architecture does after its "
+            "last layer"
         )
 
 
 def _check_packing(model: Any) -> None:
-    """Whether the second of two packed texts is computed as if it stood alone, in both rows of a batch."""
+    """Verify, in both rows of a batch, that the second of two packed texts gets the same logits as on its own."""
     tokens = _tokens_to_try(model, 2 * _TRIED_TOKENS)
     second = tokens[:, _TRIED_TOKENS:]
     positions = torch.arange(_TRIED_TOKENS, device=tokens.device).repeat(2)[None]
-    alone = model(input_ids=second, use_cache=False).logits.float()
-    packed, seeing = (
+    separate = model(input_ids=second, use_cache=False).logits.float()
+    packed, concatenated = (
         model(input_ids=tokens.repeat(2, 1), use_cache=False, **more).logits[:, _TRIED_TOKENS:].float()
         for more in ({"position_ids": positions.repeat(2, 1)}, {})
     )
-    rounding = 32 * torch.finfo(model.dtype).eps * float(alone.abs().max())
-    if not float((packed - alone).abs().max()) <= max(0.1 * float((seeing - alone).abs().max()), rounding):
+    rounding = 32 * torch.finfo(model.dtype).eps * float(separate.abs().max())
+    if not float((packed - separate).abs().max()) <= max(0.1 * float((concatenated - separate).abs().max()), rounding):
         raise ModelError(
-            f"{type(model).__name__}: packed examples would see each other in this model (attention "
+            f"{type(model).__name__}: packed examples would attend to each other in this model (attention "
             f"{model.config._attn_implementation!r}); set data.packing = false"
         )
 
 
 def _tokens_to_try(model: Any, count: int) -> torch.Tensor:
-    """[1, count], different from each other as far as there are so many."""
+    """Return token IDs [1, count] that are distinct as far as the vocabulary size allows."""
     return torch.arange(1, count + 1, device=model.device)[None] % num_embeddings(model)

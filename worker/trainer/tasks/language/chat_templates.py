@@ -1,6 +1,6 @@
-"""What a tokenizer's chat template says whatever the record: the day it prints, and what ends an answer.
+"""The parts of a chat template that do not depend on the record: the date it prints, and the tokens that end an answer.
 
-Templates are text of the base model's maker; one that cannot be rendered says nothing.
+Templates come from the base model's author. A template that cannot be rendered contributes nothing.
 """
 
 import datetime
@@ -9,30 +9,30 @@ from typing import Any
 
 from jinja2 import TemplateError
 
-# Templates that print today's date would make another example of the same record every day.
-_TODAY = datetime.datetime(2024, 7, 26, tzinfo=datetime.UTC)  # the one that Llama 3's own template falls back to
+# A template that prints the current date would turn the same record into a different example every day.
+_TODAY = datetime.datetime(2024, 7, 26, tzinfo=datetime.UTC)  # the default date in Llama 3's template
 _TODAYS = "".join(
     f"|replace('{code}', '{_TODAY.strftime(code)}')"
     for code in ("%d", "%-d", "%b", "%B", "%Y", "%y", "%m", "%a", "%A", "%H", "%I", "%M", "%S", "%p")
 )
-_CLOCK = "strftime_now"  # what transformers offers to templates; it takes no function instead of it
+_CLOCK = "strftime_now"  # transformers provides this function to templates and does not accept a replacement
 _STOPPED_CLOCK = f"{{% macro {_CLOCK}(format) %}}{{{{ format{_TODAYS} }}}}{{% endmacro %}}"
 _ANSWER = "Yes."
 _EXCHANGE = ({"role": "user", "content": "Is it so?"}, {"role": "assistant", "content": _ANSWER})
-REFUSALS = (TemplateError, TypeError, ValueError)  # what rendering raises
+REFUSALS = (TemplateError, TypeError, ValueError)  # the errors that rendering can raise
 
 
 def on_that_day(template: str) -> dict[str, str]:
-    """The template, with a clock that stands still if it looks at one."""
+    """Return arguments for apply_chat_template that render `template` with a fixed date."""
     pinned = _STOPPED_CLOCK + template if _CLOCK in template else template
     return {"chat_template": pinned, "date_string": _TODAY.strftime("%d %b %Y")}
 
 
 def answer_ends(tokenizer: Any) -> tuple[int, ...]:
-    """The tokens that end an answer: the end of sequence, and what the chat template ends the assistant's turn with.
+    """Return the stop tokens: the end-of-sequence token and the token that ends an assistant turn in the template.
 
-    The second need not be the first: a base model with ChatML's template ends a turn with <|im_end|>, but a sequence
-    with <|endoftext|>. Who waits for the end of sequence alone waits for ever.
+    The two can differ. A base model with the ChatML template ends a turn with <|im_end|> but a sequence with
+    <|endoftext|>, so generation that stops only at the end-of-sequence token would never stop.
     """
     ends = {tokenizer.eos_token_id} if tokenizer.eos_token_id is not None else set()
     known = set(tokenizer.all_special_ids) | set(tokenizer.added_tokens_decoder)
@@ -42,14 +42,14 @@ def answer_ends(tokenizer: Any) -> tuple[int, ...]:
 
 @dataclass(frozen=True)
 class TurnMarks:
-    """What a template writes around a user's text, and before an answer; all empty if it cannot be told."""
+    """The text that a template writes around a user turn and before an answer. All fields are empty if unknown."""
 
     before_user: str = ""
     after_user: str = ""
     before_answer: str = ""
 
     def unwrapped(self, text: str, *, is_answer: bool) -> str:
-        """The text of a turn without these, if somebody has written them into it already."""
+        """Strip these markers from the text of a turn, if the text already contains them."""
         if is_answer:
             return text.removeprefix(self.before_answer)
         for after in (self.after_user + self.before_answer, self.after_user):
@@ -60,30 +60,30 @@ class TurnMarks:
 
 
 def turn_marks(tokenizer: Any) -> TurnMarks:
-    """Those of a tokenizer's own template, without the beginning of a sequence."""
+    """Return the turn markers of a tokenizer's chat template, without the beginning-of-sequence token."""
     if not tokenizer.chat_template:
         return TurnMarks()
     question = _EXCHANGE[0]["content"]
     try:
         template = str(tokenizer.get_chat_template())
-        alone, asked = (
+        plain, prompted = (
             str(
                 tokenizer.apply_chat_template(
-                    [_EXCHANGE[0]], **on_that_day(template), tokenize=False, add_generation_prompt=is_asked
+                    [_EXCHANGE[0]], **on_that_day(template), tokenize=False, add_generation_prompt=add_prompt
                 )
             )
-            for is_asked in (False, True)
+            for add_prompt in (False, True)
         )
     except REFUSALS:
         return TurnMarks()
-    before, _, after = alone.partition(question)
-    if not asked.startswith(alone) or question not in alone:
+    before, _, after = plain.partition(question)
+    if not prompted.startswith(plain) or question not in plain:
         return TurnMarks()
-    return TurnMarks(before.removeprefix(tokenizer.bos_token or ""), after, asked[len(alone) :])
+    return TurnMarks(before.removeprefix(tokenizer.bos_token or ""), after, prompted[len(plain) :])
 
 
 def _after_an_answer(tokenizer: Any) -> str:
-    """What the template puts behind the assistant's last word; empty if there is none or it cannot be told."""
+    """Return the text that the template appends to an assistant turn, or "" if there is none or it is unknown."""
     if not tokenizer.chat_template:
         return ""
     try:

@@ -1,9 +1,9 @@
-"""trl's SFTTrainer made exact, and the batches that it takes.
+"""trl's SFTTrainer with exact gradient accumulation, and its collator.
 
-The mean is over all tokens to be learnt of a whole batch, in however many parts it is computed. Many logits are never
-in memory at once: trl's fused head computes each token's log-probability from the hidden states, and once more on the
-way back. Few are computed once, by the model's own loss, which is faster, and only for the tokens to be learnt.
-Nothing is sent to anybody, and the model is left as it was found.
+The loss is the mean over all target tokens of a batch, regardless of the number of micro-batches. Large logit tensors
+are never materialized: trl's fused head computes each token's log-probability from the hidden states, and recomputes it
+in the backward pass. Small ones are computed once, for the target tokens only, by the model's own loss, which is
+faster. No telemetry is sent, and the model is restored afterwards.
 """
 
 import shutil
@@ -23,25 +23,25 @@ from trl.trainer.utils import add_fused_lm_head
 
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
-MAX_LOGITS_BYTES = 256 << 20  # of one part of a batch; a loss holds a few times as much
+MAX_LOGITS_BYTES = 256 << 20  # per micro-batch; computing the loss takes a few times as much
 _LOGIT_BYTES = 4  # losses are computed in float32
-NOT_LEARNT = -100  # the label of a token without loss, as everywhere in transformers
+NOT_LEARNT = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
 
 
 class LanguageArguments(OneDevice, SFTConfig):
-    """trl's, for examples that are tokens already."""
+    """An SFTConfig for examples that are already tokenized."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(
             **settings,
             dataset_kwargs={"skip_prepare_dataset": True},
-            gradient_checkpointing=None,  # trl would turn it on; the model's loader decides
-            router_aux_loss_coef=0.0,  # which base_model switches off in the model, too
+            gradient_checkpointing=None,  # trl would enable it, but the model loader decides
+            router_aux_loss_coef=0.0,  # base_model also disables this loss in the model
         )
 
 
 class LanguageCollator:
-    """Makes a batch of examples of tokens: padded on the right, or rows of packed ones that do not see each other."""
+    """A collator for tokenized examples, either right-padded or packed so that they do not attend to each other."""
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
@@ -49,22 +49,22 @@ class LanguageCollator:
         self._pad_packed = DataCollatorForLanguageModeling(tokenizer.pad_token_id, return_position_ids=True)
 
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
-        """`input_ids` and `labels` [batch, tokens], and `attention_mask`, or if packed `position_ids`, likewise."""
+        """Return `input_ids`, `labels` and `attention_mask` (if packed, `position_ids`), each [batch, tokens]."""
         if "seq_lengths" not in examples[0]:
             padded: dict[str, Any] = self._pad(examples)
             return padded
         packed = self._pad_packed(examples)
-        # Positions that begin anew part the examples of a row, but transformers looks at them only without a mask,
-        # which some versions of trl add. Others add what only some kinds of attention take.
+        # Restarting position IDs separate the examples in a row, but transformers uses them only without an attention
+        # mask, which some trl versions add. Other versions add keys that only some attention implementations accept.
         return {name: packed[name] for name in ("input_ids", "labels", "position_ids")}
 
 
 class LanguageTrainer(SFTTrainer):
-    """Accumulates a batch from parts as if it had been one: every token to be learnt weighs the same."""
+    """An SFTTrainer with exact gradient accumulation: all target tokens of a batch have equal weight."""
 
     arguments_class = LanguageArguments
-    loss_is_scaled_for_ga = True  # type: ignore[assignment] # by the tokens of the whole batch
-    extra_loss: Callable[[], torch.Tensor] | None = None  # of the parameters alone; counts once for a batch
+    loss_is_scaled_for_ga = True  # type: ignore[assignment] # scaled by the token count of the full batch
+    extra_loss: Callable[[], torch.Tensor] | None = None  # depends only on the parameters; counted once per batch
 
     def __init__(
         self,
@@ -83,30 +83,30 @@ class LanguageTrainer(SFTTrainer):
             model=model,
             data_collator=data_collator,
             processing_class=data_collator.tokenizer,
-            train_dataset=test if train is None else train,  # trl insists on one, to evaluate too
+            train_dataset=test if train is None else train,  # trl requires one even for evaluation
             eval_dataset=test,
             **settings,
         )
-        # Over a quantised base trl makes LoRA bfloat16, too coarse for small steps and for what is sent.
+        # On a quantized base model, trl casts LoRA to bfloat16, which is too coarse for small steps and for the update.
         for parameter, values in trained:
             parameter.data = values
-        # DeepSpeed's stage 3: all processes of a group must take one way, and some may have longer texts.
-        self._is_divided = any(hasattr(parameter, "ds_numel") for parameter in self._base.parameters())
+        # With DeepSpeed ZeRO-3, all processes must take the same code path even if their text lengths differ.
+        self._is_sharded = any(hasattr(parameter, "ds_numel") for parameter in self._base.parameters())
         self._vocabulary: int = self._base.config.get_text_config().vocab_size
-        self.model_accepts_loss_kwargs = True  # so the tokens of the whole batch are counted, whatever the model
+        self.model_accepts_loss_kwargs = True  # makes the Trainer count the tokens of the full batch for any model
 
     def compute_loss(
         self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
     ) -> Any:
-        """The part's share of the whole batch's mean loss."""
-        in_tiles: Any = super().compute_loss
-        at_once: Any = super(SFTTrainer, self).compute_loss
+        """Return the micro-batch's share of the full batch's mean loss."""
+        fused_loss: Any = super().compute_loss
+        model_loss: Any = super(SFTTrainer, self).compute_loss
         found: Any
-        if self._are_many(inputs["labels"]):
-            found = in_tiles(model, inputs, return_outputs, num_items_in_batch)
+        if self._needs_fused_head(inputs["labels"]):
+            found = fused_loss(model, inputs, return_outputs, num_items_in_batch)
         else:
             with _head_of_the_learnt(self._base, inputs["labels"]) as labels:
-                found = at_once(model, {**inputs, "labels": labels}, return_outputs, num_items_in_batch)
+                found = model_loss(model, {**inputs, "labels": labels}, return_outputs, num_items_in_batch)
         if self.extra_loss is None:
             return found
         loss, *outputs = found if return_outputs else (found,)
@@ -122,42 +122,44 @@ class LanguageTrainer(SFTTrainer):
         prediction_loss_only: bool,  # noqa: ARG002 # the Trainer passes it by position
         ignore_keys: list[str] | None = None,  # noqa: ARG002
     ) -> tuple[None, torch.Tensor, torch.Tensor]:
-        """No loss, and for each example [sum of losses, tokens that were right] and its number of tokens."""
+        """Return no loss and, for each example, [summed loss, correct tokens] and the number of target tokens."""
         inputs = self._prepare_inputs(inputs)
         with torch.no_grad(), self.compute_loss_context_manager():
-            if self._are_many(inputs["labels"]):
+            if self._needs_fused_head(inputs["labels"]):
                 found = model(**inputs, fused_lm_head=True)
                 log_probs, is_right, is_learnt = found.log_probs.float(), found.is_top1.float(), found.label_mask
             else:
-                log_probs, is_right, is_learnt = self._of_few(model, inputs)
+                log_probs, is_right, is_learnt = self._predict_unfused(model, inputs)
         sums = torch.stack((-log_probs.sum(dim=1), is_right.sum(dim=1)), dim=1)
         return None, sums, is_learnt.sum(dim=1)
 
-    def _are_many(self, labels: torch.Tensor) -> bool:
-        return self._is_divided or self._vocabulary * labels.numel() * _LOGIT_BYTES > MAX_LOGITS_BYTES
+    def _needs_fused_head(self, labels: torch.Tensor) -> bool:
+        return self._is_sharded or self._vocabulary * labels.numel() * _LOGIT_BYTES > MAX_LOGITS_BYTES
 
-    def _of_few(self, model: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Each next token's log-probability, whether it was the likeliest, and whether it is learnt; else zeros."""
+    def _predict_unfused(
+        self, model: Any, inputs: Mapping[str, Any]
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return each next token's log-probability, top-1 flag and target flag. All are zero for non-target tokens."""
         with _head_of_the_learnt(self._base, inputs["labels"]) as labels:
             logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
         next_ones, is_learnt = labels[0, 1:], inputs["labels"][:, 1:].ne(NOT_LEARNT)
-        nothing = logits.new_zeros(is_learnt.shape)
+        zeros = logits.new_zeros(is_learnt.shape)
         log_probs = -functional.cross_entropy(logits, next_ones, reduction="none")
         is_right = logits.argmax(dim=-1).eq(next_ones).float()
-        return nothing.masked_scatter(is_learnt, log_probs), nothing.masked_scatter(is_learnt, is_right), is_learnt
+        return zeros.masked_scatter(is_learnt, log_probs), zeros.masked_scatter(is_learnt, is_right), is_learnt
 
     def close(self) -> None:
-        """Leaves the model as it was before there was this trainer."""
+        """Restore the model to its state before this trainer was created."""
         self._undo()
 
     def _send_telemetry(self) -> None:
-        """trl would tell its makers the kind of model, the GPU and more, at every round."""
+        """Disable trl's telemetry, which would report the model type, the GPU and more in every round."""
 
 
 def choose_kernels() -> None:
-    """Lets trl compute heads with torch alone where Triton, which it takes on a GPU, could not start.
+    """Make trl compute the head with plain torch if Triton, its default on a GPU, cannot start.
 
-    Triton compiles what launches its kernels, with this machine's C compiler and Python's headers.
+    Triton compiles its kernel launchers, which needs a C compiler and the Python headers on this machine.
     """
     headers = Path(sysconfig.get_path("include"), "Python.h")
     if not (shutil.which("gcc") or shutil.which("clang")) or not headers.is_file():
@@ -165,13 +167,13 @@ def choose_kernels() -> None:
 
 
 def as_dataset(examples: Sequence[Any]) -> Dataset:
-    """The examples as trl insists on having them; in memory, for nothing of a site's data is written to a disk here."""
+    """Return the examples as the Dataset that trl requires. It stays in memory, so no site data is written to disk."""
     return examples if isinstance(examples, Dataset) else Dataset.from_list(list(examples))
 
 
 @contextmanager
 def fused_head(base: Any) -> Iterator[None]:
-    """While it lasts `base(..., fused_lm_head=True)` computes as in training."""
+    """Temporarily make `base(..., fused_lm_head=True)` compute as it does in training."""
     undo = _forward_restorer(base)
     add_fused_lm_head(base, outputs=("log_probs", "entropy", "is_top1"))
     try:
@@ -181,10 +183,10 @@ def fused_head(base: Any) -> Iterator[None]:
 
 
 def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
-    """Each example's mean loss of a token to be learnt [examples]."""
+    """Return each example's mean loss per target token, [examples]."""
     base = live.get_base_model()
     if any(parameter.requires_grad for parameter in base.get_output_embeddings().parameters()):
-        # The fused head takes the weights past their layer, which then cannot tell the examples apart.
+        # The fused head bypasses the layer's forward pass, so the layer could not separate the examples' gradients.
         labels = inputs["labels"][:, 1:]
         logits = live(**{name: inputs[name] for name in inputs if name != "labels"}).logits[:, :-1]
         sums = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none").sum(dim=1)
@@ -198,18 +200,18 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
 
 @contextmanager
 def _head_of_the_learnt(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
-    """While it lasts the model's head is given one row, of the states before each token to be learnt; its labels.
+    """Temporarily feed the head a single row of only the states that precede a target token, and yield its labels.
 
-    A causal loss compares each place with the next label. So the labels begin with one that is not learnt, and the
-    states end with one that has nothing to tell.
+    A causal loss compares each position with the next label. The labels therefore start with an ignored label, and the
+    states end with an unused state.
     """
     comes_next = functional.pad(labels[:, 1:], (0, 1), value=NOT_LEARNT).ne(NOT_LEARNT)
 
-    def keep_few(_head: Any, given: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+    def keep_targets(_head: Any, given: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
         states, *rest = given
         return torch.cat((states[comes_next], states[-1:, -1]))[None], *rest
 
-    hook = base.get_output_embeddings().register_forward_pre_hook(keep_few)
+    hook = base.get_output_embeddings().register_forward_pre_hook(keep_targets)
     try:
         yield functional.pad(labels[:, 1:][comes_next[:, :-1]], (1, 0), value=NOT_LEARNT)[None]
     finally:
@@ -217,13 +219,13 @@ def _head_of_the_learnt(base: Any, labels: torch.Tensor) -> Iterator[torch.Tenso
 
 
 def _forward_restorer(base: Any) -> Callable[[], None]:
-    """Takes back what trl does to a model's forward: round after round it would call itself one level deeper."""
-    own = vars(base).get("forward")  # accelerate's or nobody's; else it is the class's
+    """Return a function that undoes trl's wrapping of the model's forward, which would nest deeper in every round."""
+    original = vars(base).get("forward")  # accelerate's wrapper, or None if the class's method is in use
 
     def restore() -> None:
-        if own is None:
+        if original is None:
             vars(base).pop("forward", None)
         else:
-            base.forward = own
+            base.forward = original
 
     return restore

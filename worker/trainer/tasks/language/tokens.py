@@ -1,6 +1,6 @@
-"""Text as the tokens of one tokenizer, and which of them a model is to learn.
+"""Tokenization of records, with labels that mark the tokens a model is trained on.
 
-The same record gives the same tokens on every day and every machine. Nothing is cut off here.
+A record gives the same tokens on any date and on any machine. This module does not truncate.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,39 +33,39 @@ log = structlog.get_logger()
 
 
 class Tokens:
-    """Text as tokens, and which of them are to be learnt."""
+    """A tokenizer wrapper that converts records to token IDs and labels."""
 
     def __init__(self, tokenizer: Any, folder: Path) -> None:
         self.tokenizer = tokenizer
         self._folder = folder
-        # Looked up once, for that takes as long as making tokens of a line.
+        # Cache the special tokens, because a lookup takes as long as tokenizing a line.
         self._end, self._beginning = int(tokenizer.eos_token_id), tokenizer.bos_token_id
         self._written_end, self._written_beginning = str(tokenizer.eos_token), tokenizer.bos_token
-        self._variant: str | None = None  # not looked for yet
-        self.ends = answer_ends(tokenizer)  # what an answer of this model is taught to end with, among them one
+        self._variant: str | None = None  # None until looked up
+        self.ends = answer_ends(tokenizer)  # the stop tokens; every training answer ends with one of them
         self._written_ends = tuple(map(str, tokenizer.convert_ids_to_tokens(list(self.ends))))
         self._marks = turn_marks(tokenizer)
-        self._written: set[str] = set()  # what of a conversation, beside its texts, the template is known to write
+        self._written: set[str] = set()  # the non-text parts of a conversation that the template is known to render
 
     def of_record(self, record: Record, where: str) -> tuple[list[int], list[int]]:
-        """Token ids and labels of one length; nothing comes before the first, so it is never learnt."""
+        """Return token IDs and labels of equal length. The first token has no context, so it is never a target."""
         ids, labels = self._of_record(record, where)
         return ids, [NOT_LEARNT, *labels[1:]]
 
     def of_prompt(self, record: Instruction | Conversation, where: str) -> list[int]:
-        """What comes before the (last) answer."""
+        """Return the tokens before the (last) answer."""
         if isinstance(record, Instruction):
-            return self._opening(record.prompt)
-        record = self._bare(record)
+            return self._start_tokens(record.prompt)
+        record = self._without_markers(record)
         text = self._template(record, where)(record.messages[: record.last_answer], add_generation_prompt=True)
         return self.of_answer(text)
 
     def said(self, record: Instruction | Conversation, where: str) -> str:
-        """The (last) answer as the model is taught to write it, tool calls and thoughts included, without its end."""
+        """Return the (last) answer as trained, including tool calls and reasoning but not the stop token."""
         if isinstance(record, Instruction):
             text = record.response
         else:
-            record, last = self._bare(record), record.last_answer
+            record, last = self._without_markers(record), record.last_answer
             template = self._template(record, where)
             before = template(record.messages[:last], add_generation_prompt=True)
             until = template(record.messages[: last + 1], add_generation_prompt=False)
@@ -75,28 +75,28 @@ class Tokens:
         return str(self.tokenizer.decode(ids[:end], skip_special_tokens=True))
 
     def of_answer(self, text: str) -> list[int]:
-        """Without anything before and after it."""
+        """Tokenize a text without adding special tokens."""
         return list(self.tokenizer(text, add_special_tokens=False)["input_ids"])
 
-    def _opening(self, text: str) -> list[int]:
-        """The beginning of a sequence; an end that some tokenizers add would end it before the answer."""
+    def _start_tokens(self, text: str) -> list[int]:
+        """Tokenize the start of a sequence, without the end-of-sequence token that some tokenizers append."""
         ids = list(self.tokenizer(text)["input_ids"])
         if ids[-1:] == [self._end] and (ids[-2:-1] == [self._end] or not text.endswith(self._written_end)):
             ids.pop()
-        # Texts that were rendered before have a beginning of their own, to which the tokenizer adds one.
+        # A pre-rendered text already starts with the beginning-of-sequence token, and the tokenizer adds another.
         begins_twice = len(ids) > 1 and ids[0] == ids[1] == self._beginning
         return ids[1:] if begins_twice else ids
 
-    def _ended(self, ids: list[int], text: str) -> list[int]:
-        """With an end of sequence, unless the text has its own."""
+    def _with_eos(self, ids: list[int], text: str) -> list[int]:
+        """Append the end-of-sequence token, unless the text already ends with a stop token."""
         return ids if text.rstrip().endswith(self._written_ends) else [*ids, self._end]
 
-    def _bare(self, conversation: Conversation) -> Conversation:
-        """Without the marks that some data sets write into their texts: the template has its own."""
-        messages = tuple(replace(turn, content=self._without_marks(turn)) for turn in conversation.messages)
+    def _without_markers(self, conversation: Conversation) -> Conversation:
+        """Strip the turn markers that some datasets include in their texts, since the template adds its own."""
+        messages = tuple(replace(turn, content=self._strip_markers(turn)) for turn in conversation.messages)
         return replace(conversation, messages=messages)
 
-    def _without_marks(self, turn: Message) -> str:
+    def _strip_markers(self, turn: Message) -> str:
         beginning, text = self._written_beginning, turn.content
         if beginning and text.lstrip().startswith(beginning):
             text = text.lstrip().removeprefix(beginning)
@@ -109,34 +109,34 @@ class Tokens:
     def _of_record(self, record: Record, where: str) -> tuple[list[int], list[int]]:
         match record:
             case Instruction():
-                # Apart, as in generation: there no token reaches from the prompt into the answer.
+                # Tokenize separately, as in generation, where no token spans both the prompt and the answer.
                 before = self.of_prompt(record, where)
-                answer = self._ended(self.of_answer(record.response), record.response)
+                answer = self._with_eos(self.of_answer(record.response), record.response)
                 return before + answer, [NOT_LEARNT] * len(before) + answer
             case PlainText():
-                ids = self._ended(self._opening(record.text), record.text)
+                ids = self._with_eos(self._start_tokens(record.text), record.text)
                 return ids, ids
             case Conversation():
-                record = self._bare(record)
+                record = self._without_markers(record)
                 self._check_written(record, where)
                 return self._of_conversation(record, where)
 
     def _of_conversation(self, conversation: Conversation, where: str) -> tuple[list[int], list[int]]:
         text = self._template_text(conversation, where)
         if has_generation_markers(text):
-            ids, learnt = self._marked(conversation, text, where)
+            ids, learnt = self._mask_by_markers(conversation, text, where)
         else:
-            ids, learnt = self._compared(conversation, where)
-        # A line break after the end of a turn, which some templates mark as the assistant's, is none of its words.
+            ids, learnt = self._mask_by_rendering(conversation, where)
+        # Some templates mark the line break after a turn as the assistant's, but it is not part of the answer.
         last = max(n for n, is_learnt in enumerate(learnt) if is_learnt and self.tokenizer.decode(ids[n]).strip())
         if conversation.last_answer == len(conversation.messages) - 1 and ids[last] not in self.ends:
-            # This template ends a turn with no token that says so: without one an answer would never end.
+            # This template ends the turn without a stop token. Append one, or generation would never stop.
             ids, learnt = [*ids[: last + 1], self._end], [*learnt[: last + 1], True]
         labels = [token if is_learnt else NOT_LEARNT for token, is_learnt in zip(ids, learnt, strict=True)]
         return ids, labels
 
-    def _marked(self, conversation: Conversation, template: str, where: str) -> tuple[list[int], list[bool]]:
-        """The assistant's turns as the template itself marks them, but for those that are not to be learnt."""
+    def _mask_by_markers(self, conversation: Conversation, template: str, where: str) -> tuple[list[int], list[bool]]:
+        """Return token IDs and a target mask from the template's generation markers, without the excluded turns."""
         with _refusals(where):
             found = self.tokenizer.apply_chat_template(
                 [message.for_template() for message in conversation.messages],
@@ -147,7 +147,7 @@ class Tokens:
                 return_assistant_tokens_mask=True,
                 tokenizer_kwargs={"return_offsets_mapping": True},
             )
-        left_out = self._left_out(conversation, template, where)
+        left_out = self._excluded_ranges(conversation, template, where)
         learnt = [
             bool(number) and not any(start < until and since < end for since, until in left_out)
             for number, (start, end) in zip(found["assistant_masks"], found["offset_mapping"], strict=True)
@@ -156,38 +156,38 @@ class Tokens:
             raise DataError(f"{where}: the chat template marks nothing as the assistant's with {{% generation %}}")
         return list(found["input_ids"]), learnt
 
-    def _left_out(self, conversation: Conversation, template: str, where: str) -> list[tuple[int, int]]:
-        """Characters from, to: the assistant's turns that are not to be learnt."""
+    def _excluded_ranges(self, conversation: Conversation, template: str, where: str) -> list[tuple[int, int]]:
+        """Return the character ranges of the assistant turns that are excluded from training."""
         messages = conversation.messages
         write = _Template(self.tokenizer, template, conversation.tools, where)
-        whole, places = "", []
+        full, places = "", []
         for number, message in enumerate(messages):
             if message.is_learnt:
                 continue
-            whole = whole or write(messages, add_generation_prompt=False)
+            full = full or write(messages, add_generation_prompt=False)
             before, until = (write(messages[:end], add_generation_prompt=False) for end in (number, number + 1))
-            if not whole.startswith(until) or not until.startswith(before):
+            if not full.startswith(until) or not until.startswith(before):
                 raise DataError(
-                    f"{where}: message {number + 1} is marked as not to be learnt, but the chat template renders it "
-                    "differently when more follows, so it cannot be told from the rest; remove the mark or the record"
+                    f"{where}: message {number + 1} is marked as excluded from training, but the chat template renders "
+                    "it differently when more follow, so it cannot be located; remove the mark or the record"
                 )
             places.append((len(before), len(until)))
         return places
 
-    def _compared(self, conversation: Conversation, where: str) -> tuple[list[int], list[bool]]:
-        """The assistant's turns as they follow from rendering the conversation turn by turn."""
+    def _mask_by_rendering(self, conversation: Conversation, where: str) -> tuple[list[int], list[bool]]:
+        """Return token IDs and a target mask, locating the assistant turns by rendering turn by turn."""
         try:
             rendered = render(conversation, self._template(conversation, where), where)
         except Indistinct:
             known = self._marked_variant()
             if not known:
                 raise
-            return self._marked(conversation, known, where)
+            return self._mask_by_markers(conversation, known, where)
         try:
             found = self.tokenizer(rendered.text, add_special_tokens=False, return_offsets_mapping=True)
         except NotImplementedError:
             raise ModelError(
-                f"{self._folder}: the tokenizer does not tell where its tokens stand; put tokenizer.json into it"
+                f"{self._folder}: the tokenizer does not provide token offsets; put tokenizer.json into the folder"
             ) from None
         spans = rendered.learnt
         learnt = [
@@ -196,35 +196,35 @@ class Tokens:
         return list(found["input_ids"]), learnt
 
     def _marked_variant(self) -> str:
-        """trl's variant of this template that renders every turn as if it were the last; empty if it knows none."""
+        """Return trl's variant of the template, which renders every turn as if it were the last, or "" if none."""
         if self._variant is None:
             try:
                 self._variant = get_training_chat_template(self.tokenizer) or ""
             except (ValueError, TemplateError):
                 self._variant = ""
             if self._variant:
-                log.info("chat template", why="earlier turns as if they were the last, by trl's variant of it")
+                log.info("chat template", why="using trl's variant, which renders every turn as if it were the last")
         return self._variant
 
     def _template(self, conversation: Conversation, where: str) -> "_Template":
         return _Template(self.tokenizer, self._template_text(conversation, where), conversation.tools, where)
 
     def _check_written(self, conversation: Conversation, where: str) -> None:
-        """Raises DataError if the template passes over something that is to be learnt, or that an answer rests on."""
+        """Raise DataError if the template drops something that is a training target or that an answer depends on."""
         for what, rich, bare in _with_and_without(conversation):
             place = "the conversation" if what == _TOOLS else f"message {len(rich.messages)}"
             if what in self._written:
                 continue
             text = self._template(rich, where)(rich.messages, add_generation_prompt=False)
-            if text == self._text_if_taken(bare, where):
+            if text == self._try_render(bare, where):
                 raise DataError(
-                    f"{where}: {place} has {what}, which this model's chat template does not write; "
+                    f"{where}: {place} has {what}, which this model's chat template does not render; "
                     f"write them into the content, or put a chat_template.jinja that does into {self._folder}"
                 )
             self._written.add(what)
 
-    def _text_if_taken(self, conversation: Conversation, where: str) -> str:
-        """The conversation as the template writes it; empty if it refuses to."""
+    def _try_render(self, conversation: Conversation, where: str) -> str:
+        """Render the conversation, or return an empty string if the template rejects it."""
         try:
             return self._template(conversation, where)(conversation.messages, add_generation_prompt=False)
         except DataError:
@@ -245,12 +245,12 @@ class Tokens:
 
 @dataclass(frozen=True)
 class _Template:
-    """raflora.worker.trainer.tasks.language.conversations.ChatTemplate of a tokenizer."""
+    """An implementation of `conversations.ChatTemplate` for a tokenizer."""
 
     tokenizer: Any
     text: str
     tools: Sequence[Mapping[str, Any]]
-    where: str  # the record
+    where: str  # the record's location, for messages
 
     def __call__(self, messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
         with _refusals(self.where):
@@ -265,7 +265,7 @@ class _Template:
 
 
 def _with_and_without(conversation: Conversation) -> Iterator[tuple[str, Conversation, Conversation]]:
-    """What a conversation has beside its texts, with the conversation up to there and the same without it."""
+    """Yield the name of each non-text part, the conversation up to that part, and the same conversation without it."""
     if conversation.tools:
         yield _TOOLS, conversation, replace(conversation, tools=())
     for number, message in enumerate(conversation.messages):
