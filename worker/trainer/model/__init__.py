@@ -1,1 +1,1 @@
-"""The frozen base model, the LoRA layers on it, and what is frozen beside them."""
+"""The frozen base model, its LoRA layers, and the frozen remainder of the global adapter."""

@@ -1,6 +1,6 @@
-"""One live LoRA adapter on a frozen base model: written, read and re-ranked between rounds.
+"""The live LoRA adapter on a frozen base model, which is written, read and resized between rounds.
 
-The base model comes from base_model, the layers from targets; PEFT's key names are not here but in peft_format.
+`base_model` loads the base model, `targets` selects the layers, and `peft_format` defines PEFT's key names.
 """
 
 from collections.abc import Iterable, Sequence
@@ -38,24 +38,24 @@ from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.task import ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
 
-_NAME = "one"  # PEFT's, for the adapter
+_NAME = "one"  # the adapter's name in PEFT
 _SHOWN = 5  # names in an error message
 
 
 @dataclass(kw_only=True)
 class LiveAdapter:
-    """The one adapter on a model, wherever the model comes from: it can be written, trained, read and re-ranked."""
+    """The single adapter on a model from any source. It can be written, trained, read and resized to another rank."""
 
     live: PeftModel
     device: torch.device
     spec: AdapterSpec
     rank: int
-    adapter_name: str  # PEFT's, for the only adapter there is
+    adapter_name: str  # the adapter's name in PEFT
     lora_dropout: float = 0.0
-    remainder: list[Removable] = field(default_factory=list)  # what adds the frozen rest of a whole adapter
+    remainder: list[Removable] = field(default_factory=list)  # hooks that add the frozen rest of the full adapter
 
-    # Looked for once: to walk through a small model takes as long as to train it for a step. PEFT's layers and copies
-    # stay the same objects for as long as the adapter does; what is in them may be replaced.
+    # These are cached because traversing a small model takes as long as a training step. PEFT's layers and module
+    # copies stay the same objects for the lifetime of the adapter, although their contents may be replaced.
 
     @cached_property
     def layers(self) -> dict[str, Any]:
@@ -64,34 +64,34 @@ class LiveAdapter:
 
     @cached_property
     def heads(self) -> dict[str, nn.Module]:
-        """What is trained whole, beside LoRA, by its full name."""
+        """The fully trained modules (`modules_to_save`) by their full names."""
         found = {name: getattr(m, "modules_to_save", {}) for name, m in self.live.get_base_model().named_modules()}
         return {name: copies[self.adapter_name] for name, copies in found.items() if self.adapter_name in copies}
 
 
 @dataclass(kw_only=True)
 class AdaptedModel(LiveAdapter):
-    """A base model that we loaded, with its adapter."""
+    """A base model loaded by raFLoRA, with its adapter."""
 
     task: TaskType
-    folder: Path  # where it was loaded from
+    folder: Path  # the folder that the model was loaded from
     labels: tuple[str, ...]
     base_model_digest: str
     modules_to_save: tuple[str, ...]
 
     @property
     def base(self) -> Any:
-        """The transformers model inside."""
+        """The underlying transformers model."""
         return self.live.get_base_model()
 
     @cached_property
     def dtype(self) -> torch.dtype:
-        """In which the frozen weights compute."""
+        """The compute dtype of the frozen weights."""
         return computing_dtype(self.live)
 
 
 def load_model(config: ModelConfig, order: ModelOrder, division: Division | None = None) -> AdaptedModel:
-    """Loads the base model and puts LoRA of `order.lora_rank` on it; with a division its frozen weights are sharded.
+    """Load the base model and add LoRA layers of `order.lora_rank`. With `division`, shard the frozen weights.
 
     Raises ModelError or InvalidRequest.
     """
@@ -122,8 +122,8 @@ def load_model(config: ModelConfig, order: ModelOrder, division: Division | None
     )
     if {module.name for module in adapted.spec.modules} != set(targets):
         raise ModelError(
-            f"{config.path}: PEFT adapted other layers than {list(targets[:_SHOWN])}; before version 0.22 it does so "
-            "with some mixtures of experts"
+            f"{config.path}: PEFT adapted layers other than {list(targets[:_SHOWN])}; versions before 0.22 do this "
+            "with some mixture-of-experts models"
         )
     _train_in_float32(live)
     if division is not None:
@@ -138,8 +138,8 @@ def load_model(config: ModelConfig, order: ModelOrder, division: Division | None
 def put_lora(
     base: Any, targets: Sequence[str], heads: Sequence[str], rank: int, adapter_name: str = _NAME
 ) -> PeftModel:
-    """The same model with LoRA on these layers; its own modules are changed."""
-    # Where only some layers are transposed, PEFT finds them out itself and says so.
+    """Add LoRA to the target layers, modifying `base` in place, and return the PEFT model."""
+    # If only some layers are transposed, PEFT detects them itself and warns.
     transposed = all(is_transposed(base.get_submodule(name)) for name in targets)
     lora = _lora_config(targets, heads, rank, fan_in_fan_out=transposed)
     live: PeftModel = get_peft_model(base, lora, adapter_name=adapter_name)
@@ -147,13 +147,13 @@ def put_lora(
 
 
 def describe_model(config: ModelConfig, order: ModelOrder) -> tuple[AdapterSpec, str]:
-    """What a federation's manifest needs of a base model: the spec and the digest of the weights."""
+    """Return the adapter spec and the digest of the base model's weights, for a federation's manifest."""
     adapted = load_model(config, order)
     return adapted.spec, adapted.base_model_digest
 
 
 def spec_of(live: PeftModel, heads: Iterable[str], adapter_name: str) -> AdapterSpec:
-    """What of the model is trained. Raises ModelError for what a federation cannot average."""
+    """Return the spec of the model's trainable parts. Raises ModelError if a federation cannot average one of them."""
     base = live.get_base_model()
     modules = tuple(
         ModuleShape(name, layer.out_features, layer.in_features) for name, layer in lora_layers(live).items()
@@ -176,11 +176,11 @@ def write_adapter(
     remainder: Remainder = NO_REMAINDER,
     core_beside: bool = False,
 ) -> None:
-    """Makes the live adapter this one, at its rank and scaling, with the frozen directions above it, if there are any.
+    """Load `adapter` into the model at its rank and the given scaling, with the frozen remainder if there is one.
 
-    With `core_beside` a core between all of these directions learns beside it.
+    With `core_beside`, a core matrix over the directions of both the slice and the remainder is trained as well.
 
-    Raises AdapterMismatch if it does not fit.
+    Raises AdapterMismatch if the adapter does not fit the model.
     """
     if adapter.spec != (model.spec if adapter.modules else core_spec(model.spec, adapter.rank)):
         raise AdapterMismatch("the adapter's modules or shapes are not those of the loaded model")
@@ -191,12 +191,12 @@ def write_adapter(
         take_form(model, adapter.rank, trains_core=not adapter.modules)
     for layer in layers.values():
         layer.scaling[name] = scaling
-    config: Any = model.live.peft_config[name]  # from which PEFT knows the scaling of what it saves
+    config: Any = model.live.peft_config[name]  # PEFT saves the scaling from this config
     config.lora_alpha, config.use_rslora = peft_format.lora_alpha_of(scaling, adapter.rank)
     state = peft_format.to_state(adapter)
     with torch.no_grad():
         for key, parameter in _parameters_of(model).items():
-            parameter.copy_(torch.from_numpy(np.array(state[key])))  # a copy: torch wants to own it
+            parameter.copy_(torch.from_numpy(np.array(state[key])))  # copied because torch needs a writable array
     while model.remainder:
         model.remainder.pop().remove()
     rest_cores(layers)
@@ -209,8 +209,8 @@ def write_adapter(
 
 
 def read_adapter(model: LiveAdapter) -> Adapter:
-    """A copy of the live adapter, in float32; later training does not change it."""
-    # On a CPU they would share their storage with the model, hence the copy.
+    """Return a float32 copy of the live adapter that later training does not change."""
+    # Without the copy, arrays on a CPU would share their storage with the model.
     arrays = {k: p.detach().to("cpu", torch.float32).numpy().copy() for k, p in _parameters_of(model).items()}
     has_cores = bool(live_cores(model.layers, model.adapter_name))
     trained = peft_format.from_state(arrays, core_spec(model.spec, model.rank) if has_cores else model.spec)
@@ -221,14 +221,14 @@ def read_adapter(model: LiveAdapter) -> Adapter:
 
 
 def read_update(model: LiveAdapter, *, core_beside: int) -> Adapter:
-    """What a site sends: where a core of this rank is due and the slice was trained alone, one that changes nothing."""
+    """Return the update to upload. If `core_beside` requires core matrices and none were trained, add no-op ones."""
     adapter = read_adapter(model)
-    is_lacking = core_beside > 0 and not taught_cores(model.remainder)
-    return with_idle_cores(adapter, core_beside) if is_lacking else adapter
+    is_core_missing = core_beside > 0 and not taught_cores(model.remainder)
+    return with_idle_cores(adapter, core_beside) if is_core_missing else adapter
 
 
 def set_dropout(model: LiveAdapter, lora_dropout: float) -> None:
-    """Zeroes this share of what goes into lora_A while training, until it is set anew; other ranks keep it."""
+    """Set the dropout probability of the input to lora_A. It stays in effect when the rank changes."""
     for layer in model.layers.values():
         chosen = nn.Dropout(lora_dropout) if lora_dropout > 0 else nn.Identity()
         layer.lora_dropout[model.adapter_name] = chosen.train(layer.training)
@@ -236,13 +236,13 @@ def set_dropout(model: LiveAdapter, lora_dropout: float) -> None:
 
 
 def live_factors(model: LiveAdapter) -> list[tuple[nn.Parameter, nn.Parameter]]:
-    """lora_A [rank, in] and lora_B [out, rank] of every adapted layer: the very parameters, not copies."""
+    """Return the parameters lora_A [rank, in] and lora_B [out, rank] of every adapted layer, without copying them."""
     name, layers = model.adapter_name, model.layers.values()
     return [(layer.lora_A[name].weight, layer.lora_B[name].weight) for layer in layers]
 
 
 def let_learn(model: LiveAdapter, *, freezes_lora_A: bool = False) -> None:
-    """Lets everything learn that is merged. PEFT loads an adapter frozen, and some of its starts freeze a factor."""
+    """Unfreeze everything that is aggregated. PEFT loads adapters frozen, and some initializations freeze a factor."""
     cores = live_cores(model.layers, model.adapter_name)
     for core in cores.values():
         core.requires_grad_(True)
@@ -273,7 +273,7 @@ def _lora_config(targets: Sequence[str], heads: Sequence[str], rank: int, *, fan
 
 
 def lora_layers(live: PeftModel) -> dict[str, Any]:
-    """The adapted layers by their full names."""
+    """Return the adapted layers by their full names."""
     base = live.get_base_model()
     return {name: module for name, module in base.named_modules() if hasattr(module, "lora_A")}
 
@@ -287,7 +287,7 @@ def _has_its_layers(model: LiveAdapter) -> bool:
 
 
 def _parameters_of(model: LiveAdapter) -> dict[str, torch.Tensor]:
-    """What the adapter is made of, by PEFT's keys: the very parameters, not copies."""
+    """Return the adapter's parameters by their PEFT keys, without copying them."""
     found: dict[str, torch.Tensor] = {
         peft_format.key_of_tensor(f"{head}.{name}"): parameter
         for head, trained in model.heads.items()
@@ -301,8 +301,8 @@ def _parameters_of(model: LiveAdapter) -> dict[str, torch.Tensor]:
 
 
 def take_form(model: LiveAdapter, rank: int, *, trains_core: bool) -> None:
-    """Gives the live adapter factors, or cores, of this rank, whose values come next; the base model stays as it is."""
-    # In their place, for PEFT may find no layers for a second adapter: it looks for them by what they were at first.
+    """Give the live adapter new factors or core matrices of this rank, to be filled in. The base model is unchanged."""
+    # Replace them in place. PEFT matches layers by their original form, so it may find none for a second adapter.
     name = model.adapter_name
     config: Any = model.live.peft_config[name]
     where = torch.empty(0, device=model.device, dtype=computing_dtype(model.live))
@@ -311,7 +311,7 @@ def take_form(model: LiveAdapter, rank: int, *, trains_core: bool) -> None:
         if trains_core:
             put_core(layer, module, rank, adapter_name=name, where=where)
         else:
-            # Not beside the frozen weights, which may lie in main memory (fsdp_offload_params).
+            # Not on the device of the frozen weights, which may be offloaded to the CPU (fsdp_offload_params).
             layer.lora_A[name] = nn.Linear(module.in_features, rank, bias=False, device=model.device)
             layer.lora_B[name] = nn.Linear(rank, module.out_features, bias=False, device=model.device)
         layer.r[name] = rank
@@ -319,7 +319,7 @@ def take_form(model: LiveAdapter, rank: int, *, trains_core: bool) -> None:
 
 
 def _train_in_float32(live: PeftModel) -> None:
-    # PEFT does so for the factors; a copied head keeps the base model's dtype, too coarse for small steps.
+    # PEFT upcasts the factors, but a copied head keeps the base model's dtype, which is too coarse for small steps.
     for parameter in live.parameters():
         if parameter.requires_grad:
             parameter.data = parameter.data.float()

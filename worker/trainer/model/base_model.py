@@ -1,7 +1,7 @@
-"""The frozen base model: its folder, the digest of its weights, and the weights in memory.
+"""The frozen base model: locating its folder, hashing its weights and loading them.
 
-Weights come from safetensors files only, code never comes with them, and nothing is newly initialised behind
-anybody's back. LoRA is not here but in model.
+Weights are loaded from safetensors files only, remote code is never run, and no weight is silently initialized at
+random. `adapter` adds the LoRA layers.
 """
 
 import hashlib
@@ -32,15 +32,15 @@ from raflora.worker.trainer_protocol import ModelOrder
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
 _DOWNLOADED = ["*.json", "*.txt", "*.model", "*.jinja", "model*.safetensors"]  # configuration, tokenizer, weights
-_NOT_INSIDE = ["*/*"]  # copies of the same weights in other formats lie in folders
+_NOT_INSIDE = ["*/*"]  # subfolders hold copies of the same weights in other formats
 _READ_BYTES = 1 << 20
 _SHOWN = 5  # names in an error message
-# With it a Linear4bit on a CPU lays its weights out anew at the first evaluation, in a form that takes only some
-# shapes and needs code downloaded from the hub.
+# With this flag, a Linear4bit layer on a CPU repacks its weights at the first evaluation, into a layout that supports
+# only some shapes and needs code downloaded from the Hub.
 _REPACKING = "support_avx512bf16_for_cpu"
-_STATISTICS = "running_mean"  # what a batch normalisation keeps
-# With it a mixture of experts adds the balance among them to its loss: a mean over each part of a batch, so that what
-# is learnt would depend on the parts.
+_STATISTICS = "running_mean"  # identifies batch normalization layers
+# With this flag, a mixture-of-experts model adds a load-balancing loss. That loss is a mean over each micro-batch, so
+# the result of training would depend on how the batch is split.
 _ROUTERS = "output_router_logits"
 _FOUR_BITS = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
 
@@ -48,47 +48,47 @@ log = structlog.get_logger()
 
 
 def device_of(config: ModelConfig) -> torch.device:
-    """The device that the site names; auto is a GPU if there is one. Raises ModelError if there is none such."""
+    """Return the configured device; "auto" selects a GPU if available. Raises ModelError if the device is missing."""
     wanted = config.device
     if wanted == "auto":
         wanted = "cuda" if torch.cuda.is_available() else "cpu"
     device = torch.device(wanted)
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise ModelError(
-            f"model.device {wanted!r}: torch sees {torch.cuda.device_count()} GPU(s) here; take 'auto' or 'cpu', or a "
-            "torch that finds the GPU"
+            f"model.device {wanted!r}: torch sees {torch.cuda.device_count()} GPU(s) here; use 'auto' or 'cpu', or "
+            "install a torch build that detects the GPU"
         )
     if device.type == "cuda" and device.index is None:
-        # With its number: whether quantised weights lie where they are trained is told by comparing devices.
+        # Include the index, because devices are compared to check that quantized weights are on the training device.
         return torch.device("cuda", torch.cuda.current_device())
     return device
 
 
 def turn_to(gpu: torch.device) -> None:
-    """Makes it the current GPU. Raises ModelError if nothing can be computed there."""
+    """Make `gpu` the current CUDA device. Raises ModelError if torch cannot compute on it."""
     try:
-        # Triton, which computes a language model's loss, works on the current GPU, wherever its tensors lie.
+        # Triton, which computes a language model's loss, runs on the current GPU regardless of where its tensors are.
         torch.cuda.set_device(gpu)
-        torch.ones(1, device=gpu).sum().item()  # a build of torch without kernels for this GPU fails no earlier
+        torch.ones(1, device=gpu).sum().item()  # a torch build without kernels for this GPU fails only here
     except RuntimeError as error:
         if is_out_of_memory(error):
             raise
-        said = str(error).partition("\n")[0]
+        message = str(error).partition("\n")[0]
         raise ModelError(
-            f"model.device: torch {torch.__version__} cannot compute on {gpu}: {said}; install the build of torch for "
-            "this GPU and its driver (https://pytorch.org/get-started), or see who else uses it (nvidia-smi)"
+            f"model.device: torch {torch.__version__} cannot compute on {gpu}: {message}; install the build of torch "
+            "for this GPU and its driver (https://pytorch.org/get-started), or check what else uses it (nvidia-smi)"
         ) from None
 
 
 def half_precision_of(device: torch.device) -> str:
-    """The dtype of two bytes to compute in, or float32 on a processor that has none."""
+    """Return the 16-bit dtype to compute in, or float32 on a CPU that supports none."""
     return "bfloat16" if not imitates_bfloat16(device) else "float16" if device.type == "cuda" else "float32"
 
 
 def imitates_bfloat16(device: torch.device) -> bool:
-    """Whether it computes in bfloat16 many times slower than in others.
+    """Return whether the device emulates bfloat16, which is many times slower than other dtypes.
 
-    So do GPUs before Ampere (T4, RTX 20), and processors for which torch has no kernels: most without AVX-512.
+    This applies to GPUs before Ampere (T4, RTX 20) and to CPUs without torch kernels for it (most without AVX-512).
     """
     if device.type == "cuda":
         return not torch.cuda.is_bf16_supported(including_emulation=False)
@@ -97,7 +97,7 @@ def imitates_bfloat16(device: torch.device) -> bool:
 
 
 def resolve_folder(config: ModelConfig) -> Path:
-    """The folder of a local model, or of a hub model's snapshot, downloaded unless offline."""
+    """Return the folder of a local model or of a Hub model's snapshot, which is downloaded unless offline."""
     folder = Path(config.path).expanduser()
     if folder.is_dir():
         return folder
@@ -118,13 +118,13 @@ def resolve_folder(config: ModelConfig) -> Path:
         raise ModelError(f"{config.path}: neither a folder nor a hub id: {nothing_at(config.path)}") from None
     except (HfHubHTTPError, OSError) as error:
         raise ModelError(
-            f"{config.path}: neither a folder nor a hub model that can be had: {nothing_at(config.path)}; {error}"
+            f"{config.path}: neither a folder nor an accessible hub model: {nothing_at(config.path)}; {error}"
         ) from None
     return Path(snapshot)
 
 
 def digest_of_weights(folder: Path) -> str:
-    """SHA-256 over (name, SHA-256) of the weight files in name order: what "the same base model" means."""
+    """Return the SHA-256 over (name, SHA-256) of the weight files in name order, which identifies the base model."""
     total = hashlib.sha256()
     for path in sorted(_weight_files(folder), key=lambda p: p.name):
         single = hashlib.sha256()
@@ -136,7 +136,7 @@ def digest_of_weights(folder: Path) -> str:
 
 
 def _weight_files(folder: Path) -> list[Path]:
-    """The files that transformers reads: one, or the shards that the index names."""
+    """Return the weight files that transformers reads: a single file, or the shards listed in the index."""
     if (folder / _WEIGHTS).is_file():
         return [folder / _WEIGHTS]
     try:
@@ -155,14 +155,14 @@ def _weight_files(folder: Path) -> list[Path]:
 def from_checkpoint(
     folder: Path, config: ModelConfig, task: str, labels: Sequence[str], **how: Any
 ) -> tuple[Any, frozenset[str]]:
-    """The task's model in `folder`, and the names of the values that the checkpoint lacks or has in another shape.
+    """Load the task's model from `folder`, and return it with the keys that are missing or have another shape.
 
-    Raises ModelError if it cannot be loaded; what those values are for is the caller's to judge.
+    The caller decides whether those keys are acceptable. Raises ModelError if the model cannot be loaded.
     """
     if (folder / CONFIG_FILE).is_file():
         raise ModelError(
-            f"{config.path}: beside its weights lies an adapter ({CONFIG_FILE}), which would be put on them and "
-            "which no other site has; merge it into a model of its own, or take it out of the folder"
+            f"{config.path}: the folder also holds an adapter ({CONFIG_FILE}), which would be applied to the weights "
+            "and which no other site has; merge it into a separate model, or remove it from the folder"
         )
     try:
         base, found = task_named(task).auto_class.from_pretrained(
@@ -184,10 +184,10 @@ def from_checkpoint(
 
 
 def _conversion_error(error: Exception) -> RuntimeError | None:
-    """The first thing that went wrong while weights were quantised, if that is what ended the loading.
+    """Return the first error from quantizing the weights, if such an error made loading fail.
 
-    transformers goes on to the last weight, then raises an error that names no cause: that stands in a report which
-    it logs, among its advice, and keeps where it raises.
+    transformers continues to the last weight and then raises an error without a cause. The cause is only in a report
+    that transformers logs along with its advice and keeps in the raising frame.
     """
     for frame, _ in traceback.walk_tb(error.__traceback__):
         found = getattr(frame.f_locals.get("loading_info"), "conversion_errors", None)
@@ -195,41 +195,42 @@ def _conversion_error(error: Exception) -> RuntimeError | None:
             report = next(iter(found.values()))
             print(report, file=sys.stderr)
             first, *rest = report.splitlines()
-            # A traceback's own lines are indented, but for the first; then comes the error.
-            told = (line for line in rest if line[:1].strip())
-            kind, _, said = next(told, first).partition(": ")
-            return RuntimeError(f"{kind}: {said or next(told, '')}")  # bitsandbytes' own begin with an empty line
+            # All traceback lines but the first are indented, so the next unindented line is the error.
+            unindented = (line for line in rest if line[:1].strip())
+            kind, _, message = next(unindented, first).partition(": ")
+            # Messages from bitsandbytes start with an empty line.
+            return RuntimeError(f"{kind}: {message or next(unindented, '')}")
     return None
 
 
 def not_under(keys: Iterable[str], modules: Sequence[str]) -> list[str]:
-    """Those that lie in none of these modules, sorted."""
+    """Return the keys that belong to none of `modules`, sorted."""
     return sorted(key for key in keys if not any(is_under(key, name) for name in modules))
 
 
 def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
-    """The transformers model in `folder`; quantised weights lie on their device already, others still on the CPU.
+    """Load the transformers model in `folder`. Quantized weights are placed on their device, others on the CPU.
 
-    Raises ModelError if it cannot be loaded, or if weights would be made up.
+    Raises ModelError if the model cannot be loaded, or if weights would be initialized at random.
     """
     base, new = from_checkpoint(folder, config, order.task, order.labels, **_dtype_and_bits(folder, config, order))
     _check_quantisation(base, config)
     _check_frozen_head(base, folder, config, order)
     saved = tuple(order.modules_to_save)
-    strays = not_under(new, saved)
-    if strays:
-        modules = _whole_modules(base, strays)
+    uninitialized = not_under(new, saved)
+    if uninitialized:
+        modules = _whole_modules(base, uninitialized)
         raise ModelError(
-            f"{config.path}: the checkpoint has no fitting values for {strays[:_SHOWN]}, so every worker would "
-            f"start with different random ones; add {modules[:_SHOWN]} to modules_to_save "
-            "(of [adapter], the operator's), or set model.path to the federation's base model if this is another one"
+            f"{config.path}: the checkpoint has no matching weights for {uninitialized[:_SHOWN]}, so every worker "
+            f"would start with different random ones; ask the operator to add {modules[:_SHOWN]} to modules_to_save "
+            "in [adapter], or set model.path to the federation's base model if this is a different model"
         )
     replaced = sorted(name for name in saved if _has_values(base, name, new))
     if replaced:
         log.warning(
             "values of the checkpoint are not used",
             modules_to_save=replaced,
-            why="the federation starts modules_to_save from the coordinator's seed",
+            why="the federation initializes modules_to_save from the coordinator's seed",
         )
     _enable_checkpointing(base, config)
     inner = base.config.get_text_config()
@@ -244,7 +245,7 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
 
 
 def _is_too_slow(base: Any, config: ModelConfig) -> bool:
-    """Whether this processor had better compute in float32, which holds the same numbers."""
+    """Return whether this CPU should compute in float32 instead, which represents the same values exactly."""
     device = device_of(config)
     if device.type != "cpu" or is_quantized(base):
         return False
@@ -256,23 +257,23 @@ def _is_too_slow(base: Any, config: ModelConfig) -> bool:
 
 
 def _as_evaluated(layer: Any, _: Any) -> None:
-    """A layer that normalises by what it saw in training would go on learning that, and nobody would be sent it."""
+    """Keep a layer in evaluation mode. Otherwise it would update its running statistics, which are never uploaded."""
     layer.eval()
 
 
-def _whole_modules(base: Any, strays: Sequence[str]) -> list[str]:
-    """The outermost modules that hold nothing but these values: "classifier", not "classifier.dense" and its like."""
-    others = [name for name, _ in base.named_parameters() if name not in set(strays)]
+def _whole_modules(base: Any, uninitialized: Sequence[str]) -> list[str]:
+    """Return the outermost modules that hold only these parameters: "classifier", not "classifier.dense"."""
+    others = [name for name, _ in base.named_parameters() if name not in set(uninitialized)]
     found = set()
-    for stray in strays:
-        parts = stray.split(".")[:-1]
+    for parameter_name in uninitialized:
+        parts = parameter_name.split(".")[:-1]
         around = (".".join(parts[:length]) for length in range(1, len(parts) + 1))
         found.add(next(name for name in around if not any(other.startswith(f"{name}.") for other in others)))
     return sorted(found)
 
 
 def is_quantized(base: Any) -> bool:
-    """Whether weights lie in fewer bits, by the site's choice or as the checkpoint has them; they are never moved."""
+    """Return whether the weights are quantized, by the site or in the checkpoint. Quantized weights are never moved."""
     return bool(getattr(base, "is_quantized", False))
 
 
@@ -280,31 +281,29 @@ def _check_quantisation(base: Any, config: ModelConfig) -> None:
     quantizer = getattr(base, "hf_quantizer", None)
     if quantizer is not None and not quantizer.is_trainable:
         kind = quantizer.quantization_config.quant_method
-        raise ModelError(
-            f"{config.path}: nothing can be trained over weights quantised by {kind}; take an unquantised copy"
-        )
+        raise ModelError(f"{config.path}: cannot train on weights quantized with {kind}; use an unquantized copy")
 
 
 def _dtype_and_bits(folder: Path, config: ModelConfig, order: ModelOrder) -> dict[str, Any]:
-    """How the weights lie in memory, as from_pretrained takes it."""
+    """Return the from_pretrained arguments for dtype, quantization and device placement."""
     device = device_of(config)
     if config.dtype == "float16" and device.type == "cpu":
         raise ModelError(f"{config.path}: float16 cannot be trained on a CPU; use bfloat16, float32 or auto")
-    placed = {"device_map": {"": device}}  # what is quantised goes at once to where it will stay, and is never moved
+    placed = {"device_map": {"": device}}  # quantized weights are loaded onto their final device and never moved
     if config.quantization == "none":
         return {"dtype": config.dtype, **(placed if _is_quantized_checkpoint(folder) else {})}
     try:
-        import bitsandbytes  # noqa: F401, PLC0415 # an extra; transformers' own message names no extra of ours
+        import bitsandbytes  # noqa: F401, PLC0415 # optional; transformers' error would not name our extra
     except ImportError as error:
         raise ModelError(
             f'model.quantization = "{config.quantization}" needs bitsandbytes ({error}): '
             'pip install "raflora[quantized]", or quantization = "none"'
         ) from None
-    whole = [re.escape(name) for name in _unquantised(folder, config, order)]  # transformers takes them as patterns
-    dtype = half_precision_of(device) if config.dtype == "auto" else config.dtype  # of what is not quantised
+    skipped = [re.escape(name) for name in _unquantised(folder, config, order)]  # transformers takes them as patterns
+    dtype = half_precision_of(device) if config.dtype == "auto" else config.dtype  # for the unquantized weights
     four: dict[str, Any] = {**_FOUR_BITS, "bnb_4bit_compute_dtype": dtype}
     in_bits = {"load_in_8bit": True} if config.quantization == "8bit" else four
-    bits = BitsAndBytesConfig(**in_bits, llm_int8_skip_modules=whole)  # type: ignore[no-untyped-call]
+    bits = BitsAndBytesConfig(**in_bits, llm_int8_skip_modules=skipped)  # type: ignore[no-untyped-call]
     return {"dtype": dtype, "quantization_config": bits, **placed}
 
 
@@ -312,38 +311,38 @@ def _is_quantized_checkpoint(folder: Path) -> bool:
     try:
         return "quantization_config" in json.loads((folder / "config.json").read_text(encoding="utf-8"))
     except (OSError, ValueError):
-        return False  # who loads it says what is wrong
+        return False  # loading the model reports the problem
 
 
 def _unquantised(folder: Path, config: ModelConfig, order: ModelOrder) -> list[str]:
-    """The layers that keep their precision: the head, and what is trained whole; told from a model without weights."""
+    """Return the layers to leave unquantized, the head and the fully trained modules, using a model without weights."""
     auto_class = task_named(order.task).auto_class
     try:
-        described = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        model_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         with torch.device("meta"):
-            sketch = auto_class.from_config(described)
+            meta_model = auto_class.from_config(model_config)
     except (OSError, ValueError, KeyError, AttributeError) as error:
         raise ModelError(
-            f'{config.path}: cannot be quantised for {order.task}: {error}; use quantization = "none"'
+            f'{config.path}: cannot be quantized for {order.task}: {error}; use quantization = "none"'
         ) from None
-    inside = set(layers_of_the_base(sketch))
+    inside = set(layers_of_the_base(meta_model))
     saved = order.modules_to_save
-    names = [name for name, module in sketch.named_modules() if is_linear(module)]
+    names = [name for name, module in meta_model.named_modules() if is_linear(module)]
     return [name for name in names if name not in inside or any(is_under(name, head) for head in saved)]
 
 
 def _enable_checkpointing(base: Any, config: ModelConfig) -> None:
-    base.config.use_cache = False  # of keys and values, which only generation needs, and that says so itself
+    base.config.use_cache = False  # only generation needs the key-value cache, and it enables the cache itself
     if not config.gradient_checkpointing:
         return
     if not base.supports_gradient_checkpointing:
         raise ModelError(
-            f"{config.path}: a {type(base).__name__} cannot recompute its activations; "
+            f"{config.path}: {type(base).__name__} does not support gradient checkpointing; "
             "set model.gradient_checkpointing = false"
         )
-    # PEFT, which wraps this model next, sees it and lets the embeddings' outputs require gradients.
+    # PEFT detects this when it wraps the model, and makes the embedding outputs require gradients.
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", FutureWarning)  # the only name that every transformers 5 has
+        warnings.simplefilter("ignore", FutureWarning)  # this is the only name that all transformers 5 releases have
         base.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
 
 
@@ -352,24 +351,25 @@ def _has_values(base: Any, saved: str, new: frozenset[str]) -> bool:
 
 
 def _check_frozen_head(base: Any, folder: Path, config: ModelConfig, order: ModelOrder) -> None:
-    """A head that is not trained means what it meant: its labels must be the federation's, in the same order."""
+    """Verify that a frozen head has the federation's labels in the same order, since its outputs cannot change."""
     if not order.labels or _last_layer_is_trained(base, order):
         return
     try:
         found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label
     except (OSError, ValueError, KeyError) as error:
         raise ModelError(f"{config.path}: its config.json cannot be used: {error}") from None
-    own = tuple(str(found[number]) for number in sorted(found))
-    is_named = any(name != f"LABEL_{number}" for number, name in enumerate(own))
-    if is_named and own != order.labels:
+    head_labels = tuple(str(found[number]) for number in sorted(found))
+    is_named = any(name != f"LABEL_{number}" for number, name in enumerate(head_labels))
+    if is_named and head_labels != order.labels:
         raise ModelError(
-            f"{config.path}: its head is frozen and tells {list(own[:_SHOWN])} apart, but the federation's labels are "
-            f"{list(order.labels[:_SHOWN])}; use the model's labels in its order, or add the head to modules_to_save"
+            f"{config.path}: its head is frozen and predicts {list(head_labels[:_SHOWN])}, but the federation's "
+            f"labels are {list(order.labels[:_SHOWN])}; use the model's labels in its order, or add the head to "
+            "modules_to_save"
         )
 
 
 def _last_layer_is_trained(base: Any, order: ModelOrder) -> bool:
-    """Whether modules_to_save covers the layer whose outputs are the labels; a trained pooler below is not enough."""
+    """Return whether modules_to_save covers the output layer. A trained pooler below that layer is not enough."""
     inside = set(layers_of_the_base(base))
     heads = [name for name, module in base.named_modules() if is_linear(module) and name not in inside]
     if not heads:

@@ -1,7 +1,7 @@
-"""A core beside the slice: every adapted layer also computes U K V x, and K is trained whatever the site's rank.
+"""A core matrix trained along with the rank slice: every adapted layer also computes U K V x, at any site rank.
 
-U and V are the directions of the whole global adapter as this site was handed them: of its slice, and of the frozen
-remainder, which the same products serve. They stay as they were while the slice learns on.
+Only K is trained. U and V are the directions of the full global adapter as the site received it, that is, of the slice
+and of the frozen remainder, which is computed by the same products. They stay fixed while the slice is trained.
 """
 
 from collections.abc import Iterable, Mapping
@@ -17,38 +17,42 @@ from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.core_matrix import CORE_STEP, directions_of, name_of_core, strengths_of
 from raflora.common.lora.remainder import Remainder
 
-_PLACE = "beside"  # on PEFT's layer
+_PLACE = "beside"  # the name of the submodule on the PEFT layer
 
 Place: TypeAlias = tuple[torch.device, torch.dtype]
 
 
 class Removable(Protocol):
-    """What can be taken off a model again."""
+    """An addition to a model that can be removed again."""
 
     def remove(self) -> None:
-        """Takes it off."""
+        """Remove the addition from the model."""
 
 
 class CoreBeside:
-    """One layer's core, which is zero at first, between its frozen directions."""
+    """The zero-initialized core matrix of one layer, between that layer's frozen directions."""
 
     def __init__(
         self, name: str, layer: Any, own: Factors, rest: Factors | None, *, adapter_name: str, to: Place
     ) -> None:
-        """`own` is the slice, and `rest` the remainder that goes with it."""
+        """Attach the core matrix to `layer`. `own` is the rank slice, and `rest` is its remainder."""
 
-        def held(matrix: Array) -> torch.Tensor:
-            return torch.from_numpy(np.array(matrix, order="C")).to(*to)  # a copy: torch wants to own it
+        def to_tensor(matrix: Array) -> torch.Tensor:
+            return torch.from_numpy(np.array(matrix, order="C")).to(*to)  # copied because torch needs a writable array
 
-        whole = own
+        full = own
         if rest is not None:
-            whole = Factors(np.vstack([own.lora_A, rest.lora_A]), np.hstack([own.lora_B, rest.lora_B]))
-        units, strengths = directions_of(name, whole), strengths_of(whole)
-        strengths[: own.rank] = 0.0  # PEFT's factors compute with these
+            full = Factors(np.vstack([own.lora_A, rest.lora_A]), np.hstack([own.lora_B, rest.lora_B]))
+        units, strengths = directions_of(name, full), strengths_of(full)
+        strengths[: own.rank] = 0.0  # PEFT's factors already contribute these directions
         self.name = name
         self._layer = layer
         self._adapter_name = adapter_name
-        self._into, self._out, self._frozen = held(units.lora_A), held(units.lora_B), held(np.diag(strengths))
+        self._into, self._out, self._frozen = (
+            to_tensor(units.lora_A),
+            to_tensor(units.lora_B),
+            to_tensor(np.diag(strengths)),
+        )
         self._core = place_core(layer, units.rank, to[0])
         nn.init.zeros_(self._core)
         self._core.requires_grad_(True)
@@ -56,18 +60,18 @@ class CoreBeside:
 
     @property
     def learnt(self) -> torch.Tensor:
-        """K."""
+        """The core matrix K."""
         return CORE_STEP * self._core
 
     def remove(self) -> None:
-        """Lets the layer compute without it. The parameter stays: a site's own optimizer may know it."""
+        """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
         self._hook.remove()
 
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
-        """As the remainder alone, with one small product more."""
+        """Add the remainder and the core term, at the cost of one more small product than the remainder needs."""
         if self._layer.disable_adapters or self._adapter_name not in self._layer.active_adapters:
             return output
-        if self._into.device != inputs[0].device:  # a site's own code has moved its model since
+        if self._into.device != inputs[0].device:  # a custom training script has moved the model
             device = inputs[0].device
             self._into, self._out, self._frozen = (each.to(device) for each in (self._into, self._out, self._frozen))
         between = self._frozen + self.learnt.to(self._frozen.dtype)
@@ -86,7 +90,7 @@ def add_cores(
     adapter_name: str,
     to: Place,
 ) -> list[Removable]:
-    """Makes PEFT's layers compute with the remainder and train a core beside the slice `own`, until it is removed."""
+    """Add the remainder and a trainable core matrix to each PEFT layer of the slice `own`, and return the handles."""
     return [
         CoreBeside(name, layers[name], factors, remainder.get(name), adapter_name=adapter_name, to=to)
         for name, factors in own.items()
@@ -94,7 +98,7 @@ def add_cores(
 
 
 def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
-    """The parameter of a layer of PEFT's that a core of this rank is trained in; made where there is none."""
+    """Return the PEFT layer's parameter for a core matrix of this rank, creating it if necessary."""
     found: nn.Linear | None = getattr(layer, _PLACE, None)
     if found is None or len(found.weight) != rank:
         found = nn.Linear(rank, rank, bias=False, device=device)
@@ -104,17 +108,17 @@ def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
 
 
 def rest_cores(layers: Mapping[str, Any]) -> None:
-    """Lets cores that have a place, and are not computed with now, learn nothing."""
+    """Freeze the layers' existing core matrices while they are not in use."""
     for layer in layers.values():
         if (placed := getattr(layer, _PLACE, None)) is not None:
             placed.requires_grad_(False)
 
 
 def taught_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
-    """What was trained, by wire name; nothing where slices are trained alone."""
+    """Return the trained core matrices by wire name. The result is empty if only slices are trained."""
     return {name_of_core(each.name): each.learnt for each in added if isinstance(each, CoreBeside)}
 
 
 def _leave_out(_: nn.Module, state: dict[str, Any], prefix: str, __: Any) -> None:
-    """So that whoever saves the model between two rounds has an adapter that stock PEFT loads."""
+    """Drop the core matrix from the state dict, so that a model saved between rounds loads in stock PEFT."""
     del state[f"{prefix}weight"]

@@ -1,4 +1,4 @@
-"""Cores on the live model: PEFT's layers compute U K V x, and K alone is trained (raflora.common.lora.core_matrix)."""
+"""Core matrices on the live model: PEFT's layers compute U K V x and train only K (raflora.common.lora.core_matrix)."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,22 +13,22 @@ from raflora.common.lora.core_matrix import directions, name_of_core
 
 
 class Fixed(nn.Module):
-    """Directions that nobody trains, where PEFT looks for a Linear layer."""
+    """Frozen directions that stand in for a Linear layer in PEFT."""
 
     weight: torch.Tensor  # [out, in]
 
     def __init__(self, weight: Array, where: torch.Tensor) -> None:
-        """On the device of `where`, in its dtype."""
+        """Store `weight` with the device and dtype of `where`."""
         super().__init__()
         self.register_buffer("weight", torch.from_numpy(np.array(weight)).to(where))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """As nn.Linear."""
+        """Apply the linear map, like nn.Linear."""
         return functional.linear(inputs.to(self.weight.dtype), self.weight)
 
 
 class Core(nn.Module):
-    """U K, in the place of lora_B; saved, it is a lora_B."""
+    """The product U K, which replaces lora_B and is saved as lora_B."""
 
     def __init__(self, out: Array, where: torch.Tensor) -> None:
         super().__init__()
@@ -39,11 +39,11 @@ class Core(nn.Module):
 
     @property
     def weight(self) -> torch.Tensor:
-        """What PEFT merges into a base weight."""
+        """The weight that PEFT merges into the base weight."""
         return self.out.weight.to(self.core.weight.dtype) @ self.core.weight
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
-        """The two products stay apart: U K would be as large as lora_B, and keep gradients of that size."""
+        """Apply K and U separately. The product U K, and its gradient, would be as large as lora_B."""
         if not torch.is_autocast_enabled(hidden.device.type):
             hidden = hidden.to(self.core.weight.dtype)
         outputs: torch.Tensor = self.out(self.core(hidden))
@@ -51,9 +51,9 @@ class Core(nn.Module):
 
 
 def put_core(layer: Any, module: ModuleShape, rank: int, *, adapter_name: str, where: torch.Tensor) -> None:
-    """Makes a layer of PEFT's train a core of this rank, which is zero at first.
+    """Make a PEFT layer train a zero-initialized core matrix of this rank.
 
-    Its directions lie on the device of `where` in that dtype, in which the frozen weights compute too.
+    The directions get the device and dtype of `where`, which is also the compute dtype of the frozen weights.
     """
     fixed = directions(module, rank)
     layer.lora_A[adapter_name] = Fixed(fixed.lora_A, where)
@@ -61,13 +61,13 @@ def put_core(layer: Any, module: ModuleShape, rank: int, *, adapter_name: str, w
 
 
 def live_cores(layers: Mapping[str, Any], adapter_name: str) -> dict[str, torch.Tensor]:
-    """The very parameters by their wire names; nothing where these layers train LoRA factors."""
+    """Return the core matrix parameters (not copies) by wire name. The result is empty if the layers train factors."""
     found = {name: layer.lora_B[adapter_name] for name, layer in layers.items()}
     return {name_of_core(name): part.core.weight for name, part in found.items() if isinstance(part, Core)}
 
 
 def _as_lora_B(part: Core, state: dict[str, Any], prefix: str, _: Any) -> None:
-    """So that whoever saves the model between two rounds has an adapter that stock PEFT loads."""
+    """Store U K as lora_B in the state dict, so that a model saved between rounds loads in stock PEFT."""
     for name in ("out.weight", "core.weight"):
         del state[prefix + name]
     state[f"{prefix}weight"] = part.weight.detach()

@@ -1,7 +1,8 @@
-"""The frozen layers below the first one that learns: run once for each record, recalled in every step.
+"""Activation caching for the frozen layers below the first trained layer, which then run only once per record.
 
-The model's own forward goes on from what was kept, so loss and gradients are those of the whole model. What is frozen
-computes as in evaluation, without dropout: noise above alone would make another network of it. Nothing here trains.
+The model's own forward pass continues from the cached activations, so the loss and gradients match the full model.
+All frozen modules run in evaluation mode, because dropout in only the upper layers would give a different network.
+This module does no training.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,35 +20,35 @@ from raflora.worker.trainer.modes import asked, computing_dtype
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 
-RECORD = "kept_record"  # an example's number among the kept ones
-STATES = "kept_states"  # of a batch: [examples, tokens, hidden], what its first layer that learns is given
-_MAY_DIFFER = 1e-2  # of the largest logit: rounding, in whatever precision; a wrong mask or place is far more
-_BATCH_TOKENS = 2048  # of one pass through the frozen layers; larger ones are no faster on a CPU
+RECORD = "kept_record"  # the key of an example's index in the cache
+STATES = "kept_states"  # the key of a batch's input to the first trained layer, [examples, tokens, hidden]
+_MAY_DIFFER = 1e-2  # relative to the largest logit; allows rounding in any dtype, but not a wrong mask or position
+_BATCH_TOKENS = 2048  # per pass through the frozen layers; larger batches are no faster on a CPU
 
 
 class Kept(Protocol):
-    """What the frozen layers made of every record, wherever it lies."""
+    """The output of the frozen layers for every record, in any kind of storage."""
 
     def __getitem__(self, number: int, /) -> NDArray[np.float32]:
-        """One record's: [tokens, hidden]."""
+        """Return the activations of one record, [tokens, hidden]."""
         ...
 
 
 @dataclass(frozen=True)
 class Layers:
-    """A model's layers, divided."""
+    """A model's layers, split at the first trained layer."""
 
     frozen: Sequence[nn.Module]
     above: Sequence[nn.Module]
 
     @property
     def first(self) -> nn.Module:
-        """That learns."""
+        """The first trained layer."""
         return self.above[0]
 
 
 def list_of_layers(base: nn.Module, names: Sequence[str]) -> str:
-    """The outermost list of layers that holds most modules of these names. Raises ModelError if there is none."""
+    """Return the name of the outermost layer list that holds the most of `names`. Raises ModelError if none does."""
     held = {
         name: sum(each.startswith(f"{name}.") for each in names)
         for name, module in base.named_modules()
@@ -56,13 +57,14 @@ def list_of_layers(base: nn.Module, names: Sequence[str]) -> str:
     most = max(held, key=lambda name: held[name], default="")
     if not held.get(most):
         raise ModelError(
-            f"{type(base).__name__}: {', '.join(names[:3])} stand in no list of layers, so nothing below can be kept"
+            f"{type(base).__name__}: {', '.join(names[:3])} are not in a list of layers, so the activations below them "
+            "cannot be cached"
         )
     return most
 
 
 def top_layers(base: nn.Module, names: Sequence[str], count: int) -> tuple[str, ...]:
-    """Those of the names that stand in the model's last `count` layers. Raises ModelError if there are none."""
+    """Return the names that belong to the model's last `count` layers. Raises ModelError if there are none."""
     layers = list_of_layers(base, names)
     num_layers = len(base.get_submodule(layers))  # type: ignore[arg-type] # a ModuleList
     inside = [name for name in names if name.startswith(f"{layers}.")]
@@ -73,7 +75,7 @@ def top_layers(base: nn.Module, names: Sequence[str], count: int) -> tuple[str, 
 
 
 def layers_of(model: AdaptedModel) -> Layers:
-    """What need not be computed twice. Raises ModelError if something below the first adapted layer is trained."""
+    """Split the layers at the first adapted one. Raises ModelError if a parameter below that layer is trained."""
     base = model.base
     adapted = [module.name for module in model.spec.modules]
     name = list_of_layers(base, adapted)
@@ -83,12 +85,12 @@ def layers_of(model: AdaptedModel) -> Layers:
         if key.startswith(f"{name}.{first}."):
             break
         if parameter.requires_grad:
-            raise ModelError(f"{key} is trained below the first layer with LoRA, so what it gives cannot be kept")
+            raise ModelError(f"{key} is trained below the first layer with LoRA, so its output cannot be cached")
     return Layers(layers[:first], layers[first:])
 
 
 def run_frozen(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.float32]:
-    """What a batch's first layer that learns is given: [examples, tokens, hidden]."""
+    """Return the input of the first trained layer for a batch, [examples, tokens, hidden]."""
 
     def stop(_: nn.Module, given: tuple[Any, ...]) -> None:
         raise _Reached(given[0])
@@ -103,11 +105,11 @@ def run_frozen(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.flo
         return states
     finally:
         handle.remove()
-    raise ModelError(f"{type(model.base).__name__}: its layers are not run in their order, so none can be kept")
+    raise ModelError(f"{type(model.base).__name__}: its layers do not run in order, so their outputs cannot be cached")
 
 
 def equally_long(examples: Sequence[Example]) -> Iterator[list[int]]:
-    """The examples' numbers in batches without padding, so that nothing leaks in."""
+    """Yield batches of indices of equally long examples, so that no padding affects the activations."""
     by_length: dict[int, list[int]] = {}
     for number, example in enumerate(examples):
         by_length.setdefault(len(example.get("input_ids", ())), []).append(number)
@@ -118,33 +120,33 @@ def equally_long(examples: Sequence[Example]) -> Iterator[list[int]]:
 
 
 def check_recall(model: AdaptedModel, collator: Collator, example: Example) -> None:
-    """Raises ModelError if the model does not come to the same from what is kept; it must be made to recall before."""
+    """Raise ModelError if cached activations change the logits. The cache hooks must already be installed."""
     batch = {key: value.to(model.device) for key, value in collator([example]).items() if key != "labels"}
     states = torch.from_numpy(run_frozen(model, batch)).to(model.device)
     try:
         with asked(model.live):
-            whole, kept = (model.live(**batch, **more).logits.float() for more in ({}, {STATES: states}))
-        off = float((whole - kept).abs().max() / whole.abs().max())
+            uncached, kept = (model.live(**batch, **more).logits.float() for more in ({}, {STATES: states}))
+        off = float((uncached - kept).abs().max() / uncached.abs().max())
     except (TypeError, ValueError, RuntimeError) as error:
-        raise ModelError(f"{type(model.base).__name__}: its frozen layers cannot be kept: {error}") from None
+        raise ModelError(f"{type(model.base).__name__}: its frozen layers cannot be cached: {error}") from None
     if not off <= _MAY_DIFFER:
         raise ModelError(
-            f"{type(model.base).__name__}: on what was kept it computes something else ({off:.1g} off), for its layers "
-            "need more than what the one before gives; run it whole"
+            f"{type(model.base).__name__}: cached activations change its output (by {off:.1g}), because its layers "
+            "need more than the previous layer's output; run the full model"
         )
 
 
 class Recalling:
-    """A task's collator, whose batches bring what was kept of their records; the model is made to go on from it."""
+    """A wrapper around a task's collator that adds cached activations to each batch and makes the model use them."""
 
     def __init__(self, model: AdaptedModel, collator: Collator, kept: Kept) -> None:
-        self.tokenizer = getattr(collator, "tokenizer", None)  # that trl asks for
+        self.tokenizer = getattr(collator, "tokenizer", None)  # required by trl
         self._collator = collator
         self._kept = kept
         _Recall(model)
 
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
-        """The task's own batch, and the states."""
+        """Return the task's batch with the cached activations added."""
         batch = self._collator([{key: one[key] for key in one if key != RECORD} for one in examples])
         states = [self._kept[one[RECORD]] for one in examples]
         mask = batch.get("attention_mask")
@@ -156,27 +158,27 @@ class Recalling:
 
 
 class _Recall:
-    """Embeddings and frozen layers give a batch's states, if it brings any, and compute as ever if it does not."""
+    """Hooks that make the embeddings and frozen layers return a batch's cached activations, if it has any."""
 
     def __init__(self, model: AdaptedModel) -> None:
         self._states: torch.Tensor | None = None
         self._dtype = computing_dtype(model.live)
-        embeddings = getattr(model.base.base_model, "embeddings", None)  # of pictures they are worth half a layer
+        embeddings = getattr(model.base.base_model, "embeddings", None)  # for images, these cost half a layer
         for module in (*layers_of(model).frozen, *([embeddings] if embeddings is not None else [])):
-            module.forward = self._instead_of(module.forward)
+            module.forward = self._cached_forward(module.forward)
         self._needed = NeededTokens(model.base, layers_of(model).above)
-        # LoRA's own dropout stays what the plan says; it is made anew for every round.
+        # LoRA dropout still follows the plan. Its modules are recreated in every round.
         self._frozen = [module for name, module in model.base.named_modules() if "lora_" not in name]
-        model.live.register_forward_pre_hook(self._take, with_kwargs=True)
-        model.live.register_forward_hook(self._let_go, always_call=True)
+        model.live.register_forward_pre_hook(self._before_forward, with_kwargs=True)
+        model.live.register_forward_hook(self._after_forward, always_call=True)
 
-    def _instead_of(self, own: Any) -> Any:
+    def _cached_forward(self, original: Any) -> Any:
         def forward(*given: Any, **named: Any) -> Any:
-            return own(*given, **named) if self._states is None else self._states
+            return original(*given, **named) if self._states is None else self._states
 
         return forward
 
-    def _take(self, _: nn.Module, given: Any, named: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    def _before_forward(self, _: nn.Module, given: Any, named: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         self._states = named.pop(STATES, None)
         if self._states is not None:
             self._states = self._states.to(self._dtype)
@@ -185,17 +187,17 @@ class _Recall:
                 module.training = False
         return given, named
 
-    def _let_go(self, *_: Any) -> None:
+    def _after_forward(self, *_: Any) -> None:
         self._states = None
         self._needed.end()
 
 
-class _Reached(Exception):  # no error: the way out of a model that need not go on
+class _Reached(Exception):  # not an error: it ends the forward pass early
     def __init__(self, states: torch.Tensor) -> None:
         super().__init__()
         self.states = states
 
 
 def _place(name: str, layers: str) -> int:
-    """In which of the layers a module stands."""
+    """Return the index of the layer that contains a module."""
     return int(name.removeprefix(f"{layers}.").partition(".")[0])

@@ -1,4 +1,4 @@
-"""What a task brings along, read from its files: the slice to train, and the remainder that goes with it."""
+"""Readers for the files that come with a task: the rank slice to train and its remainder."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from raflora.worker.trainer_protocol import Evaluate, Train
 
 
 def read_slice(request: Train | Evaluate, spec: AdapterSpec) -> Adapter:
-    """Raises InvalidRequest, or AdapterMismatch and its like for another file."""
+    """Read the slice. Raises InvalidRequest if it is unreadable, or an error such as AdapterMismatch if it is wrong."""
     rank = request.lora_rank
     layout = Layout(core_spec(spec, rank) if request.trains_core else spec, rank, WireDtype(request.wire_dtype))
     path = Path(request.slice_path)
@@ -19,7 +19,7 @@ def read_slice(request: Train | Evaluate, spec: AdapterSpec) -> Adapter:
 
 
 def read_remainder(request: Train | Evaluate, spec: AdapterSpec) -> Remainder:
-    """Likewise; nothing where clients get their slices alone."""
+    """Read the remainder, which is empty if clients download only their slices. Raises the errors of `read_slice`."""
     if request.remainder is None:
         return NO_REMAINDER
     layout = RemainderLayout(spec, request.lora_rank, request.remainder.global_rank)

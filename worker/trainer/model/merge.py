@@ -1,7 +1,7 @@
-"""An adapter merged into the weights of its base model: a folder that plain transformers loads, without PEFT or us.
+"""Merging of an adapter into its base model, to give a folder that transformers loads without PEFT or raFLoRA.
 
-Loads the adapter as any user would, from a stock PEFT folder. The base model comes unquantised and unchanged: the
-digest of its weights must be the federation's. No code is copied, and nothing but safetensors is written.
+The adapter is loaded from a stock PEFT folder, as a user would load it. The base model must be unquantized and have
+the federation's weight digest. No code is copied, and weights are written only as safetensors.
 """
 
 import hashlib
@@ -24,13 +24,13 @@ from raflora.worker.trainer.model.base_model import digest_of_weights, from_chec
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
 from raflora.worker.trainer.tasks.task import ModelError, pad_by_end, tokenizer_in
 
-MAX_SHARD_SIZE = "5GB"  # what hubs and file systems take without complaint
+MAX_SHARD_SIZE = "5GB"  # a size that model hubs and file systems accept
 _CONFIG, _TOKENIZER_CONFIG = "config.json", "tokenizer_config.json"
-# What lies beside weights and is neither weights nor code: tokenizer, processor, chat template, generation settings.
+# Files to copy that are neither weights nor code: tokenizer, processor, chat template and generation settings.
 _COPIED = (
     *("tokenizer*.json", "special_tokens_map.json", "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt"),
     *("*.model", "*.spm", "*.tiktoken", "chat_template*", "*processor_config.json", "generation_config.json"),
-    *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),  # which the base model's licence may ask for
+    *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),  # the base model's license may require these
 )
 _TEMPLATES = "additional_chat_templates"
 _SHOWN = 5  # names in an error message
@@ -38,11 +38,11 @@ _SHOWN = 5  # names in an error message
 
 @dataclass(frozen=True)
 class MergeOrder:
-    """What is merged into what."""
+    """The adapter and the base model to merge."""
 
-    model: ModelConfig  # the base; dtype "auto" keeps that of its files
+    model: ModelConfig  # the base model; dtype "auto" keeps the dtype of its files
     adapter: Path  # a PEFT folder
-    base_model_digest: str  # that the base must have
+    base_model_digest: str  # the required digest of the base model
     task: str
     labels: tuple[str, ...]
     modules_to_save: tuple[str, ...]
@@ -50,24 +50,24 @@ class MergeOrder:
 
 @dataclass(frozen=True)
 class _Written:
-    """What a merged model was when it was saved."""
+    """The dtype and tensor digests of a merged model at the time it was saved."""
 
     dtype: torch.dtype
-    digests: Mapping[str, frozenset[str]]  # of each tensor: as it was, and in the model's dtype
+    digests: Mapping[str, frozenset[str]]  # per tensor, in its own dtype and in the model's dtype
 
 
 def merge(order: MergeOrder, into: Path) -> str:
-    """Writes the merged model into an empty folder and loads it once; returns the dtype of its numbers.
+    """Write the merged model to an empty folder, verify it by loading it, and return its dtype.
 
-    Raises ModelError if the base is another model than the federation's, is quantised or cannot be merged into, or if
-    another model came back from the folder, and AdapterMismatch if the adapter does not fit it.
+    Raises ModelError if the base model is not the federation's, is quantized or cannot be merged into, or if the
+    reloaded model differs from the saved one. Raises AdapterMismatch if the adapter does not fit the base model.
     """
     folder = resolve_folder(order.model)
     _check_base(folder, order)
     written = _write_sum(order, folder, into)
-    for weights in into.glob("*.safetensors"):  # which are written for their owner's eyes alone
+    for weights in into.glob("*.safetensors"):  # these are created readable only by their owner
         weights.chmod((into / _CONFIG).stat().st_mode)
-    free_memory()  # of the one copy that has to fit
+    free_memory()  # so that only one copy of the model has to fit in memory
     _check_written(order, into, written)
     _copy_companions(folder, into)
     _let_pad(into)
@@ -75,7 +75,7 @@ def merge(order: MergeOrder, into: Path) -> str:
 
 
 def named_answer_ends(model: ModelConfig) -> dict[str, int]:
-    """The tokens that end a base model's answers, by their texts; empty if its tokenizer cannot be had."""
+    """Return the IDs of a base model's stop tokens by token text, or nothing if its tokenizer cannot be loaded."""
     try:
         tokenizer = tokenizer_in(resolve_folder(model))
     except ModelError:
@@ -90,14 +90,14 @@ def _check_base(folder: Path, order: MergeOrder) -> None:
         raise ModelError(f"{folder / _CONFIG}: cannot be used: {error}") from None
     if config.get("quantization_config"):
         raise ModelError(
-            f"{order.model.path}: its weights are quantised, and their sum with the adapter would be quantised anew; "
-            "name the model with its original weights"
+            f"{order.model.path}: its weights are quantized, so the merged weights would be quantized again; "
+            "specify the model with its original weights"
         )
     found = digest_of_weights(folder)
     if found != order.base_model_digest:
         raise ModelError(
             f"{order.model.path}: its weights have the digest {found}, but the federation trained on "
-            f"{order.base_model_digest}; name that very model (--revision pins a commit of the hub)"
+            f"{order.base_model_digest}; specify exactly that model (--revision pins a Hub commit)"
         )
 
 
@@ -105,16 +105,16 @@ def _write_sum(order: MergeOrder, folder: Path, into: Path) -> _Written:
     base = _load_base(folder, order)
     _check_untied(base, folder, order)
     try:
-        # PEFT would read the factors into a GPU, if there is one; it may be full, or another's.
+        # By default PEFT loads the factors onto a GPU if there is one, which may be full or in use by someone else.
         live = PeftModel.from_pretrained(base, str(order.adapter), torch_device="cpu")
     except (RuntimeError, ValueError, KeyError) as error:
-        raise AdapterMismatch(f"{order.adapter}: PEFT cannot put it on {order.model.path}: {error}") from None
+        raise AdapterMismatch(f"{order.adapter}: PEFT cannot apply it to {order.model.path}: {error}") from None
     _check_taken(live, order.adapter)
     try:
         merged: Any = live.merge_and_unload(safe_merge=True)
-    except ValueError as error:  # numbers that the dtype cannot hold
+    except ValueError as error:  # the values overflow the dtype
         raise ModelError(
-            f"{order.model.path}: the sum is not finite in {base.dtype}: {error}; use --dtype float32"
+            f"{order.model.path}: the merged weights are not finite in {base.dtype}: {error}; use --dtype float32"
         ) from None
     _complete(merged, folder)
     merged.save_pretrained(into, max_shard_size=MAX_SHARD_SIZE)
@@ -122,9 +122,9 @@ def _write_sum(order: MergeOrder, folder: Path, into: Path) -> _Written:
 
 
 def _check_written(order: MergeOrder, into: Path, written: _Written) -> None:
-    """Loads the folder as anybody would. Raises ModelError if that gives another model than the one that was saved.
+    """Load the folder as a user would, and raise ModelError if the result differs from the saved model.
 
-    transformers saves tied weights once, and renames, splits and joins others on their way.
+    transformers saves tied weights only once, and renames, splits or concatenates other weights along the way.
     """
     here = ModelConfig(path=str(into), offline=True)
     found, new = from_checkpoint(into, here, order.task, (), dtype="auto")
@@ -135,13 +135,13 @@ def _check_written(order: MergeOrder, into: Path, written: _Written) -> None:
     }
     if wrong := sorted({*new, *other, *(known.keys() - state.keys())}):
         raise ModelError(
-            f"{order.model.path}: the merged model was written, but transformers loads another one from its files: "
+            f"{order.model.path}: the merged model was written, but transformers loads a different model from it: "
             f"{len(wrong)} tensors differ ({', '.join(wrong[:_SHOWN])}); export without --merged and load it with PEFT"
         )
 
 
 def _digests(tensor: torch.Tensor, dtype: torch.dtype) -> frozenset[str]:
-    """Of its numbers as they are, and as a model of this dtype holds them."""
+    """Return the digests of a tensor's values, both unchanged and cast to `dtype`."""
     forms = [tensor, tensor.to(dtype)] if tensor.is_floating_point() and tensor.dtype != dtype else [tensor]
     flat = [form.detach().contiguous().reshape(-1).view(torch.uint8).numpy() for form in forms]
     return frozenset(hashlib.sha256(content.data).hexdigest() for content in flat)
@@ -149,16 +149,16 @@ def _digests(tensor: torch.Tensor, dtype: torch.dtype) -> frozenset[str]:
 
 def _load_base(folder: Path, order: MergeOrder) -> Any:
     base, new = from_checkpoint(folder, order.model, order.task, order.labels, dtype=order.model.dtype)
-    made_up = not_under(new, order.modules_to_save)
-    if made_up:
+    uninitialized = not_under(new, order.modules_to_save)
+    if uninitialized:
         raise ModelError(
-            f"{order.model.path}: has no fitting values for {made_up[:_SHOWN]}, and the adapter brings none"
+            f"{order.model.path}: has no matching weights for {uninitialized[:_SHOWN]}, and the adapter provides none"
         )
     return base.eval()
 
 
 def _check_untied(base: Any, folder: Path, order: MergeOrder) -> None:
-    """A layer that shares its weights with another cannot take a change of its own."""
+    """Verify that the adapter changes no tied weight, since a merge cannot change only one of the tied layers."""
     adapter, _ = read_peft_folder(order.adapter)
     changed = {*(f"{name}.weight" for name in adapter.modules), *adapter.tensors}
     names: dict[int, list[str]] = {}
@@ -167,33 +167,33 @@ def _check_untied(base: Any, folder: Path, order: MergeOrder) -> None:
     for shared in names.values():
         if len(shared) > 1 and changed.intersection(shared):
             raise ModelError(
-                f"{order.model.path}: {' and '.join(sorted(shared))} are one and the same tensor in {folder.name}, and "
-                "the adapter changes one of them alone; export without --merged and load it with PEFT"
+                f"{order.model.path}: {' and '.join(sorted(shared))} are the same tensor in {folder.name}, and "
+                "the adapter changes only one of them; export without --merged and load it with PEFT"
             )
 
 
 def _check_taken(live: PeftModel, adapter: Path) -> None:
-    """PEFT passes over what it does not find; then the folder would be merged in part."""
+    """Verify that PEFT adapted exactly the expected layers. It skips unknown ones, which would give a partial merge."""
     expected, _ = read_peft_folder(adapter)
     base = live.get_base_model()
     adapted = {name for name, module in base.named_modules() if hasattr(module, "lora_A")}
     if adapted != set(expected.modules):
         missing, more = sorted(set(expected.modules) - adapted), sorted(adapted - set(expected.modules))
         raise AdapterMismatch(
-            f"{adapter}: PEFT adapted {more[:_SHOWN] or 'no'} layers beside those of the federation and left out "
-            f"{missing[:_SHOWN] or 'none'}; does this version of transformers name layers as the workers' did?"
+            f"{adapter}: PEFT adapted {more[:_SHOWN] or 'no'} layers besides the federation's and left out "
+            f"{missing[:_SHOWN] or 'none'}; check that this transformers version uses the workers' layer names"
         )
 
 
 def _complete(merged: Any, folder: Path) -> None:
-    """Puts into the model's settings what training did without them: which tokens end an answer, and which one pads."""
+    """Record the stop tokens or the padding token that training used in the model's configuration."""
     try:
         tokenizer = tokenizer_in(folder)
     except ModelError:
-        return  # images need none, and who has one elsewhere uses that one's
+        return  # image models need no tokenizer, and one that is stored elsewhere brings its own special tokens
     if merged.can_generate():
-        own = merged.generation_config.eos_token_id
-        ends = [own] if isinstance(own, int) else list(own or [])
+        configured = merged.generation_config.eos_token_id
+        ends = [configured] if isinstance(configured, int) else list(configured or [])
         if missing := [token for token in answer_ends(tokenizer) if token not in ends]:
             merged.generation_config.eos_token_id = [*ends, *missing]
     elif tokenizer.eos_token is not None:
@@ -201,7 +201,7 @@ def _complete(merged: Any, folder: Path) -> None:
 
 
 def _let_pad(into: Path) -> None:
-    """Names the padding token of training in the copied tokenizer; without one it refuses two texts at once."""
+    """Set the padding token from training in the copied tokenizer, which cannot batch texts without one."""
     try:
         tokenizer = tokenizer_in(into)
     except ModelError:

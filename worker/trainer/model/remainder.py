@@ -1,7 +1,7 @@
-"""The remainder beside the live adapter: frozen factors that every adapted layer adds to what its base layer gives.
+"""The remainder on the live model: frozen factors whose output each adapted layer adds to that of its base layer.
 
-They are no part of the model's parameters: nothing trains them, saves them, or merges them into weights, which may be
-quantised or divided among processes.
+The factors are not model parameters. They are never trained, saved or merged into the weights, which may be quantized
+or sharded across processes.
 """
 
 from collections.abc import Mapping
@@ -20,24 +20,26 @@ from raflora.common.lora.remainder import Remainder
 def add_remainder(
     layers: Mapping[str, Any], remainder: Remainder, adapter_name: str, *, device: torch.device, dtype: torch.dtype
 ) -> list[RemovableHandle]:
-    """Makes PEFT's layers compute with these effective factors besides, until the handles are removed.
+    """Add these effective factors to PEFT's layers until the returned handles are removed.
 
-    Only while this adapter is the active one.
+    The factors apply only while the adapter `adapter_name` is active.
     """
 
-    def held(matrix: Array) -> torch.Tensor:
-        return torch.from_numpy(np.array(matrix, order="C")).to(device, dtype)  # a copy: torch wants to own it
+    def to_tensor(matrix: Array) -> torch.Tensor:
+        return torch.from_numpy(np.array(matrix, order="C")).to(device, dtype)  # torch needs a writable copy
 
     return [
         layers[name]
         .get_base_layer()
-        .register_forward_hook(_Addition(layers[name], adapter_name, held(factors.lora_A), held(factors.lora_B)))
+        .register_forward_hook(
+            _Addition(layers[name], adapter_name, to_tensor(factors.lora_A), to_tensor(factors.lora_B))
+        )
         for name, factors in remainder.items()
     ]
 
 
 class _Addition:
-    """One layer's frozen directions."""
+    """A forward hook that adds the frozen directions of one layer."""
 
     def __init__(self, layer: Any, adapter_name: str, lora_A: torch.Tensor, lora_B: torch.Tensor) -> None:
         self._layer = layer
@@ -46,14 +48,14 @@ class _Addition:
         self._lora_B = lora_B
 
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
-        # Who asks for the base model alone, or for another adapter, gets that: preference tuning does.
+        # Skip the remainder if adapters are disabled or another adapter is active, as in preference tuning.
         if self._layer.disable_adapters or self._adapter_name not in self._layer.active_adapters:
             return output
-        if self._lora_A.device != inputs[0].device:  # a site's own code has moved its model since
+        if self._lora_A.device != inputs[0].device:  # a custom training script has moved the model
             self._lora_A, self._lora_B = self._lora_A.to(inputs[0].device), self._lora_B.to(inputs[0].device)
         hidden = functional.linear(inputs[0].to(self._lora_A.dtype), self._lora_A)
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._lora_B).to(output.dtype)
-        # In one step: the product is added as it is made, and not a second time written and read.
+        # addmm fuses the product and the addition, which avoids writing and reading an intermediate tensor.
         added = torch.addmm(output.flatten(0, -2), hidden.flatten(0, -2), self._lora_B.T)
         return added.view(output.shape)

@@ -1,7 +1,7 @@
-"""What a base model looks like, from its config.json alone: adapted layers, their shapes, how large the rest is.
+"""The adapted layers, their shapes and the size of a base model, derived from its config.json only.
 
-Built on torch's meta device, so a model of any size costs nothing: no weights are read or downloaded, and none are
-made. What depends on weights (the digest, whether a head is trained) is not here but in model.
+The model is built on torch's meta device, so its size does not matter: no weights are read, downloaded or allocated.
+Anything that depends on the weights (the digest, whether a head is trained) is in `base_model` and `adapter`.
 """
 
 from collections.abc import Mapping
@@ -24,14 +24,14 @@ from raflora.worker.trainer_protocol import ModelOrder
 
 @dataclass(frozen=True)
 class Shapes:
-    """The same spec that a loaded model has, and what `raflora spec` says of the base beside it."""
+    """The adapter spec that the loaded model would have, and the base model facts that `raflora spec` reports."""
 
     spec: AdapterSpec
-    base: Mapping[str, int | str]  # the object "base" of a spec file
+    base: Mapping[str, int | str]  # the "base" object of a spec file
 
 
 def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
-    """The shapes of a local folder's or a hub model's config.json. Raises ModelError or InvalidRequest."""
+    """Return the shapes from the config.json of a local or Hub model. Raises ModelError or InvalidRequest."""
     base = _on_meta(config, order)
     targets, heads = resolve_targets(base, order), resolve_heads(base, order.modules_to_save)
     modules = tuple(ModuleShape(name, *_sides_of(base.get_submodule(name))) for name in targets)
@@ -44,13 +44,14 @@ def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
 
 
 def head_of(config: ModelConfig, order: ModelOrder) -> tuple[str, ...]:
-    """The names of what stands on the base, which is new for every task. Raises ModelError."""
+    """Return the names of the head modules, which are new for every task. Raises ModelError."""
     model = _on_meta(config, order)
-    # A normalisation alone is no head: every checkpoint has it.
+    # A normalization layer by itself is not a head, since every checkpoint has it.
     parts = [name for name, part in model.named_children() if any(p.dim() > 1 for p in part.parameters())]
     if model.base_model_prefix in parts:
         return tuple(name for name in parts if name != model.base_model_prefix)
-    # Some have no base of its own (SigLIP's is called vision_model): there the head is what the labels decide.
+    # Some models have no submodule with that prefix (SigLIP uses vision_model). Their head is the part whose shape
+    # depends on the labels.
     other = _on_meta(config, replace(order, labels=(*order.labels, "one more")))
     return tuple(name for name in parts if _sizes_in(model, name) != _sizes_in(other, name))
 
@@ -60,13 +61,13 @@ def _sizes_in(model: Any, part: str) -> list[torch.Size]:
 
 
 def base_facts(base: Any) -> Mapping[str, int | str]:
-    """What is known of the model beside the adapted layers; what its configuration does not say is 0."""
+    """Return facts about the model other than its adapted layers. Values missing from its configuration are 0."""
     settings = base.config.get_text_config()
     layers = [base.get_submodule(name) for name in layers_of_the_base(base)]
     return {
         "model_type": str(base.config.model_type),
         "dtype": str(base.config.dtype or torch.float32).removeprefix("torch."),
-        # A weight that two modules share is one parameter.
+        # Tied weights are counted once.
         "parameters": sum(parameter.numel() for parameter in base.parameters()),
         "linear_parameters": sum(layer.weight.numel() for layer in layers),
         "hidden_size": _number(settings, "hidden_size"),
@@ -91,8 +92,10 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
         with torch.device("meta"):
             return task_named(order.task).auto_class.from_config(settings, trust_remote_code=False)
     except ImportError as error:
-        said = " ".join(str(error).split())
-        raise ModelError(f"{config.path}: cannot be made for {order.task} with what is installed: {said}") from None
+        message = " ".join(str(error).split())
+        raise ModelError(
+            f"{config.path}: cannot be built for {order.task} with the installed packages: {message}"
+        ) from None
     except (OSError, ValueError, KeyError, RuntimeError, TypeError) as error:
         if isinstance(error.__cause__, HFValidationError):
             raise ModelError(f"{config.path}: neither a folder nor a hub id: {nothing_at(config.path)}") from None
@@ -103,13 +106,13 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
 
 
 def _sides_of(layer: nn.Module) -> tuple[int, int]:
-    """A linear layer's out_features and in_features."""
+    """Return a linear layer's out_features and in_features."""
     first, second = layer.get_parameter("weight").shape
     return (second, first) if is_transposed(layer) else (first, second)
 
 
 def _patches_of(settings: Any) -> int:
-    """Tokens of every image, the class token included; 0 for what is no image model of patches."""
+    """Return the number of tokens per image, including the class token, or 0 if the model does not use patches."""
     image, patch = getattr(settings, "image_size", None), getattr(settings, "patch_size", None)
     if not (isinstance(image, int) and isinstance(patch, int) and patch > 0):
         return 0

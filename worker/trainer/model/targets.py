@@ -1,6 +1,6 @@
-"""Which layers of a base model LoRA goes on, and which are trained whole: from the federation's words to full names.
+"""Resolution of the federation's `target_modules` and `modules_to_save` to the full module names of a base model.
 
-Nothing is guessed: a word that no layer answers to is refused with the words that some do. PEFT is not imported here.
+A name that matches no layer is rejected with a list of valid names. This module does not import PEFT.
 """
 
 import re
@@ -20,11 +20,11 @@ _SHOWN = 5  # names in an error message
 
 
 def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
-    """The full names of the layers that LoRA goes on: names, name endings, patterns, or every linear layer.
+    """Return the full names of the layers to adapt, given names, name suffixes, patterns or "all-linear".
 
-    A name means every layer that is called so or ends in it. A pattern means the linear layers of the base whose name
-    it matches, whole or from any dot on; like all-linear it never takes the head. Raises ModelError if a target
-    matches none, or something that LoRA's factors cannot stand beside.
+    A name matches every layer that has this name or ends with it. A pattern matches the base model's linear layers by
+    their full name or by the part after any dot. Like all-linear, a pattern never matches the head. Raises ModelError
+    if a target matches nothing, or matches a module that LoRA cannot be applied to.
     """
     saved = order.modules_to_save
     inside = {
@@ -49,18 +49,18 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
 
 
 def resolve_heads(base: Any, modules_to_save: Sequence[str]) -> tuple[str, ...]:
-    """The full names of the modules that are trained whole. Raises ModelError if a name matches none, or too many."""
+    """Return the full names of the fully trained modules. Raises ModelError if a name matches none or too many."""
     names = [name for name, _ in base.named_modules()]
     heads: set[str] = set()
     for wanted in modules_to_save:
         found = {name for name in names if _ends_with(name, wanted)}
-        # PEFT compares the ends of names without a dot, so "classifier" would take pre_classifier as well.
+        # PEFT matches suffixes without requiring a dot, so "classifier" would also match pre_classifier.
         taken = {name for name in names if name.endswith(wanted)}
         if not found:
             top = sorted({name for name, _ in base.named_children()})
-            raise ModelError(f"modules_to_save {wanted!r}: no such module; at the top there are {', '.join(top)}")
+            raise ModelError(f"modules_to_save {wanted!r}: no such module; the top-level modules are {', '.join(top)}")
         if any(not any(_ends_with(name, each) for each in modules_to_save) for name in taken):
-            raise ModelError(f"modules_to_save {wanted!r}: PEFT would also take {sorted(taken - found)}; name them too")
+            raise ModelError(f"modules_to_save {wanted!r}: PEFT would also match {sorted(taken - found)}; add them too")
         for name in sorted(found):
             refuse_tied(f"modules_to_save {wanted!r}", name, base)
         heads |= found
@@ -68,26 +68,26 @@ def resolve_heads(base: Any, modules_to_save: Sequence[str]) -> tuple[str, ...]:
 
 
 def is_linear(module: nn.Module) -> bool:
-    """Whether it is a matrix product, in whatever precision (bitsandbytes' layers are nn.Linear) and orientation."""
+    """Return whether a module is a linear layer in any precision or orientation. bitsandbytes layers are nn.Linear."""
     return isinstance(module, nn.Linear | Conv1D)
 
 
 def is_transposed(module: nn.Module) -> bool:
-    """Whether its weight is [in, out]: GPT-2's Conv1D, unless it is quantised."""
+    """Return whether a module's weight is [in, out], as in GPT-2's Conv1D when it is not quantized."""
     return isinstance(module, Conv1D)
 
 
 def layers_of_the_base(base: Any) -> list[str]:
-    """The full names of the linear layers below the head, in the model's order."""
-    prefix = getattr(base, "base_model_prefix", "")  # a model that is not of transformers has none
+    """Return the full names of the linear layers below the head, in the model's order."""
+    prefix = getattr(base, "base_model_prefix", "")  # only transformers models have this attribute
     has_prefix = bool(prefix) and isinstance(getattr(base, prefix, None), nn.Module)
     start = f"{prefix}." if has_prefix else ""
-    # PEFT's own all-linear would take a frozen classifier too.
+    # PEFT's all-linear would also match a frozen classifier.
     return [name for name, module in base.named_modules() if is_linear(module) and name.startswith(start)]
 
 
 def is_under(name: str, module: str) -> bool:
-    """Whether a module or parameter lies in a module of that name, wherever that module is."""
+    """Return whether the module or parameter `name` is inside a module called `module`, at any depth."""
     return f".{module}." in f".{name}."
 
 
@@ -96,13 +96,13 @@ def _ends_with(name: str, target: str) -> bool:
 
 
 def _matching(pattern: str, names: Sequence[str]) -> set[str]:
-    """What the pattern stands for, as a whole name or from a dot on.
+    """Return the names that match the pattern, either in full or from any dot onward.
 
-    Linear in the name's length for each part of the pattern, whatever the coordinator wrote: translate makes every
-    "*" but the last an atomic group, which never tries again what it has passed.
+    Each part of the pattern takes time linear in the length of the name, whatever pattern the coordinator sends:
+    `translate` turns every "*" but the last into an atomic group, which does not backtrack.
     """
-    whole, ending = re.compile(translate(pattern)), re.compile(translate(f"*.{pattern}"))
-    return {name for name in names if whole.match(name) or ending.match(name)}
+    full, ending = re.compile(translate(pattern)), re.compile(translate(f"*.{pattern}"))
+    return {name for name in names if full.match(name) or ending.match(name)}
 
 
 def _named(target: str, inside: Mapping[str, nn.Module], base: Any) -> set[str]:
@@ -115,13 +115,13 @@ def _named(target: str, inside: Mapping[str, nn.Module], base: Any) -> set[str]:
 
 
 def _not_linear(target: str, name: str, module: nn.Module) -> str:
-    said = f"target_modules {target!r}: {name} is no linear layer but a {type(module).__name__}"
+    problem = f"target_modules {target!r}: {name} is a {type(module).__name__}, not a linear layer"
     if isinstance(module, nn.Embedding):
-        return f"{said}, and only the factors of a matrix product are aggregated; leave it out"
+        return f"{problem}, and only the factors of a matrix product are aggregated; leave it out"
     layers = [f"{name}.{inner}" for inner, layer in module.named_modules() if is_linear(layer)]
     if layers:
-        return f"{said}; name layers inside it, for example {', '.join(layers[:_SHOWN])}, or {name + '.*'!r}"
-    return f"{said}, and only the factors of a matrix product are aggregated; leave it out"
+        return f"{problem}; name layers inside it, for example {', '.join(layers[:_SHOWN])}, or {name + '.*'!r}"
+    return f"{problem}, and only the factors of a matrix product are aggregated; leave it out"
 
 
 def _nothing_is_called(target: str, base: Any, inside: Mapping[str, nn.Module]) -> str:
@@ -129,26 +129,26 @@ def _nothing_is_called(target: str, base: Any, inside: Mapping[str, nn.Module]) 
     tensors = [name for name, _ in base.named_parameters() if _ends_with(name, target)]
     if tensors:
         return (
-            f"target_modules {target!r}: {tensors[0]} of this {model} is a tensor, not a linear layer (a mixture's "
-            "experts lie in one tensor, which has no factors of its own); leave it out"
+            f"target_modules {target!r}: {tensors[0]} of this {model} is a tensor, not a linear layer (a "
+            "mixture-of-experts model stores its experts in one tensor, which has no LoRA factors); leave it out"
         )
-    # Of a language model, on which no LoRA is trained.
+    # Do not suggest a language model's head, because LoRA is not trained on it.
     head = base.get_output_embeddings() if hasattr(base, "get_output_embeddings") else None
     offered = (name for name, module in inside.items() if is_linear(module) and module is not head)
     last_parts = sorted({name.rpartition(".")[2] for name in offered})
-    kind = "linear layer of the base below the head" if _WILD & set(target) else "layer"
+    kind = "linear layer below the head" if _WILD & set(target) else "layer"
     return (
-        f"target_modules {target!r}: no {kind} of this {model} is called so; "
-        f"linear layers here end in {', '.join(last_parts)} (adapter.target_modules, the operator's)"
+        f"target_modules {target!r}: no {kind} of this {model} matches; "
+        f"linear layers here end in {', '.join(last_parts)} (the operator sets adapter.target_modules)"
     )
 
 
 def refuse_tied(what: str, name: str, base: Any) -> None:
-    """Raises ModelError if a weight of the module is also another's: what is learnt for one would change both."""
+    """Raise ModelError if the module shares a weight with another module, since training one would change both."""
     of_module = {id(p): key for key, p in base.get_submodule(name).named_parameters(prefix=name)}
     for key, parameter in base.named_parameters(remove_duplicate=False):
         if id(parameter) in of_module and not is_under(key, name):
             raise ModelError(
-                f"{what}: the weight of {name} is also {key} (tied); PEFT would change it for one of the two alone, "
+                f"{what}: the weight of {name} is also {key} (tied); PEFT would change it for only one of the two, "
                 "which a merged model cannot hold; leave it out"
             )
