@@ -1,1 +1,1 @@
-"""What an adapter does on test data, and what a training step takes."""
+"""Evaluation of an adapter on test data, and measurement of the cost of a training step."""

@@ -1,7 +1,7 @@
-"""Benchmarks of a finished adapter through lm-eval, on this machine: a base model with a PEFT folder on it, or merged.
+"""Local lm-eval benchmarks of a trained adapter, given as a PEFT folder with its base model or as a merged model.
 
-Weights come from safetensors files only and no model's code is run. A task may load its data set from the hub;
-nothing is sent anywhere, and nothing here knows a federation.
+Weights are loaded from safetensors files only, and no remote model code is run. A task may download its dataset from
+the Hub. Nothing is uploaded, and this module does not depend on a federation.
 """
 
 import logging
@@ -21,7 +21,7 @@ _STDERR = "_stderr"
 
 
 class BenchmarkFailed(RafloraError):
-    """lm-eval could not do it; the message says what was wanted and what to do."""
+    """An lm-eval failure. The message says what was requested and what to do."""
 
     code = "FAILED_PRECONDITION"
     reason = "benchmark_failed"
@@ -29,19 +29,19 @@ class BenchmarkFailed(RafloraError):
 
 @dataclass(frozen=True)
 class Benchmark:
-    """What to evaluate, on what, and how."""
+    """The model, tasks and options of a benchmark run."""
 
-    folder: Path  # of an adapter, as PEFT has it, or of a whole model
-    base_model: str  # a local folder or a hub id; empty: `folder` is a whole model
-    tasks: tuple[str, ...]  # lm-eval's names, also of groups
-    include_path: Path | None = None  # a folder with tasks of one's own
-    base_model_digest: str = ""  # that its weights must have; empty: not known
+    folder: Path  # a PEFT adapter or a full model
+    base_model: str  # a local folder or a Hub ID; empty if `folder` is a full model
+    tasks: tuple[str, ...]  # lm-eval task or group names
+    include_path: Path | None = None  # a folder with custom tasks
+    base_model_digest: str = ""  # the required digest of the base model's weights; empty if unknown
     revision: str | None = None  # of the base model
     dtype: str = "auto"
     device: str = "auto"
     batch_size: int = 8
-    num_fewshot: int | None = None  # None: what each task says
-    limit: int | None = None  # examples of each task; None: all
+    num_fewshot: int | None = None  # None: each task's default
+    limit: int | None = None  # examples per task; None: all
     applies_chat_template: bool = False
     offline: bool = False
 
@@ -52,7 +52,7 @@ class Score:
 
     task: str
     metric: str
-    filter: str  # how the answer was taken out of the text ("strict-match"); "none": as it is
+    filter: str  # how the answer was extracted from the text ("strict-match"); "none": no extraction
     value: float
     stderr: float | None
     num_fewshot: int
@@ -60,11 +60,11 @@ class Score:
 
 
 def run_benchmark(benchmark: Benchmark) -> list[Score]:
-    """All scores, in the tasks' order; seeds are lm-eval's own. Raises ConfigError or BenchmarkFailed."""
+    """Return all scores in task order, using lm-eval's default seeds. Raises ConfigError or BenchmarkFailed."""
     _set_up_libraries(offline=benchmark.offline)
-    import lm_eval.evaluator  # noqa: PLC0415 # seconds, and only after the network is closed
+    import lm_eval.evaluator  # noqa: PLC0415 # slow to import, and offline mode must be set first
 
-    # It asks git which commit the working folder is at, which says nothing here, and git may complain aloud.
+    # lm-eval queries git for the working directory's commit, which is irrelevant here and may print errors.
     lm_eval.evaluator.get_git_commit_hash = lambda: None
 
     device = _device_of(benchmark)
@@ -81,7 +81,7 @@ def run_benchmark(benchmark: Benchmark) -> list[Score]:
             log_samples=False,
         )
     except Exception as error:
-        # lm-eval, transformers and peft raise whatever they meet; to the caller all mean the same.
+        # lm-eval, transformers and PEFT raise many exception types, which the caller need not distinguish.
         raise BenchmarkFailed(
             f"lm-eval could not evaluate {benchmark.folder} on {benchmark.base_model or 'its own'}: {_quote(error)}"
         ) from error
@@ -89,7 +89,7 @@ def run_benchmark(benchmark: Benchmark) -> list[Score]:
 
 
 def _base_folder(benchmark: Benchmark) -> Path:
-    """Where the weights below the adapter lie, or the whole model's. Raises ConfigError if they are other weights."""
+    """Return the folder of the base model or the full model. Raises ConfigError if the weights' digest differs."""
     from raflora.worker.trainer.model.base_model import digest_of_weights, resolve_folder  # noqa: PLC0415
     from raflora.worker.trainer.tasks.task import ModelError  # noqa: PLC0415
 
@@ -104,8 +104,8 @@ def _base_folder(benchmark: Benchmark) -> Path:
     if found != benchmark.base_model_digest:
         raise ConfigError(
             f"--model {benchmark.base_model}: its weights have the digest {found}, but the adapter in "
-            f"{benchmark.folder} was trained on {benchmark.base_model_digest}; name that very model (--revision pins "
-            "a commit of the hub)"
+            f"{benchmark.folder} was trained on {benchmark.base_model_digest}; specify exactly that model (--revision "
+            "pins a Hub commit)"
         )
     return folder
 
@@ -118,40 +118,41 @@ def _set_up_libraries(*, offline: bool) -> None:
         constants.HF_HUB_OFFLINE = True
         datasets.config.HF_HUB_OFFLINE = True
     silence_libraries()
-    logging.getLogger("lm_eval").setLevel(logging.ERROR)  # it warns of every default that a task leaves alone
+    logging.getLogger("lm_eval").setLevel(logging.ERROR)  # it warns about every default that a task does not override
 
 
 def _manager_of(benchmark: Benchmark) -> Any:
-    """Knows the tasks, and has read their data once: who mistypes a name need not wait for the model."""
+    """Return a task manager with the tasks' data loaded, so that a mistyped name fails before the model loads."""
     from lm_eval.tasks import TaskManager  # noqa: PLC0415
 
-    own = None if benchmark.include_path is None else str(benchmark.include_path)
-    manager = TaskManager(include_path=own, include_defaults=False) if own else None
+    include_path = None if benchmark.include_path is None else str(benchmark.include_path)
+    manager = TaskManager(include_path=include_path, include_defaults=False) if include_path else None
     if manager is None or not _knows(manager, benchmark.tasks):
-        manager = TaskManager(include_path=own)  # reads 15,000 descriptions
+        manager = TaskManager(include_path=include_path)  # reads 15,000 task definitions
     known = {*manager.all_tasks, *manager.all_groups, *manager.all_tags}
     for task in benchmark.tasks:
         if task not in known:
             close = ", ".join(get_close_matches(task, known, n=_SHOWN)) or "`lm_eval ls tasks` lists them"
-            raise ConfigError(f"--tasks {task}: lm-eval knows no such task; close to it: {close}")
+            raise ConfigError(f"--tasks {task}: unknown lm-eval task; similar names: {close}")
         try:
             manager.load([task])
         except Exception as error:
-            # datasets and the hub raise their own errors, the network's and plain ones.
+            # datasets and the Hub client raise their own errors, network errors and built-in errors.
             advice = (
-                "with --offline its data set must be on this machine: run once without it, or name a task of your own "
-                "with --include-path"
+                "with --offline its dataset must be on this machine: run once without --offline, or provide a custom "
+                "task with --include-path"
                 if benchmark.offline
-                else "its data set could not be had, or its description is wrong"
+                else "its dataset could not be loaded, or its definition is invalid"
             )
             raise BenchmarkFailed(f"--tasks {task}: {advice}: {_quote(error)}") from error
     return manager
 
 
 def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
-    """The model in `folder`, with the adapter on it unless it is merged, as lm-eval takes it.
+    """Load the model in `folder`, add the adapter unless it is merged, and wrap the result for lm-eval.
 
-    Not by lm-eval's own `peft=`: that cuts the vocabulary to the tokenizer's size, which changes every likelihood.
+    lm-eval's `peft=` option is not used: it truncates the vocabulary to the tokenizer's size, which changes every
+    likelihood.
     """
     from lm_eval.models.huggingface import HFLM  # noqa: PLC0415
     from peft import PeftModel  # noqa: PLC0415
@@ -164,7 +165,7 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     if benchmark.dtype == "auto" and device == "cpu" and not is_quantized(model) and imitates_bfloat16(model.device):
         model = model.float()
     if benchmark.base_model:
-        model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # not the first GPU
+        model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # the default is GPU 0
     tokenizer = AutoTokenizer.from_pretrained(folder, **fixed)
     return HFLM(pretrained=model.to(device), tokenizer=tokenizer, batch_size=benchmark.batch_size)
 
@@ -174,7 +175,7 @@ def _knows(manager: Any, tasks: Sequence[str]) -> bool:
 
 
 def _device_of(benchmark: Benchmark) -> str:
-    """lm-eval takes another device without a word if it does not know the one it is given."""
+    """Resolve and validate the device. lm-eval silently falls back to another device if it gets an unknown one."""
     import torch  # noqa: PLC0415
 
     if benchmark.device == "auto":

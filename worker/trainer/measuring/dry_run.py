@@ -1,7 +1,7 @@
-"""What a training step takes at a rank: memory and time of real steps on made-up examples of the model's true shape.
+"""Memory and time of a training step at a given rank, measured on synthetic examples of the model's input shape.
 
-The steps are those of any round, under a privacy budget those of private training. No record of this site is read, and
-nothing that is trained here is kept.
+The steps are the same as in a real round, and use DP-SGD if the site has a privacy budget. No site data is read, and
+the trained values are discarded.
 """
 
 import ctypes
@@ -28,49 +28,50 @@ from raflora.worker.trainer.tasks.task import Collator, longest_input, tokenizer
 from raflora.worker.trainer.training import Report, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
-WARM_UP_STEPS = 2  # the first allocates, the second may still choose kernels
+WARM_UP_STEPS = 2  # the first step allocates memory, and the second may still select kernels
 _SEED = 0
 _KIBI = 1024
 _STATUS, _CLEAR_REFS = Path("/proc/self/status"), Path("/proc/self/clear_refs")
-_RESET_PEAK = "5"  # of the kernel's proc(5): the peak of the resident memory becomes what is resident now
+_RESET_PEAK = "5"  # resets the peak resident memory to the current value; see proc(5)
 
 
 @dataclass(frozen=True)
 class Bench:
-    """A base model with LoRA on it, and one example as long as any that it will see."""
+    """A base model with LoRA layers, and one example of the maximum input length."""
 
     model: AdaptedModel
     collator: Collator
     example: Example
-    clip: float = 0.0  # of the site's privacy budget, under which a step takes more; 0: none
+    clip: float = 0.0  # the site's DP-SGD clipping norm (DP-SGD steps cost more); 0: no DP-SGD
 
 
 @dataclass(frozen=True)
 class StepCost:
-    """What one optimizer step takes."""
+    """The cost of one optimizer step."""
 
     peak_bytes: int
     seconds: float
 
 
 def load_bench(config: WorkerConfig, order: ModelOrder) -> Bench:
-    """Loads the base model as training would, and no data. Raises ModelError."""
+    """Load the base model as for training, without any data. Raises ModelError."""
     model = load_model(config.model, order)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
     bench = Bench(model, preparation.collator, longest_example(model, config.data.max_length), clip)
-    # What only the first step of a process does (imports, kernels) is no part of any measurement.
+    # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
     _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
     return bench
 
 
 def measure(bench: Bench, run: DryRun, report: Report) -> StepCost:
-    """Trains `run.steps` batches of `run.micro_batch` at `run.lora_rank`; the median of the time after warm-up.
+    """Train `run.steps` batches of `run.micro_batch` examples at `run.lora_rank` and return the cost of a step.
 
-    Raises InvalidRequest for fewer steps than WARM_UP_STEPS + 1, and whatever training raises (out of memory).
+    The time is the median after warm-up. Raises InvalidRequest for fewer than WARM_UP_STEPS + 1 steps. Training errors,
+    such as running out of memory, propagate.
     """
     if run.steps <= WARM_UP_STEPS:
-        raise InvalidRequest(f"dry run: {run.steps} steps; more than the {WARM_UP_STEPS} of warm-up are needed")
+        raise InvalidRequest(f"dry run: {run.steps} steps; more than the {WARM_UP_STEPS} warm-up steps are needed")
     if run.order.trains_core:
         write_adapter(bench.model, initial_cores(bench.model.spec, run.lora_rank, _SEED), scaling=1.0)
     else:
@@ -90,33 +91,33 @@ def measure(bench: Bench, run: DryRun, report: Report) -> StepCost:
 
 
 def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, core_beside: bool = False) -> None:
-    """A seeded adapter of this rank, with so many more ranks beside it that are not trained."""
-    whole = initial_adapter(model.spec, rank + frozen_ranks, _SEED)
-    above = {n: Factors(f.lora_A[rank:], f.lora_B[:, rank:]) for n, f in whole.modules.items()} if frozen_ranks else {}
-    own = slice_adapter(whole, rank, scaling=1.0)
-    write_adapter(model, own, scaling=1.0, remainder=above, core_beside=core_beside)
+    """Write a seeded adapter of rank `rank` to the model, with a frozen remainder of rank `frozen_ranks`."""
+    full = initial_adapter(model.spec, rank + frozen_ranks, _SEED)
+    above = {n: Factors(f.lora_A[rank:], f.lora_B[:, rank:]) for n, f in full.modules.items()} if frozen_ranks else {}
+    rank_slice = slice_adapter(full, rank, scaling=1.0)
+    write_adapter(model, rank_slice, scaling=1.0, remainder=above, core_beside=core_beside)
 
 
 def _train(bench: Bench, run: DryRun, report: Report) -> int:
-    """How many examples each step had."""
-    how: dict[str, Any] = {"collator": bench.collator, "memory_batch": run.micro_batch, "report": report}
+    """Run the training steps and return the number of examples per step."""
+    arguments: dict[str, Any] = {"collator": bench.collator, "memory_batch": run.micro_batch, "report": report}
     if not bench.clip:
-        train(bench.model, [bench.example] * (run.steps * run.micro_batch), _plan(run), **how)
+        train(bench.model, [bench.example] * (run.steps * run.micro_batch), _plan(run), **arguments)
         return run.micro_batch
-    # Before its first step private training tries some together, which may be what takes the most memory.
+    # Before its first step, DP-SGD training runs a trial batch, which may determine the peak memory.
     examples = max(LEAST_TRIED, run.micro_batch)
-    # At a rate of 1 every example is in every batch.
+    # With a sampling rate of 1, every example is in every batch.
     privacy = Privacy(noise=1.0, clip=bench.clip, sampling_rate=1.0, steps=run.steps)
-    train_with_dp_sgd(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **how)
+    train_with_dp_sgd(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **arguments)
     return examples
 
 
 def _ignore(step: int, total_steps: int, train_loss: float) -> None:
-    """Nobody waits for the first step."""
+    """Discard the progress report of the initial step."""
 
 
 def longest_example(model: AdaptedModel, max_length: int) -> Example:
-    """One example of the largest shape that this model takes under these settings; its content is random."""
+    """Return a random example of the largest shape that the model accepts with these settings."""
     base, config = model.base, model.base.config
     generator = np.random.default_rng(_SEED)
     match base.main_input_name:
@@ -133,13 +134,13 @@ def longest_example(model: AdaptedModel, max_length: int) -> Example:
             shape = (max_length, config.hidden_size) if config.num_hidden_layers else (config.hidden_size,)
             return {"features": generator.standard_normal(shape, dtype=np.float32), "labels": 0}
         case other:
-            raise InvalidRequest(f"dry run: {type(base).__name__} takes {other!r}, of which no example can be made up")
+            raise InvalidRequest(f"dry run: {type(base).__name__} takes {other!r}; cannot generate such an example")
 
 
 class _PeakMemory:
-    """The most memory that is taken from now on: of a GPU what torch reserves, else what the process has resident.
+    """Peak memory since construction: memory reserved by torch on a GPU, otherwise the process's resident memory.
 
-    What the driver itself keeps on a GPU (some hundred megabytes) is in neither.
+    Neither includes the GPU memory that the driver itself uses (a few hundred megabytes).
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -153,14 +154,14 @@ class _PeakMemory:
             _forget_peak()
 
     def peak_bytes(self) -> int:
-        """So far."""
+        """Return the peak so far."""
         if self._device.type == "cuda":
             return int(torch.cuda.max_memory_reserved(self._device))
         return _resident_peak_bytes()
 
 
 def _give_back_freed_memory() -> None:
-    """Otherwise what a larger measurement before freed would still count as resident."""
+    """Release freed memory to the OS, or memory from an earlier, larger measurement would still count as resident."""
     if sys.platform.startswith("linux") and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)
 
@@ -169,9 +170,9 @@ def _forget_peak() -> None:
     try:
         _CLEAR_REFS.write_text(_RESET_PEAK, encoding="ascii")
     except OSError:
-        # Some sandboxes forbid it. The peak is then that of the process's whole life: never too small, perhaps too
-        # large, as loading the model counts too.
-        print("dry run: this system does not forget a peak; memory may be measured too large", file=sys.stderr)
+        # Some sandboxes forbid the reset. The peak then covers the lifetime of the process, including model loading,
+        # so it may be too high but is never too low.
+        print("dry run: this system cannot reset the peak; memory use may be overestimated", file=sys.stderr)
 
 
 def _resident_peak_bytes() -> int:
@@ -179,12 +180,12 @@ def _resident_peak_bytes() -> int:
         lines = _STATUS.read_text(encoding="ascii", errors="replace").splitlines()
         kibibytes = next(line.split()[1] for line in lines if line.startswith("VmHWM:"))
     except (OSError, StopIteration):
-        raise InvalidRequest("dry run: without a GPU memory is measured through /proc, which is not here") from None
+        raise InvalidRequest("dry run: measuring memory without a GPU needs /proc, which is not available") from None
     return int(kibibytes) * _KIBI
 
 
 def _plan(run: DryRun) -> TrainingPlan:
-    # At a learning rate of 0 the optimizer does all of its work, and no number runs away.
+    # With a learning rate of 0, the optimizer still does all of its work, but training cannot diverge.
     return TrainingPlan(
         learning_rate=0.0,
         local_steps=run.steps,
@@ -199,12 +200,12 @@ def _plan(run: DryRun) -> TrainingPlan:
 
 
 def _most_tokens(model: AdaptedModel, max_length: int) -> int:
-    """As many as a text is cut to: by the settings, by the tokenizer, by the model's positions."""
+    """Return the maximum input length allowed by the settings, the tokenizer and the model's positions."""
     return int(min(max_length, longest_input(model.base), tokenizer_in(model.folder).model_max_length))
 
 
 def _pair(size: Any) -> tuple[int, int]:
-    """An image's height and width, however the configuration spells them."""
+    """Return the image height and width from a configuration value that is a single size or a pair."""
     if isinstance(size, int):
         return size, size
     height, width = size

@@ -1,6 +1,6 @@
-"""One evaluation of the live adapter, as the coordinator's plan says: by loss, by generation or by choice.
+"""Evaluation of the live adapter by loss, generation or multiple choice, as set in the coordinator's plan.
 
-What is measured leaves as numbers; no prompt, no answer and no choice of this site is logged or reported.
+Only numbers leave the site. Its prompts, answers and choices are never logged or reported.
 """
 
 import math
@@ -29,14 +29,14 @@ from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated,
 
 log = structlog.get_logger()
 
-_BATCH = 16  # texts at once where the site names no batch_size
-_DIGITS = 4  # of an outcome between right and wrong
+_BATCH = 16  # texts per batch if the site sets no batch_size
+_DIGITS = 4  # decimal places of a per-example score
 
 Item = TypeVar("Item")
 
 
 class WrongMethod(RafloraError):
-    """This kind of task, this model or these answers cannot be evaluated in this way; the message holds no data."""
+    """An evaluation method that does not fit the task, the model or the answers. The message contains no site data."""
 
     code = "FAILED_PRECONDITION"
     reason = "wrong_method"
@@ -44,58 +44,58 @@ class WrongMethod(RafloraError):
 
 @runtime_checkable
 class Answering(Protocol):
-    """What the preparation of a language model can do besides: tell a record's question from its answer."""
+    """The additional interface of a language model's preparation, which splits a record into prompt and answer."""
 
     tokenizer: Any
 
     @property
     def ends(self) -> Sequence[int]:
-        """The tokens that end an answer, as training teaches it."""
+        """The stop tokens that end an answer in training."""
         ...
 
     def prompt(self, row: Row) -> Sequence[int]:
-        """The tokens before the answer, as in training. Raises DataError."""
+        """Return the tokens before the answer, as in training. Raises DataError."""
         ...
 
     def response(self, row: Row) -> str:
-        """The answer that the record gives. Raises DataError."""
+        """Return the record's reference answer. Raises DataError."""
         ...
 
     def answer(self, row: Row, text: str) -> Sequence[int]:
-        """The tokens of this text as the answer to the record's prompt, without an end of sequence."""
+        """Tokenize `text` as the answer to the record's prompt, without an end-of-sequence token."""
         ...
 
 
 @dataclass(frozen=True)
 class TestData:
-    """This site's test data, as read and as prepared."""
+    """This site's test data, both raw and prepared."""
 
     data: LocalData
     preparation: Preparation
     config: DataConfig
-    seed: int  # of the order in which `max_examples` counts
+    seed: int  # determines which examples `max_examples` selects
 
-    __test__ = False  # for pytest: holds no tests
+    __test__ = False  # keeps pytest from collecting this class
 
 
 @dataclass(frozen=True)
 class Pace:
-    """How many texts are worked on at once, and who hears how far it is."""
+    """The batch size, progress callback and process group of an evaluation."""
 
     memory_batch: int | None
-    report: Report  # what it raises ends the work
-    group: Group = ALONE  # who evaluates together; each process does a part, and all get the metrics of the whole
+    report: Report  # can abort the evaluation by raising
+    group: Group = ALONE  # each process evaluates a shard, and all get the metrics of the full data
 
     @property
     def batch(self) -> int:
-        """Texts at once."""
+        """The number of texts per batch."""
         return self.memory_batch or _BATCH
 
 
 def evaluate_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: Pace) -> tuple[int, dict[str, float]]:
-    """How many examples were evaluated, and the metrics. The model is as it was.
+    """Return the number of evaluated examples and the metrics. The model is left unchanged.
 
-    Raises WrongMethod, Diverged, DataError, or what `pace.report` raises.
+    Raises WrongMethod, Diverged or DataError. Exceptions from `pace.report` propagate.
     """
     work = _Work(plan, model, tests, pace)
     if plan.method == LOSS:
@@ -114,9 +114,9 @@ def evaluate_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
 
 
 def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: Pace) -> Evaluated:
-    """How right the model was on each record, by what its kind of task counts beside the loss.
+    """Return a score for each record, by the task's metric other than the loss.
 
-    Of the plan only `max_examples` counts. Raises Diverged, or what `pace.report` raises.
+    Only `max_examples` is used from the plan. Raises Diverged. Exceptions from `pace.report` propagate.
     """
     seen: list[EvalPrediction] = []
     metrics = _Work(plan, model, tests, pace).losses(seen.append)
@@ -126,7 +126,7 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
 
 @dataclass(frozen=True)
 class _Work:
-    """One evaluation."""
+    """The inputs of one evaluation."""
 
     plan: EvaluationPlan
     model: AdaptedModel
@@ -134,15 +134,15 @@ class _Work:
     pace: Pace
 
     def chosen(self, items: Sequence[Item]) -> Sequence[Item]:
-        """The first `max_examples` in an order that the seed alone decides, so that rounds compare."""
+        """Select up to `max_examples` items. The selection depends only on the seed, so rounds are comparable."""
         if not 0 < self.plan.max_examples < len(items):
             return items
         order = np.random.Generator(np.random.PCG64(self.tests.seed)).permutation(len(items))
-        # Not a list: images are prepared one by one.
+        # A Subset instead of a list, because images are prepared lazily.
         return Subset(items, sorted(order[: self.plan.max_examples].tolist()))  # type: ignore[arg-type, return-value]
 
     def losses(self, look: Callable[[EvalPrediction], None] = lambda _: None) -> dict[str, float]:
-        """The loss on the examples, and what the kind of task measures with it."""
+        """Return the loss on the selected examples and the task's other metrics."""
         outcome = evaluate(
             self.model,
             self.chosen(self.tests.data.test),
@@ -156,51 +156,53 @@ class _Work:
 
 
 def _by_generation(work: _Work, answering: Answering, rows: Sequence[Row]) -> dict[str, float]:
-    """`exact_match` beside the losses, which cost little and tell of a model that diverged before it babbles."""
+    """Return `exact_match` and the losses, which are cheap and reveal a diverged model before it generates text."""
     plan, longest = work.plan, longest_input(work.model.base)
     if plan.max_new_tokens >= longest:
         raise WrongMethod(
-            f"evaluation of {plan.max_new_tokens} new tokens: this model reads and writes at most {longest} in all; "
+            f"evaluation of {plan.max_new_tokens} new tokens: this model handles at most {longest} tokens in total; "
             "lower evaluation.max_new_tokens"
         )
-    mine, share = share_of(rows, work.pace.group)
-    expected = [substance(plan.match, answering.response(row)) for row in mine]
-    for row, number in zip(mine, expected, strict=True):
+    local_rows, share = share_of(rows, work.pace.group)
+    expected = [substance(plan.match, answering.response(row)) for row in local_rows]
+    for row, number in zip(local_rows, expected, strict=True):
         if number is None:
-            # The operator's setting is at fault, so the operator is told, but not which record of the site's shows it.
+            # The operator's setting is the cause, so the operator gets the error. The record is only logged locally.
             log.warning("a response without a number", where=row.where, match=plan.match)
             raise WrongMethod(
-                f"evaluation.match = {plan.match!r} compares numbers, but a response of this site's test data holds "
-                'none; set evaluation.match = "exact", which compares texts'
+                f"evaluation.match = {plan.match!r} compares numbers, but a response in this site's test data contains "
+                'no number; set evaluation.match = "exact" to compare texts'
             )
     metrics = work.losses()
-    said = generate(
+    outputs = generate(
         work.model,
-        [answering.prompt(row) for row in mine],
+        [answering.prompt(row) for row in local_rows],
         writer=Writer(answering.tokenizer, plan.max_new_tokens, answering.ends),
         batch=work.pace.batch,
         report=work.pace.report,
     )
-    right = [substance(plan.match, text) == wanted for text, wanted in zip(said, expected, strict=True)]
+    right = [substance(plan.match, text) == wanted for text, wanted in zip(outputs, expected, strict=True)]
     return metrics | {"exact_match": float(np.mean(share.of_all(right)))}
 
 
 def _by_choice(work: _Work, answering: Answering, rows: Sequence[Row]) -> dict[str, float]:
-    """As lm-eval's acc and acc_norm: `accuracy` by the probability of a whole answer, `accuracy_norm` by character."""
-    mine, share = share_of(rows, work.pace.group)
-    every = [choices_of(row, work.tests.config) for row in mine]
+    """Return `accuracy` (by answer log-likelihood) and `accuracy_norm` (per character), as lm-eval's acc, acc_norm."""
+    local_rows, share = share_of(rows, work.pace.group)
+    all_choices = [choices_of(row, work.tests.config) for row in local_rows]
     given = [
-        _prompted(answering, row, text) for row, choices in zip(mine, every, strict=True) for text in choices.texts
+        _prompted(answering, row, text)
+        for row, choices in zip(local_rows, all_choices, strict=True)
+        for text in choices.texts
     ]
     likelihoods = log_likelihoods(work.model, given, batch=work.pace.batch, report=work.pace.report)
     if not all(map(math.isfinite, likelihoods)):
-        raise Diverged("the likelihood of an answer is no finite number")
-    places = accumulate((len(choices.texts) for choices in every), initial=0)
+        raise Diverged("the likelihood of an answer is not finite")
+    offsets = accumulate((len(choices.texts) for choices in all_choices), initial=0)
     right = []
-    for choices, (start, end) in zip(every, pairwise(places), strict=True):
-        whole = np.array(likelihoods[start:end])
-        by_character = whole / [len(text) for text in choices.texts]
-        right.append([np.argmax(found) == choices.right for found in (whole, by_character)])
+    for choices, (start, end) in zip(all_choices, pairwise(offsets), strict=True):
+        totals = np.array(likelihoods[start:end])
+        by_character = totals / [len(text) for text in choices.texts]
+        right.append([np.argmax(found) == choices.right for found in (totals, by_character)])
     accuracy, accuracy_norm = np.mean(share.of_all(right), axis=0)
     return {"accuracy": float(accuracy), "accuracy_norm": float(accuracy_norm)}
 

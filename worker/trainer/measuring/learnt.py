@@ -1,4 +1,4 @@
-"""A round that changed nothing is told at the site before it is sent, whoever trained: our trainers or own code."""
+"""A warning, logged at the site before the upload, when a built-in trainer or a custom script changed nothing."""
 
 import logging
 
@@ -8,19 +8,19 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.peft_format import to_state
 
-log = logging.getLogger(__name__)  # standard: it reaches a script that has set up nothing, too
+log = logging.getLogger(__name__)  # standard logging also works in a script that has not configured any
 
 
 def tell_if_nothing(before: Adapter, after: Adapter, plan: TrainingPlan, *, round_number: int, advice: str) -> None:
-    """Warns if training left every number as it was: nobody who merges them could know, and they count like any other.
+    """Warn if training changed no parameter. The coordinator cannot detect this and weights the update as usual.
 
-    In float32: a tiny change may get lost on its way in 16 bits, and is one all the same. A learning rate of 0 asks for
-    none.
+    The comparison is in float32, because a tiny change is still a change even if a 16-bit upload loses it. With a
+    learning rate of 0, no change is expected.
     """
     given, trained = to_state(before), to_state(after)
     if plan.learning_rate > 0 and all(np.array_equal(array, trained[key]) for key, array in given.items()):
         log.warning(
-            "round %d changed no number of the adapter, which is sent as it came and counts like any other: %s",
+            "round %d changed no parameter of the adapter; it is sent unchanged and counts like any other update: %s",
             round_number,
             advice,
         )
