@@ -1,1 +1,1 @@
-"""Tables from files: one way from the bytes of csv, JSON and parquet to rows, without torch and without settings."""
+"""Readers that turn CSV, JSON, Parquet and CoNLL files into rows. They depend on neither torch nor the settings."""

@@ -1,6 +1,6 @@
-"""Rows of CoNLL files: a token a line, in columns without names, and an empty line after each sentence.
+"""Reader for CoNLL files: one token per line, unnamed columns, and an empty line after each sentence.
 
-Which column has the tokens and which their tags, the whole file says: the first may number the tokens.
+The token and tag columns are inferred from the whole file, because the first column may hold token numbers.
 """
 
 import re
@@ -13,17 +13,17 @@ from raflora.common.text.text_files import open_text
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
 
-TOKENS, TAGS = "tokens", "tags"  # such a file has no names for its columns
-_DOCUMENT = "-DOCSTART-"  # stands for a token where another text begins
+TOKENS, TAGS = "tokens", "tags"  # column names for the rows, since the file has none
+_DOCUMENT = "-DOCSTART-"  # a pseudo-token that starts a new document
 _TAG = re.compile(r"O|[BIESLUM]-.+")
 _TAG_AMONG_OTHERS = re.compile(r"(?:^|\|)ner?=([^|]+)", re.IGNORECASE)  # start_char=0|ner=B-PER, as Stanza writes it
 _NO_TAG = frozenset({"", "_", "-"})
-# Phrases, which CoNLL-2003 has in a column before the entities.
+# Syntactic chunk types. CoNLL-2003 has them in the column before the entity tags.
 _PHRASES = frozenset({"NP", "VP", "PP", "ADJP", "ADVP", "SBAR", "PRT", "CONJP", "INTJ", "LST", "UCP", "PC", "NC", "VC"})
-_NUMBER, _OTHER_NUMBER = re.compile(r"[0-9]+"), re.compile(r"[0-9]+[-.][0-9]+")  # 1-2 are two words, 1.1 is none
-_MOSTLY = 0.9  # of the cells
-_PAIR = 2  # columns of a file that has nothing but tokens and tags
-_SHOWN = 60  # characters of what was found, in a message
+_NUMBER, _OTHER_NUMBER = re.compile(r"[0-9]+"), re.compile(r"[0-9]+[-.][0-9]+")  # 1-2: multiword; 1.1: empty node
+_MOSTLY = 0.9  # fraction of cells that must match
+_PAIR = 2  # the number of columns in a file with only tokens and tags
+_SHOWN = 60  # characters of a value shown in a message
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ Sentence = list[_Line]
 
 @dataclass(frozen=True)
 class _Layout:
-    """What stands in which column."""
+    """The column layout of a file."""
 
     width: int
     token: int
@@ -46,15 +46,15 @@ class _Layout:
     tag_in: Callable[[str], str]
 
     def word(self, path: Path, line: _Line) -> tuple[str, str]:
-        """A token and its tag. Raises DataError."""
+        """Return the token and the tag of a line. Raises DataError if the line is malformed."""
         cells, found = line.cells, len(line.cells)
-        # Where more columns than these two stand, some may be missing in a line.
+        # In a file with more than these two columns, a line may omit some of the others.
         is_clear = self.token == 0 and self.tag == self.width - 1 and (line.has_tabs or self.width > _PAIR)
         tag = self.tag - self.width if is_clear else self.tag
         if found != self.width and not is_clear:
             raise DataError(
-                f"{path}, line {line.number}: {found} column(s), but the file has {self.width}; a token with a blank "
-                "in it needs tabs between the columns"
+                f"{path}, line {line.number}: {found} column(s), but the file has {self.width}; separate the columns "
+                "with tabs if a token contains a space"
             )
         if not cells[tag].strip():
             raise _no_token_and_tag(path, line)
@@ -62,12 +62,12 @@ class _Layout:
 
 
 def conll_rows(path: Path, _: Columns) -> Iterator[Row]:
-    """One a sentence. Raises DataError; and what raflora.common.text.text_files raises."""
+    """Yield one row per sentence. Raises DataError, or the errors of raflora.common.text.text_files."""
     sentences = [sentence for sentence in _sentences(path) if sentence]
     if not sentences:
         return
     widths = Counter((len(line.cells), line.cells[0][:1] != "#") for sentence in sentences for line in sentence)
-    width = max(widths, key=lambda each: (each[1], widths[each]))[0]  # of what is no remark
+    width = max(widths, key=lambda each: (each[1], widths[each]))[0]  # the most common width of non-comment lines
     is_numbered = _is_numbered([line.cells[0] for sentence in sentences for line in sentence], width)
     kept = [[line for line in sentence if _is_token(line, width, is_numbered)] for sentence in sentences]
     layout = _layout_of(path, [sentence for sentence in kept if sentence], width)
@@ -78,7 +78,7 @@ def conll_rows(path: Path, _: Columns) -> Iterator[Row]:
 
 
 def _sentences(path: Path) -> Iterator[Sentence]:
-    """The lines between empty ones, some of which may hold no token."""
+    """Yield the groups of lines between empty lines. Some lines may not hold a token."""
     found = Sentence()
     with open_text(path) as file:
         for number, text in enumerate(file, start=1):
@@ -96,8 +96,8 @@ def _sentences(path: Path) -> Iterator[Sentence]:
 def _cells_of(text: str) -> list[str]:
     if "\t" in text:
         return text.rstrip("\r\n").split("\t")
-    by_blanks = re.split(" +", text.strip())  # a token such as 10 000 may have a blank of another kind in it
-    return by_blanks if len(by_blanks) > 1 else text.split()
+    by_spaces = re.split(" +", text.strip())  # a token such as 10 000 may contain a non-ASCII space
+    return by_spaces if len(by_spaces) > 1 else text.split()
 
 
 def _no_token_and_tag(path: Path, line: _Line) -> DataError:
@@ -108,18 +108,18 @@ def _no_token_and_tag(path: Path, line: _Line) -> DataError:
 
 
 def _is_remark(line: str) -> bool:
-    """Such as "# text = ..." above a sentence, which may also begin with the token "#" or a hashtag."""
+    """Return whether a line is a comment, such as "# text = ...", and not the token "#" or a hashtag."""
     return line[0] == "#" and "\t" not in line and not _TAG.fullmatch(line.rsplit(maxsplit=1)[-1])
 
 
 def _is_numbered(first: Sequence[str], width: int) -> bool:
-    """Whether the first column counts the tokens; remarks may stand between them."""
+    """Return whether the first column numbers the tokens, ignoring comment lines."""
     cells = Counter(cell for cell in first if not cell.startswith("#"))
     return width > _PAIR and any(map(_NUMBER.fullmatch, cells)) and _is_mostly(cells, _is_number)
 
 
 def _is_mostly(column: Counter[str], holds: Callable[[str], bool]) -> bool:
-    """Whether it holds of nearly every cell: a line may be broken."""
+    """Return whether `holds` is true for nearly every cell, to tolerate malformed lines."""
     return sum(count for cell, count in column.items() if holds(cell)) >= _MOSTLY * column.total()
 
 
@@ -128,7 +128,7 @@ def _is_number(cell: str) -> bool:
 
 
 def _is_token(line: _Line, width: int, is_numbered: bool) -> bool:
-    """Whether it is no remark, and no number of something that is written in other lines."""
+    """Return whether a line holds a token, as opposed to a comment, a multiword range or an empty node."""
     first = line.cells[0]
     if is_numbered:
         return not first.startswith("#") and not _OTHER_NUMBER.fullmatch(first)
@@ -136,19 +136,19 @@ def _is_token(line: _Line, width: int, is_numbered: bool) -> bool:
 
 
 def _layout_of(path: Path, sentences: Sequence[Sentence], width: int) -> _Layout:
-    """Which columns hold what, by all that stands in them. Raises DataError if none has tags."""
-    whole = [[line.cells for line in sentence if len(line.cells) == width] for sentence in sentences]
-    columns = [Counter(cells[place].strip() for sentence in whole for cells in sentence) for place in range(width)]
-    tag, tag_in = _tag_column(path, columns, [cells for sentence in whole for cells in sentence])
-    others = [place for place in range(width) if place != tag]
-    words = [place for place in others if not _only_counts(columns[place])]
-    changing = [place for place in words if any(len({cells[place] for cells in sentence}) > 1 for sentence in whole)]
-    token = next((place for place in changing or words if not _has_tags(columns[place])), others[0])
+    """Infer the token and tag columns from all cells. Raises DataError if no column holds tags."""
+    complete = [[line.cells for line in sentence if len(line.cells) == width] for sentence in sentences]
+    columns = [Counter(cells[index].strip() for sentence in complete for cells in sentence) for index in range(width)]
+    tag, tag_in = _tag_column(path, columns, [cells for sentence in complete for cells in sentence])
+    others = [index for index in range(width) if index != tag]
+    words = [index for index in others if not _only_counts(columns[index])]
+    changing = [index for index in words if any(len({cells[index] for cells in sentence}) > 1 for sentence in complete)]
+    token = next((index for index in changing or words if not _has_tags(columns[index])), others[0])
     return _Layout(width, token, tag, tag_in)
 
 
 def _only_counts(column: Counter[str]) -> bool:
-    """Whether its cells are alike but for their numbers, as places in the text ("0-8") and names of documents are."""
+    """Return whether the cells differ only in their digits, as text offsets ("0-8") and document IDs do."""
     forms = Counter[str]()
     for cell, count in column.items():
         forms[re.sub(r"\d+", "0", cell)] += count
@@ -157,7 +157,7 @@ def _only_counts(column: Counter[str]) -> bool:
 
 
 def _has_tags(column: Counter[str]) -> bool:
-    """Whether most cells are tags: one that is misspelled shall be found, not passed over with its column."""
+    """Return whether most cells are tags. A misspelled tag must be reported, not cause its column to be skipped."""
     tags = sum(count for cell, count in column.items() if _TAG.fullmatch(cell))
     return tags > 0 and 2 * (tags + sum(column[cell] for cell in _NO_TAG)) > column.total()
 
@@ -165,24 +165,29 @@ def _has_tags(column: Counter[str]) -> bool:
 def _tag_column(
     path: Path, columns: Sequence[Counter[str]], lines: Sequence[Sequence[str]]
 ) -> tuple[int, Callable[[str], str]]:
-    """Where the tags stand, and what a cell says there. Raises DataError if they stand nowhere."""
-    if tagged := [place for place, column in enumerate(columns) if _has_tags(column)]:
-        outer = (place for place in tagged if _is_around(place, tagged[-1], columns, lines))
+    """Return the index of the tag column and a function that extracts a cell's tag. Raises DataError if none exists."""
+    if tagged := [index for index, column in enumerate(columns) if _has_tags(column)]:
+        outer = (index for index in tagged if _is_around(index, tagged[-1], columns, lines))
         return next(outer, tagged[-1]), str
-    for place, column in enumerate(columns):
+    for index, column in enumerate(columns):
         if any(map(_TAG_AMONG_OTHERS.search, column)):
-            return place, _tag_among_others
+            return index, _tag_among_others
     if all(cell in _NO_TAG or "=" in cell for cell in columns[-1]):
         raise DataError(f"{path}: none of its {len(columns)} columns holds tags such as O, B-PER and I-PER")
-    return len(columns) - 1, str  # kinds alone, such as PER
+    return len(columns) - 1, str  # entity types without a prefix, such as PER
 
 
 def _is_around(outer: int, inner: int, columns: Sequence[Counter[str]], lines: Sequence[Sequence[str]]) -> bool:
-    """Whether the entities of one column stand in those of the other, as GermEval has them; phrases are no entities."""
-    own, other = ({cell[2:] for cell in columns[place] if cell[1:2] == "-"} for place in (outer, inner))
-    if own <= _PHRASES or (other and not any(a.startswith(b) or b.startswith(a) for a in own for b in other)):
+    """Return whether the entities of column `inner` are nested in those of `outer`, as in GermEval.
+
+    Syntactic chunks do not count as entities.
+    """
+    outer_types, inner_types = ({cell[2:] for cell in columns[index] if cell[1:2] == "-"} for index in (outer, inner))
+    if outer_types <= _PHRASES or (
+        inner_types and not any(a.startswith(b) or b.startswith(a) for a in outer_types for b in inner_types)
+    ):
         return False
-    tagged, inside = ({number for number, cells in enumerate(lines) if "-" in cells[place]} for place in (outer, inner))
+    tagged, inside = ({number for number, cells in enumerate(lines) if "-" in cells[index]} for index in (outer, inner))
     return inside < tagged
 
 

@@ -1,4 +1,4 @@
-"""Rows of csv and tsv files, whatever separates their cells and stands above their header."""
+"""Reader for CSV and TSV files that detects the separator and skips any lines above the header."""
 
 import csv
 import io
@@ -14,105 +14,112 @@ from raflora.worker.readers.names import Columns, as_read
 from raflora.worker.readers.rows import DataError, Row
 
 _MAX_CELL_CHARACTERS = 16 << 20  # the csv module's own limit of 128 KiB is too small for long texts
-_SEPARATORS = ",;\t|"  # spreadsheets write the second where commas are in numbers
-_SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's own first line, which is no header
+_SEPARATORS = ",;\t|"  # spreadsheets use the semicolon in locales with a decimal comma
+_SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's separator hint, which is not a header
 _JSON = ('{"', "[{")
 _COUNT = re.compile(r"\([0-9]+ (rows?|row\(s\))( affected)?\)")
-_LOOKED_AT = 30  # records in which the header is looked for: banks write a page above it
+_LOOKED_AT = 30  # records searched for the header; bank exports can have a page of text above it
 
 
 @dataclass(frozen=True)
 class _Form:
-    """How a file is written."""
+    """The detected layout of a CSV file."""
 
     separator: str
-    lines_before: int  # Excel's line, which no record holds
-    records_before: int  # empty ones, a title, the header itself and a line under it
-    header: tuple[str, ...]  # as written
+    lines_before: int  # 1 if the file starts with Excel's separator hint, which is not a record
+    records_before: int  # records above the data: empty ones, a title, the header and its underline
+    header: tuple[str, ...]  # as written in the file
     columns: tuple[str, ...]
-    has_spaces: bool  # after each separator, which belong to no cell
+    has_spaces: bool  # whether each separator is followed by spaces that are not part of the cell
 
 
 def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
-    """Raises DataError; and what raflora.common.text.text_files raises."""
+    """Yield the rows of a CSV or TSV file. Raises DataError, or the errors of raflora.common.text.text_files."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     with open_text(path, newline="") as file:
-        form = _form_of(file, columns, "\t" if ".tsv" in path.name.lower() else "")
+        dialect = _form_of(file, columns, "\t" if ".tsv" in path.name.lower() else "")
         reader = csv.reader(
-            _from_start(file, form.lines_before),
-            delimiter=form.separator,
-            skipinitialspace=form.has_spaces,
+            _from_start(file, dialect.lines_before),
+            delimiter=dialect.separator,
+            skipinitialspace=dialect.has_spaces,
             strict=True,
         )
-        before, folder, names, width = f"{path}, line ", path.parent, form.columns, len(form.columns)
-        titles = tuple(filter(None, form.header))
-        line = form.lines_before
+        before, folder, names, width = f"{path}, line ", path.parent, dialect.columns, len(dialect.columns)
+        titles = tuple(filter(None, dialect.header))
+        line = dialect.lines_before
         try:
-            for _ in islice(reader, form.records_before):
-                line = reader.line_num + form.lines_before
+            for _ in islice(reader, dialect.records_before):
+                line = reader.line_num + dialect.lines_before
             for cells in reader:
-                where, line = f"{before}{line + 1}", reader.line_num + form.lines_before
+                where, line = f"{before}{line + 1}", reader.line_num + dialect.lines_before
                 if cells and cells[0].startswith("(") and _is_count(cells):
                     continue
-                if any(map(str.strip, cells)) and not (cells[-1].endswith(titles) and _is_header(cells, form, where)):
-                    whole = cells if len(cells) == width else _fitted(cells, form, where)
-                    yield Row(where, folder, dict(zip(names, whole, strict=True)))
+                if any(map(str.strip, cells)) and not (
+                    cells[-1].endswith(titles) and _is_header(cells, dialect, where)
+                ):
+                    padded = cells if len(cells) == width else _fitted(cells, dialect, where)
+                    yield Row(where, folder, dict(zip(names, padded, strict=True)))
         except csv.Error as error:
             raise DataError(
-                f'{before}{line + 1}: not CSV: {error}; a double quote inside a text is written twice (""), and the '
-                "text then stands in double quotes"
+                f'{before}{line + 1}: not CSV: {error}; write a double quote inside a text twice (""), and enclose the '
+                "text in double quotes"
             ) from None
 
 
 def csv_form(header: str) -> dict[str, Any]:
-    """How a csv file's cells are separated, by its first line, as the csv module takes it."""
-    form = _form_of(io.StringIO(header, newline=""), Columns(()), "")
-    return {"delimiter": form.separator, "skipinitialspace": form.has_spaces}
+    """Detect the separator from the first line of a CSV file and return it as arguments for the csv module."""
+    dialect = _form_of(io.StringIO(header, newline=""), Columns(()), "")
+    return {"delimiter": dialect.separator, "skipinitialspace": dialect.has_spaces}
 
 
 def _is_count(cells: Sequence[str]) -> bool:
-    """Whether it is what a SQL tool writes below the last record."""
+    """Return whether the cells are the row count that a SQL tool writes below the last record."""
     return _COUNT.fullmatch(cells[0].strip()) is not None and not any(cells[1:])
 
 
-def _is_header(cells: Sequence[str], form: _Form, where: str) -> bool:
-    """Whether it is the header once more: tables were put together. Raises DataError if its columns changed places."""
-    found, header = tuple(map(as_read, cells)), tuple(map(as_read, form.header))
+def _is_header(cells: Sequence[str], dialect: _Form, where: str) -> bool:
+    """Return whether the cells repeat the header, as in concatenated tables.
+
+    Raises DataError if the repeated header has a different column order.
+    """
+    found, header = tuple(map(as_read, cells)), tuple(map(as_read, dialect.header))
     if found != header and sorted(found) == sorted(header):
-        raise DataError(
-            f"{where}: here another table begins, whose columns have another order; give it a file of its own"
-        )
+        raise DataError(f"{where}: another table with a different column order starts here; move it to a separate file")
     return found == header
 
 
-def _fitted(cells: Sequence[str], form: _Form, where: str) -> Sequence[str]:
-    """As many cells as there are columns: Excel leaves out the last ones of a row if they are empty."""
-    width = len(form.columns)
+def _fitted(cells: Sequence[str], dialect: _Form, where: str) -> Sequence[str]:
+    """Return exactly one cell per column. Excel omits empty cells at the end of a row."""
+    width = len(dialect.columns)
     if any(map(str.strip, cells[width:])):
         raise DataError(
-            f"{where}: {len(cells)} cell(s), but the header has {width} column(s), with {form.separator!r} between "
-            "them; a text that holds it must stand in double quotes, and a title above the header has to go"
+            f"{where}: {len(cells)} cell(s), but the header has {width} column(s), separated by {dialect.separator!r}; "
+            "enclose text that contains the separator in double quotes, and remove any title above the header"
         )
     return [*cells[:width], *[""] * (width - len(cells))]
 
 
-def _form_of(file: TextIO, columns: Columns, likeliest: str) -> _Form:
-    """The separator is what finds the most columns that are looked for, or else divides header and next row alike."""
+def _form_of(file: TextIO, columns: Columns, preferred: str) -> _Form:
+    """Detect the layout of a file.
+
+    The separator that yields the most requested columns wins. On a tie, the separator that splits the header and the
+    next row most consistently wins.
+    """
     first = file.readline(len('"sep=;"\r\n'))
     if first.startswith(_JSON):
-        raise NoText("not CSV, but JSON; give it the ending .json")
+        raise NoText("not CSV, but JSON; give it the extension .json")
     named = _SEPARATOR_LINE.fullmatch(first)
-    separators = named[1] if named else likeliest + _SEPARATORS
-    begins = {each: _beginning(file, each, int(named is not None)) for each in separators}
-    headers = {each: _header_in(records, columns) for each, records in begins.items()}
+    separators = named[1] if named else preferred + _SEPARATORS
+    samples = {each: _beginning(file, each, int(named is not None)) for each in separators}
+    headers = {each: _header_in(records, columns) for each, records in samples.items()}
 
     def fit(separator: str) -> tuple[int, int, int]:
-        header, *more = begins[separator][headers[separator] :] or [[]]
+        header, *more = samples[separator][headers[separator] :] or [[]]
         after = next(filter(any, more), header)
         return columns.among(header), min(len(header), len(after)), len(header)
 
     best = max(separators, key=fit)
-    header, *records = begins[best][headers[best] :] or [[]]
+    header, *records = samples[best][headers[best] :] or [[]]
     return _Form(
         separator=best,
         lines_before=int(named is not None),
@@ -125,7 +132,7 @@ def _form_of(file: TextIO, columns: Columns, likeliest: str) -> _Form:
 
 
 def _is_underlined(header: Sequence[str], records: Sequence[Sequence[str]]) -> bool:
-    """Whether dashes stand under every column's name, as SQL Server's sqlcmd writes them."""
+    """Return whether every column name is underlined with dashes, as in the output of SQL Server's sqlcmd."""
     under = records[0] if records else ()
     return len(under) == len(header) and all(
         len(line) >= max(1, len(name)) and not line.strip("-") for line, name in zip(under, header, strict=True)
@@ -133,7 +140,7 @@ def _is_underlined(header: Sequence[str], records: Sequence[Sequence[str]]) -> b
 
 
 def _beginning(file: TextIO, separator: str, lines_before: int) -> list[list[str]]:
-    """The first records as this separator divides them; none if it does not."""
+    """Return the first records as split by `separator`, or an empty list if they cannot be parsed with it."""
     try:
         return list(islice(csv.reader(_from_start(file, lines_before), delimiter=separator), _LOOKED_AT))
     except csv.Error:
@@ -141,10 +148,10 @@ def _beginning(file: TextIO, separator: str, lines_before: int) -> list[list[str
 
 
 def _header_in(records: Sequence[Sequence[str]], columns: Columns) -> int:
-    """Which record names the columns: the first that is not empty, unless it is a title above one that does.
+    """Return the index of the header: the first non-empty record, unless that record is a title above the header.
 
-    A title names nothing that is looked for. One of several cells may be a header all the same: it is, unless two such
-    names stand below it.
+    A title contains none of the requested column names. A record with several cells may be a header even so, and is
+    treated as the header unless a later record contains two requested names.
     """
     filled = [sum(map(bool, map(str.strip, cells))) for cells in records]
     first = next((place for place, number in enumerate(filled) if number), 0)

@@ -1,4 +1,4 @@
-"""Rows of JSON files: objects one a line, one after the other or in a list, and other forms of published tables."""
+"""Reader for JSON files: JSON Lines, concatenated objects, a list of objects, and other common table layouts."""
 
 import json
 import re
@@ -10,12 +10,12 @@ from raflora.common.text.text_files import open_text
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
 
-_NEXT_VALUE = re.compile(r"[^\s,\ufeff]")  # files that were put together have a byte-order mark each
-_SHOWN = 60  # characters of what was found, in a message
+_NEXT_VALUE = re.compile(r"[^\s,\ufeff]")  # each part of a concatenated file may start with a byte-order mark
+_SHOWN = 60  # characters of a value shown in a message
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """All that an object holds, also under a name that is there twice; a database writes those of a join so."""
+    """Build an object that keeps the values of duplicate keys, which databases write when they export a join."""
     found = dict(pairs)
     if len(found) == len(pairs):
         return found
@@ -27,7 +27,7 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_object)
 
 
 def json_rows(path: Path, columns: Columns) -> Iterator[Row]:
-    """Raises DataError; and what raflora.common.text.text_files raises."""
+    """Yield the rows of a JSON file. Raises DataError, or the errors of raflora.common.text.text_files."""
     folder = path.parent
     with open_text(path) as file:
         for where, record in _found(path, file, columns):
@@ -38,12 +38,12 @@ def json_rows(path: Path, columns: Columns) -> Iterator[Row]:
 
 
 def _found(path: Path, file: TextIO, columns: Columns) -> Iterable[tuple[str, object]]:
-    """What should be records, and where each stands."""
+    """Return the location and the value of each candidate record."""
     first = next(filter(str.strip, file), "").strip()
-    is_alone = next(filter(str.strip, file), None) is None
+    is_single_line = next(filter(str.strip, file), None) is None
     file.seek(0)
-    # An object that is written over several lines begins with one that does not end it.
-    if not is_alone and not first.startswith("[") and not (first.startswith("{") and not first.endswith("}")):
+    # The first line of a multi-line object opens the object without closing it.
+    if not is_single_line and not first.startswith("[") and not (first.startswith("{") and not first.endswith("}")):
         return _in_lines(path, file)
     found = list(_in_text(path, file.read()))
     if len(found) != 1:
@@ -68,7 +68,7 @@ def _in_lines(path: Path, file: TextIO) -> Iterator[tuple[str, object]]:
 
 
 def _in_text(path: Path, text: str, line: int = 1) -> Iterator[tuple[str, object]]:
-    """Values that follow one another, with or without commas; the first stands in this line of the file."""
+    """Yield consecutive JSON values, with or without commas between them. `text` starts at line `line` of the file."""
     first, end = line, 0
     while (begin := _NEXT_VALUE.search(text, end)) is not None:
         line += text.count("\n", end, begin.start())
@@ -90,9 +90,9 @@ def _no_json(text: str, error: ValueError | RecursionError) -> str:
 
 
 def _records_in(path: Path, value: dict[str, Any], columns: Columns) -> dict[str, Any] | list[Any]:
-    """The records of a file that holds one object: the object itself, unless it holds them.
+    """Return the records of a file that holds a single object, or the object itself if it is the only record.
 
-    What is published stands under a name of its own, or by columns, as pandas' to_json writes a table.
+    Published datasets nest their records under a key, or store them by column as pandas' to_json does.
     """
     inside = list(value.values())
     if columns.among(value):
@@ -104,22 +104,24 @@ def _records_in(path: Path, value: dict[str, Any], columns: Columns) -> dict[str
             return [dict(zip(names, cells, strict=False)) for cells in rows]
     if all(isinstance(each, dict) and columns.among(each) for each in inside):
         return inside
-    holding = [name for name, each in value.items() if isinstance(each, list) and each and isinstance(each[0], dict)]
-    if len(holding) > 1:
+    record_keys = [
+        name for name, each in value.items() if isinstance(each, list) and each and isinstance(each[0], dict)
+    ]
+    if len(record_keys) > 1:
         raise DataError(
-            f"{path}: there are records under {' and under '.join(map(repr, holding))}; write those that you mean into "
-            "a file of their own, as a list"
+            f"{path}: there are records under {' and under '.join(map(repr, record_keys))}; write the ones you want to "
+            "a separate file, as a list"
         )
-    if not holding and all(isinstance(each, dict | list) for each in inside):
+    if not record_keys and all(isinstance(each, dict | list) for each in inside):
         raise DataError(
-            f"{path}: one object with {', '.join(value)}; a list of records, or one a line, is expected, each an "
-            "object with columns as keys"
+            f"{path}: found one object with {', '.join(value)}; expected a list of records or one record per line, "
+            "each an object with columns as keys"
         )
-    return value[holding[0]] if holding else value
+    return value[record_keys[0]] if record_keys else value
 
 
 def _by_columns(value: dict[str, Any], inside: Sequence[Any]) -> list[Any]:
-    """The records of a table that is written column by column; none if it is not."""
+    """Return the records of a column-oriented table, or an empty list if `value` is not such a table."""
     first = inside[0]
     if all(isinstance(each, dict) and each.keys() == first.keys() for each in inside):
         return [{name: cells[key] for name, cells in value.items()} for key in first]

@@ -1,4 +1,4 @@
-"""Rows of parquet files, column by column as they are stored."""
+"""Reader for Parquet files, which converts the data column by column, as it is stored."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,8 +15,8 @@ _BEGINNING_BYTES = 64
 
 
 def parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
-    """Raises DataError."""
-    import pyarrow  # noqa: PLC0415 # half a second that jsonl and csv do not need
+    """Yield the rows of a Parquet file. Raises DataError if the file cannot be read."""
+    import pyarrow  # noqa: PLC0415 # takes half a second to import; JSON and CSV do not need it
     from pyarrow import parquet  # noqa: PLC0415
 
     before, folder, number = f"{path}, row ", path.parent, 0
@@ -39,42 +39,42 @@ def parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
 
 
 def class_named(cells: Sequence[Any], known: Sequence[str]) -> Sequence[Any]:
-    """A column with the data set's own names of its classes, if any: its numbers need not be the federation's."""
+    """Replace class indices with the dataset's class names, if any. Its indices may differ from the federation's."""
     if not known:
         return cells
     return [_named(cell, known) for cell in cells]
 
 
 def _named(cell: Any, known: Sequence[str]) -> Any:
-    if isinstance(cell, list):  # one for each word of a text
+    if isinstance(cell, list):  # one label per word
         return [_named(one, known) for one in cell]
     return ClassName(known[cell]) if isinstance(cell, int) and 0 <= cell < len(known) else cell
 
 
 def _listed(column: Any) -> list[Any]:
-    """A column's cells. Where Python knows no such values, each is the reason: perhaps nobody asks for them."""
+    """Return the cells of a column. If conversion fails, every cell holds the error, since the column may be unused."""
     import pyarrow  # noqa: PLC0415
 
-    # Times as text, for databases have some before and after those that Python knows; and texts, which Hive and Impala
-    # store without saying that they are some. No picture's bytes are a text.
+    # Times are cast to strings because databases allow dates outside Python's range. Binary columns are cast because
+    # Hive and Impala store strings without marking them as such. Image bytes are never valid text, so they stay binary.
     if pyarrow.types.is_temporal(column.type) or pyarrow.types.is_binary(column.type):
         with suppress(pyarrow.ArrowException):
             column = column.cast("string")
     try:
         return list(column.to_pylist())
-    except (pyarrow.ArrowException, ValueError, OverflowError, LookupError) as error:  # the last for a time zone
+    except (pyarrow.ArrowException, ValueError, OverflowError, LookupError) as error:  # LookupError: a time zone
         return [error] * len(column)
 
 
 def _class_names_in(metadata: Mapping[bytes, bytes]) -> dict[str, list[str]]:
-    """The classes' names by column, as `datasets` writes them into a parquet file."""
+    """Return the class names of each column from the metadata that `datasets` writes to a Parquet file."""
     try:
         features = json.loads(metadata[b"huggingface"])["info"]["features"]
-        inner = {column: feature.get("feature", feature) for column, feature in features.items()}  # of a list's cells
+        inner = {column: feature.get("feature", feature) for column, feature in features.items()}  # unwraps lists
         return {
             column: [str(name) for name in feature["names"]]
             for column, feature in inner.items()
             if isinstance(feature, dict) and feature.get("_type") == "ClassLabel"
         }
     except (KeyError, TypeError, ValueError, AttributeError):
-        return {}  # not written by `datasets`; numbers are then the federation's
+        return {}  # not written by `datasets`, so indices refer to the federation's labels

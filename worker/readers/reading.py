@@ -1,4 +1,4 @@
-"""From a file's name and bytes to rows: every reader of the product begins here, the checks before a start too."""
+"""The entry point for reading a data file as rows. All code that reads data uses it, including the preflight checks."""
 
 import zlib
 from collections.abc import Collection, Iterator
@@ -25,26 +25,26 @@ _READERS = {
     ".iob2": conll_rows,
     ".conllu": conll_rows,
 }
-FILE_KINDS = tuple(_READERS)  # by kind_of
+FILE_KINDS = tuple(_READERS)  # the supported results of kind_of
 _PACKED = ".gz"
 
 
 def kind_of(source: str | Path) -> str:
-    """Which of FILE_KINDS a path's name ends in, in whatever letters; another ending or none if it is no such file."""
+    """Return the lower-case extension of a path, ignoring ".gz". It is in FILE_KINDS if the file type is supported."""
     return Path(str(source).lower().removesuffix(_PACKED)).suffix
 
 
 def read_rows(path: Path, asked: Collection[str] = ()) -> Iterator[Row]:
-    """The records of a file of one of FILE_KINDS, in its order; `asked` are the columns that somebody looks for.
+    """Yield the records of a file of one of FILE_KINDS, in order. `asked` lists the requested columns.
 
-    A column is called as it is asked for if a person takes the two names for the same ("Text " is text).
+    A column gets the requested spelling if both names are equal once normalized ("Text " matches "text").
     """
     try:
         yield from _READERS[kind_of(path)](path, Columns(asked))
     except OSError as error:
         raise DataError(f"{path.absolute()}: cannot be read: {error.strerror or error}") from None
     except (EOFError, zlib.error):
-        raise DataError(f"{path}: a gzip file that was cut off or is broken; copy it again") from None
+        raise DataError(f"{path}: the gzip file is truncated or corrupt; copy it again") from None
     except UnicodeDecodeError:
         raise DataError(f"{path}: {undecodable(path)}") from None
     except NoText as error:

@@ -1,4 +1,4 @@
-"""A record of a table, and what its cells say: a value, a text, a file beside it, or nothing."""
+"""The record type of all readers, and functions that interpret a cell as a value, a text, a file path or null."""
 
 import json
 from ast import literal_eval
@@ -9,29 +9,29 @@ from dataclasses import dataclass
 from functools import lru_cache
 from math import isnan
 from os import listdir
-from os.path import exists  # Path's own raises where a name is too long for a file
+from os.path import exists  # Path.exists raises if the name is too long for a file
 from pathlib import Path, PureWindowsPath
 from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.worker.readers.names import as_read, numbered
 
-_SHOWN = 60  # characters of a cell, in a message
-_NOTHING = frozenset({"", "NULL", r"\N"})  # as people and databases write a cell without a value
-# The same in columns that may lack one. Where a text must stand, these may be its words.
+_SHOWN = 60  # characters of a cell shown in a message
+_NOTHING = frozenset({"", "NULL", r"\N"})  # how people and databases write a missing value
+# Optional columns accept more spellings. In a required text column, these could be the text itself.
 _NOTHING_OPTIONAL = _NOTHING | {"null", "[NULL]", "(null)", "nan", "NaN", "None", "NA", "N/A", "#N/A", "n/a", "<NA>"}
 
-_WRAPPERS = frozenset({"choices", "choice", "labels", "label", "text", "value", "rating"})  # keys around a single value
+_WRAPPERS = frozenset({"choices", "choice", "labels", "label", "text", "value", "rating"})  # keys that wrap one value
 
 
 class ClassName(str):
-    """A class as the data set itself names it, where its files hold only the number; never read as a number."""
+    """A class name from the dataset's metadata, for files that store only the index. It is never read as an index."""
 
     __slots__ = ()
 
 
 class DataError(RafloraError):
-    """This site's data cannot be used as it is; the message says where and why."""
+    """An error in this site's data. The message gives the location and the reason."""
 
     code = "FAILED_PRECONDITION"
     reason = "data_error"
@@ -39,58 +39,58 @@ class DataError(RafloraError):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One record, and where it stands."""
+    """One record and its location."""
 
     where: str  # "train.csv, line 7"
-    folder: Path  # what a relative path in the record is relative to
+    folder: Path  # the base of relative paths in the record
     values: Mapping[str, Any]
 
     def __getitem__(self, column: str) -> Any:
-        """The value in a column. Raises DataError that lists the columns there are."""
+        """Return the value in a column. Raises DataError if the cell is empty or the column does not exist."""
         value = self.values.get(column)
         if is_nothing(value):
-            raise DataError(f"{self.where}: column {column!r} {self._why_nothing(column)}")
+            raise DataError(f"{self.where}: column {column!r} {self._why_missing(column)}")
         return value
 
     def text(self, column: str) -> str:
-        """The text in a column. Raises DataError likewise."""
+        """Return the text in a column. Raises DataError if the value is missing or is not a text."""
         value = unwrapped(self[column])
         if not isinstance(value, str):
             raise DataError(f"{self.where}: column {column!r} holds {value!r:.{_SHOWN}}; a text is expected")
         return whole(value)
 
     def file(self, name: str) -> Path:
-        """The file that a cell names, beside the table unless its path is absolute; also a path of Windows'."""
+        """Resolve a file path from a cell, relative to the data file unless absolute. Windows paths work too."""
         path = self.folder / name
         return _alike(self.folder / PureWindowsPath(name).as_posix() if "\\" in name and not exists(path) else path)
 
     def is_named_here(self, column: str) -> bool:
-        """Whether this row is rather the table's header: one of its cells is the column's name."""
+        """Return whether one of the cells is the column's name, which suggests that this row is the header."""
         return any(isinstance(cell, str) and cell.strip() == column for cell in self.values.values())
 
-    def _why_nothing(self, column: str) -> str:
+    def _why_missing(self, column: str) -> str:
         if column in self.values:
             mark = str(self.values[column] or "").strip()
             return f"is empty{f' ({mark})' if mark else ''}; fill it or remove the record"
         if numbered(column, 1) in self.values:
             return (
-                f"is there more than once; rename or remove one, or name {numbered(column, 1)!r} or "
+                f"appears more than once; rename or remove one, or set {numbered(column, 1)!r} or "
                 f"{numbered(column, 2)!r} in [data]"
             )
         if self.is_named_here(column):
-            return "is named in this row, so what is above it is no header; remove the rows above this one"
-        return f"does not exist; there are {', '.join(map(str, self.values))} (name yours in [data])"
+            return "is named in this row, so the header above it is not the real one; remove the rows above this one"
+        return f"does not exist; the columns are {', '.join(map(str, self.values))} (set yours in [data])"
 
 
 def is_nothing(value: object, *, may_lack: bool = False) -> bool:
-    """Whether a cell has no value, however the file says that; `may_lack`: in a column that need not have one."""
+    """Return whether a cell is null in any known spelling. `may_lack` marks an optional column."""
     if isinstance(value, str):
         return value.strip() in (_NOTHING_OPTIONAL if may_lack else _NOTHING)
     return value is None or (isinstance(value, float) and isnan(value))
 
 
 def whole(text: str) -> str:
-    """With a sign for half a sign, which no model reads: some programs cut a text off within an emoji."""
+    """Replace unpaired surrogates, which no model can read. They occur when a program truncates text in an emoji."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -99,17 +99,17 @@ def whole(text: str) -> str:
 
 
 def listed(value: Any) -> Any:
-    """The list or object that a cell holds: a csv has texts only, their JSON or what Python shows of them."""
+    """Parse a list or object from a string cell. CSV files store such values as JSON or as Python literals."""
     if not isinstance(value, str):
         return value
-    for read in (json.loads, literal_eval):  # pandas writes the second
+    for read in (json.loads, literal_eval):  # pandas writes Python literals
         with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
             return read(value)
     return value
 
 
 def unwrapped(value: Any) -> Any:
-    """What a cell holds in a wrapper of its own: annotation tools write ["praise"] and {"choices": ["praise"]}."""
+    """Unwrap a single value. Annotation tools write ["praise"] or {"choices": ["praise"]}."""
     while (isinstance(value, list | tuple) and len(value) == 1) or (
         isinstance(value, Mapping) and len(value) == 1 and not value.keys().isdisjoint(_WRAPPERS)
     ):
@@ -118,7 +118,7 @@ def unwrapped(value: Any) -> Any:
 
 
 def _alike(path: Path) -> Path:
-    """The path, or what a person takes for it: elsewhere a.JPG may be a.jpg, and an accent a sign of its own."""
+    """Return the path, or an equivalent existing one. File systems differ in letter case and Unicode normalization."""
     if exists(path) or path == path.parent:
         return path
     folder = _alike(path.parent)
@@ -127,7 +127,7 @@ def _alike(path: Path) -> Path:
 
 @lru_cache
 def _names_in(folder: Path) -> Mapping[str, str]:
-    """The names of a folder's files by how they are read; without those that could be two."""
+    """Map the normalized names of the files in a folder to their actual names, omitting ambiguous ones."""
     names: list[str] = []
     with suppress(OSError, ValueError):
         names = listdir(folder)
