@@ -1,20 +1,20 @@
-# The targets that people and CI call. `make` alone lists them; nothing but python3, make and git is needed.
+# The targets that people and CI call. `make` lists them. They need only python3, make and git.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 
-# Tests start hundreds of processes, and each would compile everything anew.
+# Tests start hundreds of processes, and each would otherwise recompile every module.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-round load load-growth soak picture rank-collapse theorem proto docs compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-round load load-growth soak picture rank-collapse theorem proto docs site compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: $(INSTALLED)  ## make .venv with everything that is needed here (again only after a change of the pins)
+setup: $(INSTALLED)  ## create .venv with all dependencies (reruns when the pins change)
 
 # torch comes first and pinned: a loose requirement would let pip look at several builds of gigabytes each.
 # pip compiles one module after the other, and that is half of the work here; compileall does it on every core.
@@ -33,22 +33,22 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@$(BIN)/python -m compileall -q -j 0 $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python
 	@touch $@
 
-check: setup  ## formatting, lint, types, generated code, import table, docs
+check: setup  ## formatting, lint, types, generated code, import rules, docs and a strict site build
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy --strict
 	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_wire.py tests/test_generated_code.py tests/test_docs.py
-	$(BIN)/python docs/generate.py --check
+	$(MAKE) --no-print-directory site
 
-# One process a core, at most four; each takes whole files, in whose order the slow ones come first. JOBS=0: all in one process.
+# One process per core, at most four. Each takes whole files, the slow ones first. JOBS=0 uses a single process.
 JOBS ?= logical
 test: setup  ## the quick tests, without a GPU or Docker: make test JOBS=2
 	$(BIN)/python -m pytest -m "not search and not rivals" --numprocesses $(JOBS) --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
-search: setup  ## the long tests: whole federations and examples, hundreds of kills, planted bugs, every way to launch a group
+search: setup  ## the long tests: whole federations and examples, hundreds of kills, planted bugs, every multi-GPU launcher
 	$(BIN)/python -m pytest -m search --numprocesses $(JOBS) --maxprocesses 4 --dist worksteal
 
-test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, each in an environment of its own, some minutes
+test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, each in its own environment, a few minutes
 	$(BIN)/python tests/versions.py
 
 # In a folder of its own: transformers, accelerate and trl import it wherever they find it. Its build wants setuptools and torch.
@@ -57,11 +57,11 @@ $(DEEPSPEED): pyproject.toml constraints.txt | $(INSTALLED)
 	@rm -rf $@
 	@$(PIP_INSTALL) --no-build-isolation --no-deps --target $@ deepspeed==0.19.8 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 ninja==1.13.2 py-cpuinfo==9.0.0
 
-test-deepspeed: $(DEEPSPEED)  ## the tests of DeepSpeed's stage 3, with DeepSpeed in a folder of its own, some minutes
+test-deepspeed: $(DEEPSPEED)  ## the DeepSpeed ZeRO-3 tests, with DeepSpeed in its own folder, a few minutes
 	PYTHONPATH=$(CURDIR)/$(DEEPSPEED) $(BIN)/python -m pytest -n 0 tests/unit/test_zero3.py tests/integration/test_group_launch_files.py
 
-# CUDA tensors that lie in main memory: real values, and an error wherever two devices meet or a GPU is full.
-test-stand-in-gpu: setup  ## tests/gpu on a stand-in of two GPUs, where there is none (needs g++), about ten minutes
+# Emulates CUDA tensors in main memory: values are real, and mixing devices or filling a GPU raises an error.
+test-stand-in-gpu: setup  ## tests/gpu on two emulated GPUs (needs g++), about ten minutes
 	$(BIN)/python tests/stand_in_gpu/build.py
 	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 OMP_NUM_THREADS=1 \
 	  PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(BIN)/python -m pytest -n 0 -m gpu tests/gpu $(PYTEST)
@@ -69,43 +69,43 @@ test-stand-in-gpu: setup  ## tests/gpu on a stand-in of two GPUs, where there is
 demo: setup  ## a real federation of five workers on this machine, about two minutes
 	$(BIN)/raflora demo
 
-fuzz: setup  ## hostile uploads and requests: make fuzz SEED=1 MUTANTS=1000000 REQUESTS=20000, or SEED=1 REPLAY=4711
+fuzz: setup  ## fuzz uploads and requests: make fuzz SEED=1 MUTANTS=1000000 REQUESTS=20000, or SEED=1 REPLAY=4711
 	PYTHONPATH=tests $(BIN)/python -m faults.fuzz_codec --seed $(or $(SEED),1) --mutants $(or $(MUTANTS),100000) $(if $(REPLAY),--replay $(REPLAY))
 	$(if $(REPLAY),,PYTHONPATH=tests $(BIN)/python -m faults.fuzz_requests --seed $(or $(SEED),1) --requests $(or $(REQUESTS),5000))
 
 kills: setup  ## kill -9 at seeded steps, compared with an undisturbed run: make kills SEED=7 KILLS=1000
 	PYTHONPATH=tests $(BIN)/python -m faults.command --seed $(or $(SEED),7) --kills $(or $(KILLS),1000) --format $(or $(FORMAT),table)
 
-takeovers: setup  ## two coordinators that are killed, put to sleep and cut off in turn (needs PostgreSQL): make takeovers SEED=7 TROUBLES=200
+takeovers: setup  ## failover between two coordinators that are killed, suspended and partitioned (needs PostgreSQL): make takeovers SEED=7 TROUBLES=200
 	PYTHONPATH=tests $(BIN)/python -m faults.two --seed $(or $(SEED),7) --troubles $(or $(TROUBLES),200)
 
-flips: setup  ## one flipped byte of a dead coordinator's disk at a time: make flips SEED=7 TRIALS=1000
+flips: setup  ## corrupt one byte of a stopped coordinator's state at a time: make flips SEED=7 TRIALS=1000
 	PYTHONPATH=.:tests $(BIN)/python -m faults.flip_bytes --seed $(or $(SEED),7) --trials $(or $(TRIALS),1000)
 
-histories: setup  ## other histories than CI's, and more of them, against the models: make histories SEED=1 EXAMPLES=2000
+histories: setup  ## more random histories than CI runs, checked against the models: make histories SEED=1 EXAMPLES=2000
 	RAFLORA_TEST_HISTORIES=$(or $(EXAMPLES),2000) $(BIN)/python -m pytest -q --hypothesis-seed=$(or $(SEED),1) \
 	  tests/scenarios/test_random_histories.py tests/scenarios/test_random_evaluations.py
 
 hunt: setup  ## how many seeded kills find each planted bug: make hunt SEED=99
 	PYTHONPATH=tests $(BIN)/python -m faults.hunt --seed $(or $(SEED),99)
 
-# The BLAS of both sides gets one thread: a ratio of two threads' work says little on a machine that does other things.
-bench: setup  ## aggregation, transfer and rounds, ours and rivals' in turn, under fifteen minutes: make bench ONLY=rounds:empty
+# The BLAS of both sides gets one thread: multithreaded ratios are unreliable on a busy machine.
+bench: setup  ## aggregation, transfer and rounds, compared with other systems, under fifteen minutes: make bench ONLY=rounds:empty
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)) $(BENCH)
 
 test-rivals: bench-rivals  ## the examples inside Flower and NVIDIA FLARE, two minutes
 	$(BIN)/python -m pytest -n 0 -m rivals tests/rivals
 
-bench-rivals: setup  ## only make .venv-rivals, in which Flower, NVIDIA FLARE and chorus are measured (`make bench` does it, too)
+bench-rivals: setup  ## only create .venv-rivals, in which Flower, NVIDIA FLARE and chorus are measured (`make bench` does it, too)
 	$(BIN)/python -m benchmarks.rivals
 
 bench-worker: setup  ## a worker's training step against a bare PEFT loop, on the CPU, about a minute
 	$(BIN)/python -m benchmarks.worker_step
 
-bench-round: setup  ## what of a federated round is not training, on the CPU, about a minute
+bench-round: setup  ## a round's overhead besides training, on the CPU, about a minute
 	$(BIN)/python -m benchmarks.worker_round
 
-load: setup  ## many and large clients against a real coordinator: memory, handles, patience (Linux, about ten minutes)
+load: setup  ## many and large clients against a real coordinator: memory, file descriptors, timeouts (Linux, about ten minutes)
 	$(BIN)/python -m benchmarks.load.uploads
 	$(BIN)/python -m benchmarks.load.stalled
 	$(BIN)/python -m benchmarks.load.idle
@@ -113,11 +113,11 @@ load: setup  ## many and large clients against a real coordinator: memory, handl
 load-growth: setup  ## how a round's cost grows with clients, ranks and modules, about ten minutes (Linux)
 	$(BIN)/python -m benchmarks.load.growth
 
-soak: setup  ## a federation with seeded trouble that must not grow: make soak MINUTES=60 SEED=1
+soak: setup  ## a soak test with seeded faults that checks for leaks: make soak MINUTES=60 SEED=1
 	mkdir -p runs
 	$(BIN)/python -m benchmarks.load.soak --minutes $(or $(MINUTES),60) --seed $(or $(SEED),1) --figure runs/soak.png
 
-picture: setup  ## draw the README's picture anew from the last demo's results
+picture: setup  ## redraw the README's plot from the last demo's results
 	$(BIN)/python -m benchmarks.collapse_picture runs/demo/results.json docs/images/energy.png
 
 rank-collapse: setup  ## BANKING77 with 40 clients, about five minutes: make rank-collapse RAFLORA_DATA=/folder/with/banking77
@@ -126,15 +126,19 @@ rank-collapse: setup  ## BANKING77 with 40 clients, about five minutes: make ran
 theorem: setup  ## theorem 4.4 of the paper, measured, about two minutes
 	$(BIN)/python -m benchmarks.theorem --figure docs/images/theorem.png
 
-proto: setup  ## generate the protobuf code anew after a change of a .proto file
+proto: setup  ## regenerate the protobuf code after a .proto file changes
 	$(BIN)/python proto/generate.py
 
-docs: setup  ## write the generated pages of docs/ anew
+docs: setup  ## regenerate the reference pages in docs/
 	$(BIN)/python docs/generate.py
+
+site: setup  ## build the documentation site into site/; any warning is an error
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+	@echo "Open site/index.html, or serve it with search: $(BIN)/mkdocs serve"
 
 compose-test:  ## build the images and run a federation of containers (needs Docker)
 	tests/compose/run.sh
 
 clean:  ## remove .venv, .venv-rivals, caches and what runs left behind
-	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .proto-tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs
+	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .proto-tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,4 @@
-"""`raflora docs`: the manual's pages, which an installed package brings along."""
+"""`raflora docs`: shows and searches the manual, which is installed with the package."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -9,65 +9,118 @@ from rich.markdown import Markdown
 from raflora.cli.support.output import stdout_console
 from raflora.common.errors import ConfigError
 
-# All that stands at an address which messages name, if what was there is a section of another page now.
-_ELSEWHERE = re.compile(r"See \[[^\]]+\]\((?P<page>[a-z-]+)\.md(?:#(?P<anchor>[\w-]+))?\)\s*")
-# Pages of 0.1.0, and the one that has what stood there.
-_FORMER = {
-    "backup": "operations",
-    "comparison": "results",
-    "doctor": "operations",
-    "glossary": "architecture",
-    "language-models": "data-and-models",
-    "plan": "ranks",
-    "probe": "ranks",
-    "tracking": "operations",
-    "try-it": "start",
+PARTS = {"tutorials": "Tutorials", "how-to": "How-to guides", "reference": "Reference", "explanation": "Explanation"}
+# A page or section, and the other names that lead to it: the field's terms, and page names that earlier releases print.
+_TOPICS = {
+    "access-control": "authentication mtls mutual-tls site tls",
+    "comparison": "flower nvflare nvidia-flare",
+    "configuration": "settings",
+    "data-and-models#named-entity-recognition-ner": "named-entity-recognition ner token-classification",
+    "data-and-models#test-split-and-validation-split": "holdout test-split validation-split",
+    "differential-privacy": "dp dp-sgd dpsgd epsilon privacy privacy-budget",
+    "evaluation#best-checkpoint-and-early-stopping": "best-adapter checkpoint checkpoints early-stopping",
+    "failover": "high-availability leader-election standby",
+    "gpu-memory": "fitting-the-gpu oom out-of-memory",
+    "gpu-memory#gradient-accumulation-and-gradient-checkpointing": "gradient-accumulation gradient-checkpointing",
+    "gpu-memory#qlora-and-precision": "4-bit mixed-precision qlora quantization",
+    "gpu-sharing": "several-federations",
+    "glossary#federated-learning": "cross-silo federated-learning",
+    "glossary#non-iid-data": "data-heterogeneity dirichlet label-skew non-iid",
+    "join-a-federation": "join joining worker",
+    "language-models": "causal-lm chat-template instruction-tuning llm sft",
+    "local-federation": "try-it",
+    "method": "aggregation methods",
+    "method#core-matrix": "core core-matrix fed-sb",
+    "method#other-aggregation-methods": "baselines fedavg fedit flexlora flora",
+    "method#rank-collapse": "rank-collapse",
+    "monitoring": "grafana mlflow prometheus status tensorboard tracking wandb",
+    "monitoring#web-dashboard": "dashboard web",
+    "multi-gpu": "data-parallel ddp deepspeed fsdp several-gpus zero-3",
+    "object-store": "presigned-urls s3",
+    "operations#configure-client-sampling-quorum-and-deadline": "client-sampling partial-participation",
+    "operations#pause-training-and-handle-stragglers": "straggler stragglers",
+    "performance": "load scalability scaling",
+    "personalization": "home local-only personalisation personalize",
+    "python": "custom-training custom-training-loop",
+    "python-api": "api",
+    "ranks": "heterogeneous heterogeneous-ranks plan probe",
+    "reliability": "fault-tolerance",
+    "reliability#failure-modes": "fault-matrix",
+    "run-a-federation": "coordinator init start",
+    "run-a-federation#run-with-docker-compose": "docker docker-compose",
+    "secure-aggregation": "masked-sums secagg",
+    "security": "poisoning threat-model",
+    "simulation": "experiments",
+    "simulation#tune-the-learning-rate": "hyperparameter-tuning",
+    "site-policy": "egress",
+    "text-classification": "quickstart tutorial",
+    "troubleshooting": "doctor",
 }
-_PLACES = (Path(__file__).with_name("pages"), Path(__file__).resolve().parent.parent / "docs")
+ALIASES = {alias: target for target, aliases in _TOPICS.items() for alias in aliases.split()}
+_PAGE_FOLDERS = (Path(__file__).with_name("pages"), Path(__file__).resolve().parent.parent / "docs")
 
 
 def docs(page: str = "", /, *words: str) -> None:
-    """Shows a page of the manual, or the one about a command; without PAGE lists them.
+    """Show or search the documentation.
 
-    Any other words find the sections that have them all: one is shown, several are listed. Where output is no terminal
-    it stays Markdown.
+    Without arguments, list the pages. PAGE is a page, a command or a topic such as `secure aggregation`. Other words
+    find the sections that contain all of them. Output that is not a terminal stays Markdown.
+
+    Args:
+        page: A page, a command, or the first word of a topic or search.
+        words: More words of the topic or search.
     """
-    folder = pages_folder()
-    texts = {path.stem: path.read_text(encoding="utf-8") for path in sorted(folder.glob("*.md"))}
-    listed = {name: text for name, text in texts.items() if not _ELSEWHERE.fullmatch(text)}
-    console = stdout_console()
-    name = Path(page).name.removesuffix(".md")
-    name = _FORMER.get(name, name)
-    name = name if name in texts or not page else _page_about(name, listed)
-    if name and not words:
-        text = texts[name]
-        if elsewhere := _ELSEWHERE.fullmatch(text):
-            text = _section(texts[elsewhere["page"]], elsewhere["anchor"])
+    paths = [path for part in PARTS for path in sorted((pages_folder() / part).glob("*.md"))]
+    pages = {path.stem: path.read_text(encoding="utf-8") for path in paths}
+    if not page:
+        for part, title in PARTS.items():
+            print(f"{title}:")
+            _list([(path.stem, pages[path.stem]) for path in paths if path.parent.name == part], pages, indent="  ")
+        return
+    found = _find((page, *words), pages)
+    if not found:
+        query = " ".join((page, *words))
+        raise ConfigError(f"raflora docs {query}: no page or section matches; `raflora docs` lists the pages")
+    if len(found) > 1:
+        _list(found, pages)
+    elif (console := stdout_console()).is_terminal:
+        console.print(Markdown(found[0][1]))
     else:
-        found = _sections_with((page, *words), listed) if page else list(listed.items())
-        if not found:
-            wanted = " ".join((page, *words))
-            raise ConfigError(f"raflora docs {wanted}: there is no such page or section; pages are {', '.join(listed)}")
-        if len(found) > 1:
-            for name, text in found:
-                line = f"{name:<{max(map(len, listed))}}  {_title_of(text)}"
-                console.print(line, markup=False, highlight=False, soft_wrap=True)
-            return
-        text = found[0][1]
-    if console.is_terminal:
-        console.print(Markdown(text))
-    else:
-        print(text, end="")
+        print(found[0][1], end="")
 
 
-def _page_about(word: str, texts: Mapping[str, str]) -> str:
-    """The page that shows a command most often, or speaks of it, or has a table of settings; empty: there is none."""
+def pages_folder() -> Path:
+    """Return the manual's folder: inside the installed package, or `docs/` of a checkout."""
+    return next(folder for folder in _PAGE_FOLDERS if folder.is_dir())
+
+
+def _list(sections: Sequence[tuple[str, str]], pages: Mapping[str, str], indent: str = "") -> None:
+    width = max(map(len, pages))
+    for name, text in sections:
+        print(f"{indent}{name:<{width}}  {_title_of(text)}")
+
+
+def _find(words: Sequence[str], pages: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the page name and text of each match. A page, an alias or a command gives exactly one."""
+    words = " ".join(words).split()
+    topic = Path("-".join(words)).name.removesuffix(".md").lower()
+    name, _, anchor = ALIASES.get(topic, topic).partition("#")
+    if name not in pages and len(words) == 1:
+        name = _page_about(name, pages)
+    if name in pages:
+        return [(name, _section(pages[name], anchor))]
+    return _sections_with(words, pages)
+
+
+def _page_about(word: str, pages: Mapping[str, str]) -> str:
+    """Return the page that uses a command most often or documents a settings table, or "" if there is none."""
     word = re.escape(word)
-    for form in (rf"^(?:    )?raflora {word}\b", rf"`raflora {word}\b", rf"^### `\[+{word}\]"):
-        times = {name: len(re.findall(form, text, flags=re.MULTILINE)) for name, text in texts.items()}
-        most = max(times, key=times.__getitem__)
-        if times[most]:
-            return most
+    guides = {name: text for name, text in pages.items() if name != "cli"}
+    for pattern in (rf"^raflora {word}\b", rf"`raflora {word}\b", rf"^### `\[+{word}\]"):
+        counts = {name: len(re.findall(pattern, text, flags=re.MULTILINE)) for name, text in guides.items()}
+        best = max(reversed(counts), key=counts.__getitem__)  # in a tie, a guide wins over a tutorial
+        if counts[best]:
+            return best
     return ""
 
 
@@ -76,29 +129,29 @@ def _title_of(text: str) -> str:
     return found[1].replace("`", "") if found else ""
 
 
-def _sections_with(words: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Page and text of the sections that have all words, or their beginnings; first those with most in the heading."""
-    forms = [re.compile(rf"(?<!\w){re.escape(word)}", re.IGNORECASE) for word in words]
+def _sections_with(words: Sequence[str], pages: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the sections that contain all words as prefixes, those with the most in their heading first."""
+    patterns = [re.compile(rf"(?<!\w){re.escape(word)}", re.IGNORECASE) for word in words]
     found = []
-    for name, text in texts.items():
+    for name, text in pages.items():
         lines = text.splitlines(keepends=True)
-        begins = [number for number, _, _ in _headings(lines)]
-        sections = ("".join(lines[begin:end]) for begin, end in zip(begins, [*begins[1:], len(lines)], strict=True))
-        found += [(name, section) for section in sections if all(form.search(section) for form in forms)]
-    return sorted(found, key=lambda each: -sum(bool(form.search(_title_of(each[1]))) for form in forms))
+        starts = [number for number, _, _ in _headings(lines)]
+        sections = ("".join(lines[start:end]) for start, end in zip(starts, [*starts[1:], len(lines)], strict=True))
+        found += [(name, section) for section in sections if all(pattern.search(section) for pattern in patterns)]
+    return sorted(found, key=lambda each: -sum(bool(pattern.search(_title_of(each[1]))) for pattern in patterns))
 
 
-def _section(text: str, anchor: str | None) -> str:
-    """From the heading that code hosts call so to the next one of its rank; without an anchor everything."""
+def _section(text: str, anchor: str) -> str:
+    """Return the section with this anchor and its subsections, or the whole text if the anchor is empty."""
     lines = text.splitlines(keepends=True)
     headings = _headings(lines)
-    begin, rank = next(((number, rank) for number, rank, title in headings if _anchor_of(title) == anchor), (0, 0))
-    end = next((number for number, other, _ in headings if number > begin and other <= rank), len(lines))
-    return "".join(lines[begin:end])
+    start, level = next(((number, level) for number, level, title in headings if _anchor_of(title) == anchor), (0, 0))
+    end = next((number for number, other, _ in headings if number > start and other <= level), len(lines))
+    return "".join(lines[start:end])
 
 
 def _headings(lines: Sequence[str]) -> list[tuple[int, int, str]]:
-    """Line, rank and title of each."""
+    """Return the line number, level and title of each heading outside code blocks."""
     found, is_code = [], False
     for number, line in enumerate(lines):
         is_code ^= line.startswith("```")
@@ -109,8 +162,3 @@ def _headings(lines: Sequence[str]) -> list[tuple[int, int, str]]:
 
 def _anchor_of(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-")
-
-
-def pages_folder() -> Path:
-    """The folder `docs` of the repository, wherever it is now."""
-    return next(place for place in _PLACES if place.is_dir())

@@ -1,7 +1,9 @@
 """Regenerates the committed protobuf code: python proto/generate.py [OUT].
 
-The generator is the oldest that the project supports, in a folder of its own: its code runs with every later protobuf
-and grpcio, but not the other way round, and other packages (Flower, say) hold back the two.
+With `--descriptors FILE` it writes a descriptor set with comments instead, for the gRPC reference.
+
+The generator is the oldest supported version and is installed in a folder of its own. Its code runs with every later
+protobuf and grpcio, but not the other way round, and packages such as Flower pin older versions of both.
 """
 
 import os
@@ -16,35 +18,34 @@ TOOLS = PROTO.parent / ".proto-tools" / GENERATOR[0]
 
 
 def install_generator() -> None:
-    """Into its folder, unless it is there; the folder gets its name when all is in it."""
+    """Install the generator unless it is present. Its folder appears atomically."""
     if TOOLS.is_dir():
         return
     part = TOOLS.with_name("part")
     shutil.rmtree(part, ignore_errors=True)
-    # -qq: pip would complain that these are not the versions beside which it runs.
+    # -qq: pip would complain that these versions conflict with the environment's.
     pip = [sys.executable, "-m", "pip", "install", "-qqq", "--disable-pip-version-check", "--no-compile"]
     subprocess.run([*pip, "--target", str(part), *GENERATOR], check=True, stderr=subprocess.DEVNULL)
     part.rename(TOOLS)
 
 
 def generate(out: Path) -> None:
-    """Writes every generated file under `out`, which mirrors the folder proto/."""
+    """Write every generated file under `out`, which mirrors the folder proto/."""
+    _protoc(
+        f"--python_out={out}",
+        f"--pyi_out={out}",
+        f"--grpc_python_out={out}",
+        f"--plugin=protoc-gen-mypy_grpc={TOOLS / 'bin' / 'protoc-gen-mypy_grpc'}",
+        f"--mypy_grpc_out={out}",
+    )
+
+
+def _protoc(*options: str) -> None:
     install_generator()
     files = sorted(str(path.relative_to(PROTO)) for path in PROTO.glob("raflora/v1/*.proto"))
     path = f"{TOOLS / 'bin'}{os.pathsep}{os.environ.get('PATH', '')}"
     subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "grpc_tools.protoc",
-            f"--proto_path={PROTO}",
-            f"--python_out={out}",
-            f"--pyi_out={out}",
-            f"--grpc_python_out={out}",
-            f"--plugin=protoc-gen-mypy_grpc={TOOLS / 'bin' / 'protoc-gen-mypy_grpc'}",
-            f"--mypy_grpc_out={out}",
-            *files,
-        ],
+        [sys.executable, "-m", "grpc_tools.protoc", f"--proto_path={PROTO}", *options, *files],
         check=True,
         cwd=PROTO,
         env={**os.environ, "PYTHONPATH": str(TOOLS), "PATH": path},
@@ -52,4 +53,8 @@ def generate(out: Path) -> None:
 
 
 if __name__ == "__main__":
-    generate(Path(sys.argv[1]) if len(sys.argv) > 1 else PROTO)
+    match sys.argv[1:]:
+        case ["--descriptors", file]:
+            _protoc("--include_source_info", f"--descriptor_set_out={Path(file).resolve()}")
+        case arguments:
+            generate(Path(arguments[0]) if arguments else PROTO)

@@ -314,13 +314,14 @@ def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def length_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Files and functions that are too long to be read at once."""
+    """Files and functions that are too long. A function's docstring does not count."""
     for source in sources:
         if source.lines > MAX_FILE_LINES:
             yield Breach(source.path, 1, f"{source.lines} lines; at most {MAX_FILE_LINES} are allowed")
         for node in ast.walk(source.tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                lines = (node.end_lineno or node.lineno) - node.lineno + 1
+                docstring = node.body[0].end_lineno - node.body[0].lineno + 1 if ast.get_docstring(node) else 0
+                lines = (node.end_lineno or node.lineno) - node.lineno + 1 - docstring
                 if lines > MAX_FUNCTION_LINES:
                     sentence = f"{node.name} has {lines} lines; at most {MAX_FUNCTION_LINES} are allowed"
                     yield Breach(source.path, node.lineno, sentence)

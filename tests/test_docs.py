@@ -132,7 +132,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 def test_files_that_the_architecture_names_are_there() -> None:
-    text = (ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
     named = re.findall(r"`((?:cli|common|coordinator|proto|simulation|worker)/[\w/]*\w\.\w+)`", text)
     assert len(named) > 10
     assert [path for path in named if not (ROOT / path).is_file()] == []

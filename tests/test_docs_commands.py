@@ -20,7 +20,8 @@ _IN_A_TABLE = re.compile(r"`(raflora [^`]+)`")
 
 
 def _pages() -> list[Path]:
-    return [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "examples").glob("*/README.md"))]
+    guides = [path for path in sorted((ROOT / "docs").rglob("*.md")) if path.name != "cli.md"]  # cli.md has usage lines
+    return [ROOT / "README.md", *guides, *sorted((ROOT / "examples").glob("*/README.md"))]
 
 
 def _name(path: Path) -> str:

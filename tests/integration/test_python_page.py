@@ -1,4 +1,4 @@
-"""Every line of Python in docs/python.md, run as it stands there."""
+"""Every line of Python in docs/how-to/python.md, run as it stands there."""
 
 import re
 from functools import partial
@@ -17,7 +17,7 @@ import raflora
 
 pytestmark = pytest.mark.torch
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "python.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "how-to" / "python.md"
 
 
 def block_with(words: str) -> str:

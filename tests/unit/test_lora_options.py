@@ -87,5 +87,5 @@ def test_a_section_that_is_none_is_told_as_one() -> None:
 
 
 def test_the_page_on_models_names_every_refused_option() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "data-and-models.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "how-to" / "data-and-models.md").read_text(encoding="utf-8")
     assert [option for option in WHY_REFUSED if f"`{option}`" not in page] == []

@@ -1,4 +1,4 @@
-"""`raflora docs` shows the very pages of the manual."""
+"""`raflora docs` shows the manual's pages, and finds them by command, standard term or old page name."""
 
 import re
 from pathlib import Path
@@ -6,69 +6,112 @@ from pathlib import Path
 import pytest
 
 from raflora.cli.main import main
+from raflora.cli.manual import ALIASES, PARTS
 
 ROOT = Path(__file__).resolve().parents[2]
-MOVED = {path.stem for path in (ROOT / "docs").glob("*.md") if path.read_text("utf-8").startswith("See [")}
+PATHS = [path for part in PARTS for path in sorted((ROOT / "docs" / part).glob("*.md"))]
+PAGES = {path.stem: path.read_text(encoding="utf-8") for path in PATHS}
 SOURCES = [
-    path for room in ("cli", "coordinator", "worker", "common", "simulation") for path in (ROOT / room).rglob("*.py")
+    path.read_text(encoding="utf-8")
+    for folder in ("cli", "coordinator", "worker", "common", "simulation", "raflora", "examples", "benchmarks", "proto")
+    for path in (ROOT / folder).rglob("*")
+    if path.suffix in {".py", ".toml", ".proto", ".js", ".json", ".yml", ".sh"}
 ]
+# The page names that releases 0.1.0 to 0.3.0 accepted.
+RELEASED = """architecture backup best-adapter comparison configuration data-and-models doctor evaluation experiments export
+    fault-matrix fitting-the-gpu glossary joining language-models limits load masked-sums method methods operations
+    performance plan privacy probe protocol python ranks reliability results scaling security several-federations
+    several-gpus site-policy start tracking try-it web"""
 
 
-def test_a_page_is_shown_as_it_is_and_all_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["docs", "operations"]) == 0
-    assert capsys.readouterr().out == (ROOT / "docs/operations.md").read_text(encoding="utf-8")
-    assert main(["docs"]) == 0
-    listed = capsys.readouterr().out.splitlines()
-    assert [line.split()[0] for line in listed] == sorted({path.stem for path in (ROOT / "docs").glob("*.md")} - MOVED)
+@pytest.fixture
+def docs(capsys):
+    def run(*words):
+        assert main(["docs", *words]) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def test_a_page_is_shown_unchanged(docs):
+    assert docs("operations") == PAGES["operations"]
+
+
+def test_every_page_is_listed_under_a_unique_name_and_linked_from_the_index(docs):
+    assert re.findall(r"(?m)^  (\S+)", docs()) == [path.stem for path in PATHS] == list(PAGES)
+    index = (ROOT / "docs/index.md").read_text(encoding="utf-8")
+    assert [path.name for path in PATHS if f"({path.parent.name}/{path.name})" not in index] == []
 
 
 @pytest.mark.parametrize(
     ("word", "page"),
-    [("home", "evaluation"), ("init", "start"), ("set-rank", "operations"), ("turns", "configuration")],
+    [("home", "personalization"), ("init", "run-a-federation"), ("set-rank", "ranks"), ("turns", "configuration")],
 )
-def test_a_command_or_a_table_of_settings_leads_to_the_page_about_it(
-    capsys: pytest.CaptureFixture[str], word: str, page: str
-) -> None:
-    assert main(["docs", word]) == 0
-    assert capsys.readouterr().out == (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
-
-
-def test_other_words_find_the_sections_that_have_them(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["docs", "second", "coordinator"]) == 0
-    first, *others = capsys.readouterr().out.splitlines()
-    assert first.split(maxsplit=1) == ["operations", "A second coordinator that takes over"], "whose heading says so"
-    assert others
-    assert main(["docs", "masked", "ROSTER", "secrets", "Shamir"]) == 0
-    assert capsys.readouterr().out.startswith("## Masked rounds\n"), "one alone is shown"
-
-
-def test_words_that_stand_nowhere_are_told_which_pages_there_are(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["docs", "zeppelin"]) == 2
-    assert "there is no such page or section; pages are architecture, " in capsys.readouterr().err
+def test_a_command_or_a_settings_table_leads_to_its_page(docs, word, page):
+    assert docs(word) == PAGES[page]
 
 
 @pytest.mark.parametrize(
-    ("name", "first", "within"),
+    "term",
     [
-        ("best-adapter", "## Keep the best adapter", "evaluation.metric 'x' was not among"),
-        ("joining", "## My site takes part", "`bad_join_token`"),
-        ("limits", "## What may a site send?", "max_partition_norm"),
-        ("site-policy", "## What leaves a site", "# policy.toml"),
-        ("web", "## In the browser", "raflora web --identity"),
+        "federated learning",
+        "personalization",
+        "non-IID",
+        "heterogeneous",
+        "QLoRA",
+        "failover",
+        "validation split",
+        "secure aggregation",
+        "differential privacy",
+        "DP-SGD",
+        "gradient accumulation",
+        "early stopping",
+        "FSDP",
+        "NER",
+        "checkpoint",
     ],
 )
-def test_the_address_that_an_earlier_message_names_shows_where_its_subject_is_now(
-    capsys: pytest.CaptureFixture[str], name: str, first: str, within: str
-) -> None:
-    assert name in MOVED
-    assert main(["docs", f"docs/{name}.md"]) == 0
-    shown = capsys.readouterr().out
-    assert shown.startswith(f"{first}\n")
-    assert within in shown
-    assert re.findall(r"^## ", shown, flags=re.MULTILINE) == ["## "], "that section alone"
+def test_a_standard_term_leads_to_a_section_with_the_term_in_its_heading(docs, term):
+    heading = docs(*term.split()).partition("\n")[0]
+    assert heading.startswith("#")
+    assert term.lower() in heading.lower()
+    assert docs(term).startswith(heading), "also as one quoted argument"
 
 
-def test_every_page_that_a_message_names_is_there() -> None:
-    named = {name for path in SOURCES for name in re.findall(r"`raflora docs ([a-z-]+)`", path.read_text("utf-8"))}
-    assert "data-and-models" in named
-    assert [name for name in named if not (ROOT / f"docs/{name}.md").is_file()] == []
+def test_every_alias_leads_to_the_heading_that_it_names(docs):
+    assert not ALIASES.keys() & PAGES.keys()
+    for alias, target in ALIASES.items():
+        page, _, anchor = target.partition("#")
+        shown = docs(alias)
+        if anchor:
+            assert shown in PAGES[page]
+            assert re.findall(r"\w+", shown.partition("\n")[0].lower()) == anchor.split("-"), alias
+        else:
+            assert shown == PAGES[page]
+
+
+@pytest.mark.parametrize("name", RELEASED.split())
+def test_a_page_name_of_an_earlier_release_shows_a_page_or_section(docs, name):
+    assert docs(name).startswith("#")
+    assert docs(f"docs/{name}.md") == docs(name)
+
+
+def test_other_words_find_the_sections_that_contain_them(docs):
+    first, *others = docs("standby", "coordinator").splitlines()
+    assert first.split(maxsplit=1) == ["failover", "Set up a standby coordinator"], "a matching heading comes first"
+    assert others
+    assert docs("RAY_worker_niceness").startswith("## Ray telemetry"), "a single match is shown"
+
+
+def test_words_without_a_match_are_an_error(capsys):
+    assert main(["docs", "zeppelin"]) == 2
+    assert "no page or section matches; `raflora docs` lists the pages" in capsys.readouterr().err
+
+
+def test_every_page_that_the_source_names_exists():
+    names = {name for text in SOURCES for name in re.findall(r"raflora docs ([a-z-]+)[`)]", text)}
+    paths = {path for text in SOURCES for path in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", text)}
+    assert "data-and-models" in names
+    assert "docs/reference/protocol.md" in paths
+    assert sorted(names - PAGES.keys() - ALIASES.keys()) == []
+    assert sorted(path for path in paths if not (ROOT / path).is_file()) == []

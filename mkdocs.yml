@@ -1,0 +1,105 @@
+# The documentation site: `make site` builds it into site/.
+site_name: raFLoRA
+site_description: Federated LoRA fine-tuning across sites with heterogeneous GPUs
+use_directory_urls: false  # the pages also open from disk
+exclude_docs: |
+  *.py
+  __pycache__/
+not_in_nav: |
+  decisions/0*.md
+hooks: [docs/site_hooks.py]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # no requests to other hosts
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight, toc.follow]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            filters: ["!^_"]
+            members_order: source
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Home: index.md
+  - Tutorials:
+      - Fine-tune DistilBERT: tutorials/text-classification.md
+      - Operate a local federation: tutorials/local-federation.md
+  - How-to guides:
+      - Set up:
+          - Install: how-to/install.md
+          - how-to/run-a-federation.md
+          - how-to/join-a-federation.md
+      - Train:
+          - Data and models: how-to/data-and-models.md
+          - Language models: how-to/language-models.md
+          - how-to/ranks.md
+          - GPU memory and QLoRA: how-to/gpu-memory.md
+          - Multi-GPU training: how-to/multi-gpu.md
+          - GPU time-sharing: how-to/gpu-sharing.md
+          - Python and custom training: how-to/python.md
+      - Evaluate and deploy:
+          - how-to/evaluation.md
+          - Personalization: how-to/personalization.md
+          - Export and serving: how-to/export.md
+      - Privacy and security:
+          - how-to/secure-aggregation.md
+          - Differential privacy: how-to/differential-privacy.md
+          - how-to/site-policy.md
+          - Access control: how-to/access-control.md
+      - Operate:
+          - Monitoring: how-to/monitoring.md
+          - Operations: how-to/operations.md
+          - how-to/troubleshooting.md
+          - how-to/backup.md
+          - how-to/upgrade.md
+          - Failover: how-to/failover.md
+          - Object store: how-to/object-store.md
+      - Simulate:
+          - Simulation: how-to/simulation.md
+          - Ray: how-to/ray.md
+          - Datasets: how-to/datasets.md
+  - Reference:
+      - Command line: reference/cli.md
+      - Settings: reference/configuration.md
+      - Python API: reference/python-api.md
+      - gRPC API: reference/grpc.md
+      - reference/protocol.md
+      - Limits and quotas: reference/limits.md
+      - reference/glossary.md
+  - Explanation:
+      - Method: explanation/method.md
+      - Results: explanation/results.md
+      - Performance: explanation/performance.md
+      - Comparison with other systems: explanation/comparison.md
+      - Threat model: explanation/security.md
+      - Reliability: explanation/reliability.md
+      - explanation/architecture.md
+      - decisions/README.md

@@ -1,0 +1,76 @@
+"""The DistilBERT tutorial and the README's quickstart, run as written with the pretrained model."""
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants, try_to_load_from_cache
+
+pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(1500)]
+
+ROOT = Path(__file__).resolve().parents[2]
+MODEL = "distilbert/distilbert-base-uncased"
+
+
+@pytest.fixture(autouse=True)
+def _model_is_available():
+    if constants.HF_HUB_OFFLINE and not try_to_load_from_cache(MODEL, "model.safetensors"):
+        pytest.skip(f"HF_HUB_OFFLINE is set, and {MODEL} is not cached")
+
+
+def blocks(text, language):
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", text)
+
+
+def run_in_bash(script, folder):
+    """Run the commands in a copy of the examples, on a free port, and return their output."""
+    shutil.copytree(ROOT / "examples", folder / "examples")
+    with socket.create_server(("", 0)) as probe:
+        port = probe.getsockname()[1]
+    script = script.replace("raflora init ", f"raflora init --port {port} ")
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    log = folder / "output.log"
+    with log.open("w") as file:
+        shell = subprocess.Popen(
+            ["bash", "-ec", script], cwd=folder, env=environment, stdout=file, stderr=file, start_new_session=True
+        )
+    try:
+        assert shell.wait() == 0, log.read_text()
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+    return log.read_text().replace(f"localhost:{port}", "localhost:7070")
+
+
+def test_the_tutorial_prints_what_it_shows(tmp_path):
+    page = (ROOT / "docs/tutorials/text-classification.md").read_text(encoding="utf-8")
+    install, *commands = blocks(page, "sh")
+    assert "pip install" in install
+    (tmp_path / "runs/tutorial").mkdir(parents=True)
+    (tmp_path / "runs/tutorial/predict.py").write_text(blocks(page, "python")[0])
+
+    output = run_in_bash("".join(commands) + "wait", tmp_path)
+
+    for line in "".join(blocks(page, "text")).splitlines():
+        figures_may_differ = re.sub(r"(\\ )+\d+\\\.\d+", lambda _: r" +[\d.]+", re.escape(line.removesuffix("...")))
+        assert re.search(f"(?m)^{figures_may_differ}", output), f"{line!r} is missing from:\n{output}"
+    assert float(re.search(r"(?m)^    5 +([\d.]+) %", output)[1]) > 70  # guessing gives 17 %
+    assert (tmp_path / "runs/tutorial/bank-c/home/adapter_config.json").is_file()
+
+
+def test_the_quickstart_trains_and_exports(tmp_path):
+    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quickstart")[2].partition("\n## ")[0]
+    commands = blocks(section, "sh")[0].removeprefix(". .venv/bin/activate\n")
+    afterwards = re.findall(r"`(raflora export [^`]+|kill [^`]+)`", section)
+
+    output = run_in_bash(commands + "\n".join([*afterwards, "wait"]), tmp_path)
+
+    assert "5 of 5 rounds" in output
+    assert (tmp_path / "runs/adapter/adapter_model.safetensors").is_file()
