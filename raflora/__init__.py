@@ -1,10 +1,10 @@
-"""Fine-tune one model across sites with unequal GPUs.
+"""Federated LoRA fine-tuning across sites with heterogeneous GPUs.
 
-What stands in `__all__` is the public interface; docs/python.md shows it. Everything else is internal and may change.
-The folders beside this file are links to those at the top of the repository; a wheel holds the files themselves.
+The names in `__all__` are the public API (docs/how-to/python.md). Everything else is internal and may change.
+In a checkout, the subpackages are symlinks to the top-level folders of the repository; a wheel contains the files.
 """
 
-TYPE_CHECKING = False  # as typing has it; every Python of an installed environment pays for what this file imports
+TYPE_CHECKING = False  # avoids importing typing: an import here slows down every interpreter in the environment
 if TYPE_CHECKING:
     from raflora.common import errors
     from raflora.merged import MergedAdapter, MergeReport
@@ -44,7 +44,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    """Loads what is asked for, and no more: neither torch nor grpc comes with `import raflora`."""
+    """Import a public name on first use, so that `import raflora` loads neither torch nor grpc."""
     from importlib import import_module  # noqa: PLC0415
 
     value: object

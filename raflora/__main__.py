@@ -1,4 +1,4 @@
-"""`python -m raflora` is the `raflora` command."""
+"""Entry point for `python -m raflora`, which is equivalent to the `raflora` command."""
 
 import sys
 

@@ -1,9 +1,9 @@
-"""The agent of a script that called `raflora.join`: a process that the script starts, and that ends with it.
+"""The agent process of a script that calls `raflora.join`. The script starts the agent, and both exit together.
 
     python -P -m raflora.agent CONNECTION LIFELINE SCRIPT SETTINGS
 
-The first two are sockets that it inherits. It speaks to the coordinator, as the agent of `raflora worker` does, and
-gives the script its tasks; gRPC stays out of the script, and a script that dies costs a task.
+CONNECTION and LIFELINE are inherited socket descriptors. Like the agent of `raflora worker`, this process talks to the
+coordinator and passes tasks to the script. This keeps gRPC out of the script, and a crashed script loses only one task.
 """
 
 import asyncio
@@ -25,13 +25,13 @@ from raflora.worker.supervision.process import Running
 from raflora.worker.supervision.supervisor import tell
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, End
 
-GIVE_BACK_SECONDS = 10.0  # in which a task is given back when the script is gone
-_LEAVING = "leaving"  # a file in the state folder: whoever holds the lock is about to let go of it
+GIVE_BACK_SECONDS = 10.0  # time allowed for returning a task after the script has exited
+_LEAVING = "leaving"  # marker file in the state folder: the lock holder is about to release the lock
 _LOOK_SECONDS = 0.1
 
 
 def main() -> int:
-    """Works until the federation is over or the script is gone."""
+    """Run the agent until the federation finishes or the script exits."""
     connection, lifeline, script, settings = sys.argv[1:]
     quiet_grpc_core()
     keep_memory_flat()
@@ -42,14 +42,14 @@ def main() -> int:
 
 
 async def _serve(connection: int, lifeline: int, script: str, settings: str) -> int:
-    """The exit status; what goes wrong is told to the script, which raises it."""
+    """Run the agent and return its exit status. Errors are sent to the script, which raises them."""
     reader, writer = await _open(connection)
     alive, _ = await _open(lifeline)
     running = Running(writer, reader, process=None)
     try:
         config = _settings_in(Path(settings), script)
         if config.evaluator:
-            raise ConfigError(f"{settings}: evaluator = true is for `raflora worker`; a script of your own trains")
+            raise ConfigError(f"{settings}: evaluator = true requires `raflora worker`; a custom script always trains")
         await _work(config, running, alive)
     except RafloraError as error:
         await tell(running, End(error.reason, str(error)))
@@ -62,18 +62,18 @@ async def _serve(connection: int, lifeline: int, script: str, settings: str) -> 
 
 
 def _settings_in(path: Path, script: str) -> WorkerConfig:
-    """Raises ConfigError; of a coordinator's file it says so."""
+    """Load the worker settings. Raises ConfigError, with a specific message if the file is a coordinator's."""
     override = f"trainer.script={json.dumps(script)}"
     try:
         return load_settings(WorkerConfig, path, overrides=(override,))
     except ConfigError:
-        from raflora.cli.support.roles import settings_of  # noqa: PLC0415 - it knows the coordinator's settings, which take a while
+        from raflora.cli.support.roles import settings_of  # noqa: PLC0415 - imports the coordinator's settings, which is slow
 
         return settings_of(WorkerConfig, path, overrides=(override,))
 
 
 async def _work(config: WorkerConfig, running: Running, alive: asyncio.StreamReader) -> None:
-    """Until all is over, or until the script has been gone for a while."""
+    """Process tasks until the federation finishes, or until GIVE_BACK_SECONDS after the script exits."""
     set_up_logs_of(config)
     leaving = asyncio.create_task(alive.read())
     marker = config.state_dir / _LEAVING
@@ -97,7 +97,7 @@ async def _work(config: WorkerConfig, running: Running, alive: asyncio.StreamRea
 
 
 async def _hold(state_dir: Path, held: ExitStack) -> None:
-    """Takes the state folder; waits for an agent that is about to leave it. Raises ConfigError."""
+    """Lock the state folder, waiting if the previous agent is about to release it. Raises ConfigError."""
     deadline = asyncio.get_running_loop().time() + 2 * GIVE_BACK_SECONDS
     while True:
         try:

@@ -1,7 +1,8 @@
-"""Whether a program that imports `common`, `cli`, `worker`, ... means ours. Loaded when one does, not at every start.
+"""Detection of whether an import of `common`, `cli`, `worker`, ... refers to raflora. Loaded only on such an import.
 
-Such names are anybody's. It means ours if it asks for a part that we have, or imports `raflora` as well; a bare `import
-common`, or a look whether there is a `cli`, finds nothing, as if raflora were not installed.
+Any project may use these names. An import refers to raflora if it requests a submodule that raflora has, or if the
+importing code also imports `raflora`. A bare `import common`, or a check whether `cli` exists, finds nothing, as if
+raflora were not installed.
 """
 
 import sys
@@ -10,21 +11,24 @@ from pathlib import Path
 from types import FrameType
 
 _MACHINERY = frozenset({"_frozen_importlib", "importlib._bootstrap", "importlib", "importlib.util", "runpy"})
-_ASKED_FOR = ("name", "mod_name")  # what it calls the module in question
+_ASKED_FOR = ("name", "mod_name")  # local variables in which the import machinery holds the requested module's name
 
 
 def means_ours(package: str, current_path: Callable[[str], str]) -> bool:
-    """Call it from a finder. `current_path` maps an old module path to the current one."""
+    """Return whether the import in progress refers to raflora.
+
+    Must be called from a finder. `current_path` maps an old module path to the current one.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_globals.get("__name__") not in _MACHINERY:
-        frame = frame.f_back  # the finder's own
-    home = ""
+        frame = frame.f_back  # skip the finder's own frames
+    outermost = ""
     while frame is not None and frame.f_globals.get("__name__") in _MACHINERY:
-        # `import common.errors` imports `common` first, and further up stands what it is for.
+        # `import common.errors` imports `common` first; the full name is in a frame further up the stack.
         if any(_is_part(frame.f_locals.get(word), package, current_path) for word in _ASKED_FOR):
             return True
-        home, frame = str(frame.f_globals["__name__"]), frame.f_back
-    is_statement = home in ("_frozen_importlib", "importlib._bootstrap")
+        outermost, frame = str(frame.f_globals["__name__"]), frame.f_back
+    is_statement = outermost in ("_frozen_importlib", "importlib._bootstrap")
     return is_statement and frame is not None and _says_so(frame, package, current_path)
 
 
@@ -36,7 +40,7 @@ def _is_part(name: object, package: str, current_path: Callable[[str], str]) -> 
 
 
 def _says_so(frame: FrameType, package: str, current_path: Callable[[str], str]) -> bool:
-    """Whether the code around a bare `import common` imports more of ours."""
+    """Return whether the code containing a bare `import common` also imports raflora or one of its submodules."""
     names = frame.f_code.co_names
     if "raflora" in frame.f_globals or any(name.partition(".")[0] == "raflora" for name in names):
         return True
@@ -45,7 +49,7 @@ def _says_so(frame: FrameType, package: str, current_path: Callable[[str], str])
 
 
 def _imported_from(frame: FrameType) -> tuple[str, ...]:
-    """("errors",) of `from common import errors`, which stands before the import itself."""
+    """Return ("errors",) for `from common import errors`: the constant that is loaded just before the import."""
     from dis import get_instructions  # noqa: PLC0415
 
     before: object = None

@@ -1,4 +1,4 @@
-"""`raflora.merge`: adapters of unequal ranks and scalings become one, anywhere; no server, no torch."""
+"""`raflora.merge`: offline merging of LoRA adapters with different ranks and scalings, without a server or torch."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -43,23 +43,36 @@ Method: TypeAlias = Literal[
     "replication",
 ]
 
-_SEED = 0  # of the rows of directions that nobody has trained
-_ORTHONORMAL = 1e-4  # how far from it the rows of an adapter may be that a merge gave, after a wire of 16 bits
-_SHOWN = 3  # layers in a message
+_SEED = 0  # initializes the lora_A rows of directions that no adapter has trained
+_ORTHONORMAL = 1e-4  # tolerance for the orthonormal rows of an earlier merge result, after a 16-bit transfer
+_SHOWN = 3  # layer names listed in an error message
 
 
 @dataclass(frozen=True, eq=False)
 class AdapterState:
-    """A state dict with the settings that it was trained with, for adapters that lie in no folder.
+    """An in-memory LoRA adapter for `raflora.merge`: a state dict and the configuration it was trained with.
 
-    `config` is PEFT's LoraConfig or its `to_dict()`; the least that is needed is {"lora_alpha": 16}.
+    Attributes:
+        state_dict: The adapter's weights as NumPy arrays or torch tensors, as returned by
+            `peft.get_peft_model_state_dict(model)`.
+        config: PEFT's `LoraConfig`, or a dict like its `to_dict()`. Only `lora_alpha` is required, as in
+            `{"lora_alpha": 16}`.
+        name: The adapter's name in error messages and in the report. Defaults to its position among the merged
+            adapters, as in `"adapter 1"`.
+
+    Examples:
+        Merge the adapter of `peft_model`, a `PeftModel` of rank 8, with an adapter on disk:
+
+        >>> from peft import get_peft_model_state_dict
+        >>> weights = get_peft_model_state_dict(peft_model)
+        >>> adapter = raflora.AdapterState(weights, peft_model.peft_config["default"], name="clinic-a")
+        >>> raflora.merge({adapter: 1200, "clinic-b/adapter": 300}).rank
+        8
     """
 
     state_dict: Mapping[str, Any] = field(repr=False)
-    """numpy arrays or torch tensors, as `peft.get_peft_model_state_dict(model)` gives them."""
     config: Any
     name: str = ""
-    """Whose it is, for messages and the report."""
 
 
 def merge(
@@ -74,45 +87,74 @@ def merge(
     kappa: float = 1.0,
     energy_threshold: float = 0.99,
 ) -> MergedAdapter:
-    """Merges LoRA adapters of unequal ranks, each weighted by the number of examples that it was trained on.
+    """Merge LoRA adapters of different ranks, weighting each by the number of examples it was trained on.
 
-    >>> merged = raflora.merge({"clinic-a/adapter": 1200, "clinic-b/adapter": 300}, rank=8)
-    >>> merged.save("adapter")
-    >>> merged.at_rank(2).save("adapter-2")
-    >>> [partition.owners for partition in merged.report.partitions]
-    [('clinic-a/adapter', 'clinic-b/adapter'), ('clinic-a/adapter',)]
+    Merging runs locally and needs neither a coordinator nor torch. `raflora docs method` describes the aggregation
+    methods and their options.
 
-    `adapters` maps each adapter to its num_examples: a folder that PEFT saved, an AdapterState, or an earlier result.
-    `rank` is the result's, by itself the largest of theirs. `previous` is the adapter that all of them started from:
-    a direction that none of them has stays as it was there. `base_model` is the name to write into the folder, where
-    the sites have the same base model under different names. The methods and their settings: docs/method.md.
+    Args:
+        adapters: A mapping from each adapter to its number of training examples. An adapter is the path of a folder
+            written by PEFT's `save_pretrained`, an `AdapterState`, or the `MergedAdapter` of an earlier call.
+        rank: The rank of the result. Defaults to the largest rank among `adapters` and `previous`.
+        method: The aggregation method.
+        previous: The adapter from which all `adapters` started training. A direction that none of them covers keeps
+            its value from this adapter.
+        base_model: The base model name to write into the result's configuration. Set it if the sites know the same
+            base model under different names; the names are then not compared.
+        shrinkage: For raFLoRA, the rule for how far a rank index moves from its previous value toward the mean of
+            the adapters that cover it. The default, with `weight_floor=0`, applies no shrinkage.
+        weight_floor: For `shrinkage="weight-floor"`, the fraction of all examples, from 0 to 1, that must cover a rank
+            index for the index to move at full weight.
+        kappa: For `shrinkage="effective-owners"`, the constant in the factor `n_eff / (n_eff + kappa)`, where `n_eff`
+            is the effective number of adapters that cover the rank index.
+        energy_threshold: For `method="florist"`, the fraction of the energy to keep, above 0 and at most 1.
 
-    Raises AdapterMismatch, NotFinite, WrongRank, BaseModelMismatch, InvalidRequest or ConfigError (raflora.errors).
+    Returns:
+        The merged adapter, with a report on its ranks.
+
+    Raises:
+        AdapterMismatch: If an adapter cannot be read or is not plain LoRA, if the adapters differ in their layers or
+            shapes, or if an adapter has trained `lora_A` although the method freezes it.
+        NotFinite: If an adapter contains NaN or infinity.
+        BaseModelMismatch: If the adapters name different base models and `base_model` is not set.
+        WrongRank: If `rank`, or the rank of an adapter, is larger than the adapted layers allow.
+        InvalidRequest: If `adapters` is empty or contains something other than an adapter, if two adapters have the
+            same name, or if `rank` or a number of examples is not a positive integer.
+        ConfigError: If `method` is unknown, or an option is out of range or does not apply to the method.
+
+    Examples:
+        Clinic A trained a rank-8 adapter on 1,200 examples, and clinic B a rank-4 adapter on 300:
+
+        >>> merged = raflora.merge({"clinic-a/adapter": 1200, "clinic-b/adapter": 300}, rank=8)
+        >>> merged.save("adapter")
+        >>> merged.at_rank(2).save("adapter-2")
+        >>> [partition.owners for partition in merged.report.partitions]
+        [('clinic-a/adapter', 'clinic-b/adapter'), ('clinic-a/adapter',)]
     """
     options = MethodOptions(
         method, shrinkage=shrinkage, weight_floor=weight_floor, kappa=kappa, energy_threshold=energy_threshold
     )
-    freezes_lora_A = make_method(options).freezes_lora_A  # a wrong name is told before anything is read
+    freezes_lora_A = make_method(options).freezes_lora_A  # rejects an unknown method before any file is read
     given = _read_all(adapters)
     before = None if previous is None else _read(previous, "previous")
-    everybody = [adapter for adapter, _ in given] + ([before] if before else [])
-    _check_same(everybody, base_model)
-    largest = max(adapter.factors.rank for adapter in everybody)
+    inputs = [adapter for adapter, _ in given] + ([before] if before else [])
+    _check_same(inputs, base_model)
+    largest = max(adapter.factors.rank for adapter in inputs)
     wanted = largest if rank is None else _whole(rank, "rank")
     trained = [adapter.factors for adapter, _ in given]
     started = _started_from(before, trained, rank=max(largest, wanted), freezes_lora_A=freezes_lora_A)
     updates = [EffectiveUpdate(adapter.name, adapter.factors, num_examples) for adapter, num_examples in given]
     done = aggregate_adapters(started, updates, options)
-    origin = everybody[0] if base_model is None else _named(everybody[0], base_model)
+    origin = inputs[0] if base_model is None else _named(inputs[0], base_model)
     change = _base_change(done.base_changes, given, origin) if done.base_changes else None
-    whole = _merged(done.adapter, _report_of(done.report, given), origin, change)
-    return whole if wanted == whole.rank else whole.at_rank(wanted)
+    full = _merged(done.adapter, _report_of(done.report, given), origin, change)
+    return full if wanted == full.rank else full.at_rank(wanted)
 
 
 def _read_all(adapters: Mapping[Any, int]) -> list[tuple[PeftAdapter, int]]:
-    """In the order of their names. Raises InvalidRequest for what is no such mapping."""
+    """Read all adapters and sort them by name. Raises InvalidRequest if the mapping is malformed."""
     if not isinstance(adapters, Mapping) or not adapters:
-        raise InvalidRequest('merge: {adapter: num_examples, ...} is expected, as {"clinic-a/adapter": 1200}')
+        raise InvalidRequest('merge: {adapter: num_examples, ...} is expected, such as {"clinic-a/adapter": 1200}')
     given = []
     for number, (source, num_examples) in enumerate(adapters.items(), 1):
         examples = _whole(num_examples, f"{source!r:.80}: num_examples")
@@ -120,13 +162,13 @@ def _read_all(adapters: Mapping[Any, int]) -> list[tuple[PeftAdapter, int]]:
     given.sort(key=lambda pair: pair[0].name)
     for (one, _), (next_one, _) in pairwise(given):
         if one.name == next_one.name:
-            raise InvalidRequest(f"merge: two adapters are called {one.name!r}; give each a name of its own")
+            raise InvalidRequest(f"merge: two adapters are called {one.name!r}; give each a unique name")
     return given
 
 
 def _whole(value: Any, what: str) -> int:
     if not isinstance(value, Integral) or isinstance(value, bool) or value < 1:
-        raise InvalidRequest(f"{what} is {value!r}; a whole number, 1 or more, is expected")
+        raise InvalidRequest(f"{what} is {value!r}; a positive integer is expected")
     return int(value)
 
 
@@ -139,12 +181,13 @@ def _read(source: Any, name: str) -> PeftAdapter:
     if isinstance(source, str | PathLike):
         return read_adapter_folder(Path(source))
     raise InvalidRequest(
-        f"{name}: {type(source).__name__} is no adapter; a PEFT folder or raflora.AdapterState(state_dict, config) is"
+        f"{name}: {type(source).__name__} is not an adapter; pass a PEFT folder or "
+        "raflora.AdapterState(state_dict, config)"
     )
 
 
 def _check_same(adapters: Sequence[PeftAdapter], base_model: str | None) -> None:
-    """Raises AdapterMismatch or BaseModelMismatch if they do not adapt the same layers of the same model."""
+    """Raise AdapterMismatch or BaseModelMismatch unless all adapters target the same layers of the same model."""
     first = adapters[0]
     shapes = _shapes_of(first.factors)
     for other in adapters[1:]:
@@ -152,20 +195,20 @@ def _check_same(adapters: Sequence[PeftAdapter], base_model: str | None) -> None
         missing, more = sorted(shapes.keys() - found.keys()), sorted(found.keys() - shapes.keys())
         if missing or more:
             raise AdapterMismatch(
-                f"{other.name}: other layers than {first.name}: lacks {missing[:_SHOWN] or 'none'}, "
-                f"has besides {more[:_SHOWN] or 'none'}; adapters are merged that were trained with one target_modules"
+                f"{other.name}: layers differ from {first.name}: missing {missing[:_SHOWN] or 'none'}, "
+                f"unexpected {more[:_SHOWN] or 'none'}; all adapters must have the same target_modules"
             )
         for name, shape in shapes.items():
             if found[name] != shape:
                 raise AdapterMismatch(
-                    f"{other.name}: {name} is {found[name]}, but {shape} in {first.name}: another base model"
+                    f"{other.name}: {name} is {found[name]}, but {shape} in {first.name}; the base models differ"
                 )
     named = [adapter for adapter in adapters if adapter.base_model]
     for other in named[1:]:
         if base_model is None and _last_part(other.base_model) != _last_part(named[0].base_model):
             raise BaseModelMismatch(
                 f"{other.name}: trained on {other.base_model!r}, but {named[0].name} on {named[0].base_model!r}; "
-                "if that is one model under two names, say base_model=NAME"
+                "if both names refer to the same model, pass base_model=NAME"
             )
 
 
@@ -175,14 +218,14 @@ def _shapes_of(adapter: Adapter | UnevenAdapter) -> dict[str, tuple[int, ...]]:
 
 
 def _last_part(base_model: str) -> str:
-    """What two sites' names of one model have in common, wherever they keep it."""
+    """Return the lower-case last path component, which does not depend on where a site stores the model."""
     return PurePath(base_model).name.lower()
 
 
 def _started_from(
     before: PeftAdapter | None, trained: Sequence[UnevenAdapter], *, rank: int, freezes_lora_A: bool
 ) -> Adapter:
-    """The global adapter that the methods merge into."""
+    """Return the previous global adapter, which the aggregation method takes as its starting point."""
     sample = trained[0]
     spec = AdapterSpec(
         tuple(ModuleShape(name, f.lora_B.shape[0], f.lora_A.shape[1]) for name, f in sample.modules.items()),
@@ -196,7 +239,7 @@ def _started_from(
         )
     if not freezes_lora_A:
         return fresh
-    # All clients have the first rows of one lora_A; whoever has the most of them shows it.
+    # Every client holds the first rows of the same frozen lora_A, so take it from the one with the largest rank.
     modules = {}
     for name, factors in fresh.modules.items():
         longest = max((adapter.modules[name] for adapter in trained), key=lambda each: each.rank)
@@ -205,18 +248,18 @@ def _started_from(
 
 
 def _padded(factors: Factors, fresh: Factors) -> Factors:
-    """The same update with the fresh rows behind its own."""
+    """Pad the factors to the rank of `fresh` without changing the update, using the remaining rows of `fresh`."""
     lora_B = np.zeros_like(fresh.lora_B)
     lora_B[:, : factors.rank] = factors.lora_B
     return Factors(np.vstack([factors.lora_A, fresh.lora_A[factors.rank :]]), lora_B)
 
 
 def _canonical(factors: Factors, fresh: Factors) -> Factors:
-    """The same update with orthonormal rows in the order of their strength, as the methods expect the last result."""
+    """Return the same update with orthonormal lora_A rows, sorted by singular value, as the methods expect."""
     if factors.rank == fresh.rank:
         products = factors.lora_A.astype(np.float64) @ factors.lora_A.T
         if np.abs(products - np.eye(factors.rank)).max() < _ORTHONORMAL:
-            return factors  # to the bit: it was merged here
+            return factors  # the result of an earlier merge: keep it bit for bit
     left, right = factors.lora_B.astype(np.float64), factors.lora_A.astype(np.float64)
     return canonical(truncate_product(left, right, reserve=fresh.lora_A.astype(np.float64))).factors
 
@@ -241,9 +284,9 @@ def _base_change(
     spectra = [product_singular_values(f.lora_B.astype(float), f.lora_A.astype(float)) for f in changes.values()]
     ranks = tuple(each.factors.rank for each, _ in given)
     report = report_round(spectra, 0.0, Participation(ranks, tuple(n for _, n in given), ()))
-    # It has nothing beside LoRA, and a task_type would make PEFT expect a head in it.
-    alone = {**origin.config, "task_type": None, "modules_to_save": None}
-    return _merged(adapter, _report_of(report, given), replace(origin, config=alone), None)
+    # The base change has only LoRA weights, and a task_type would make PEFT expect a head.
+    lora_only = {**origin.config, "task_type": None, "modules_to_save": None}
+    return _merged(adapter, _report_of(report, given), replace(origin, config=lora_only), None)
 
 
 def _named(adapter: PeftAdapter, base_model: str) -> PeftAdapter:

@@ -1,4 +1,4 @@
-"""`raflora.status`: how a federation stands, as values."""
+"""`raflora.status`: the current state of a federation, as Python values."""
 
 import asyncio
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raflora.common.transport.connection import Connection, fetch_status
 
-_PHASES = {  # as the wire numbers them
+_PHASES = {  # keyed by the values of the protobuf enum Phase
     1: "waiting for the first worker",
     2: "waiting for clients",
     3: "training",
@@ -21,40 +21,73 @@ _PHASES = {  # as the wire numbers them
 
 @dataclass(frozen=True)
 class Status:
-    """A federation at one moment; `raflora status` shows more."""
+    """A snapshot of a federation, as returned by `raflora.status`. The `raflora status` command shows more detail.
+
+    Attributes:
+        federation: The federation's name.
+        phase: One of `"waiting for the first worker"`, `"waiting for clients"`, `"training"`, `"aggregating"`,
+            `"evaluating"` and `"finished"`, or `"unknown"` for a phase that this version does not know.
+        round: The number of the open round, or of the next round if none is open. Rounds count from 1.
+        num_rounds: The total number of rounds.
+        clients: The number of connected clients.
+        explanation: One sentence on what the federation is waiting for.
+        metrics: The evaluation metrics of the last round on the clients' own data, averaged over the clients and
+            weighted by their number of examples. Empty if that round has no evaluation.
+
+    Examples:
+        `address` is the `HOST:PORT` of a coordinator whose federation has finished:
+
+        >>> status = raflora.status(address)
+        >>> print(f"{status.phase}: round {status.round} of {status.num_rounds}, accuracy {status.accuracy:.0%}")
+        finished: round 2 of 2, accuracy 75%
+    """
 
     federation: str
     phase: str
-    """"training", "finished", ..."""
     round: int
-    """The open one, or the next."""
     num_rounds: int
     clients: int
-    """That are connected."""
     explanation: str
-    """What is waited for, in a sentence."""
     metrics: Mapping[str, float]
-    """Of the last evaluation, over the clients' own data."""
 
     @property
     def accuracy(self) -> float | None:
-        """Of the last evaluation; None if it measured none."""
+        """The accuracy in `metrics`, from 0 to 1, or `None` if it was not measured."""
         return self.metrics.get("accuracy")
 
 
 def status(
     address: str | None = None, *, identity: "str | PathLike[str] | None" = None, timeout_seconds: float = 10.0
 ) -> Status:
-    """Asks a coordinator how its federation stands; in a notebook, too.
+    """Query a coordinator for the status of its federation.
 
-    >>> raflora.status("127.0.0.1:7070").phase
-    'finished'
+    The call blocks until the coordinator answers. It also works inside a running event loop, such as a notebook's.
 
-    `identity` is a folder of `raflora init` or `raflora access add`; without an address it says where to ask. Raises
-    what `raflora status` would end with (raflora.errors).
+    Args:
+        address: The coordinator's `HOST:PORT`, or a comma-separated list of a leader and its standbys. Defaults to
+            the environment variable `RAFLORA_COORDINATOR`, then to the address stored in the identity, then to
+            `127.0.0.1:7070`.
+        identity: An identity folder created by `raflora init` or `raflora access add`, for a federation that uses
+            certificates. Defaults to the environment variable `RAFLORA_IDENTITY`.
+        timeout_seconds: How long to wait for an answer.
+
+    Returns:
+        The federation's current status.
+
+    Raises:
+        ConfigError: If the address has no port, or the identity folder is not valid.
+        Unavailable: If the coordinator cannot be reached.
+        NotAllowed: If the identity's role may not read the status.
+        RafloraError: If the coordinator rejects the request for another reason.
+
+    Examples:
+        `address` is the `HOST:PORT` of a coordinator, such as `"127.0.0.1:7070"`:
+
+        >>> raflora.status(address).phase
+        'finished'
     """
     connection = Connection(address, None if identity is None else Path(identity), timeout_seconds=timeout_seconds)
-    with ThreadPoolExecutor(1) as thread:  # of its own, for a notebook's event loop runs already
+    with ThreadPoolExecutor(1) as thread:  # a separate thread, because a notebook already runs an event loop
         found = thread.submit(lambda: asyncio.run(fetch_status(connection))).result()
     return Status(
         federation=found.federation,

@@ -1,1 +1,4 @@
-"""A site's own training code in the place of ours: `raflora.join` and `raflora.federate` (docs/python.md)."""
+"""Custom training scripts in place of the built-in trainer: `raflora.join` and `raflora.federate`.
+
+See docs/how-to/python.md.
+"""

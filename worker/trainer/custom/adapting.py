@@ -1,4 +1,4 @@
-"""The federation's LoRA on a model that a site's own code has loaded: which layers, and which base model it is."""
+"""Adding the federation's LoRA layers to a model loaded by a custom script, and identifying its base model."""
 
 import hashlib
 import logging
@@ -19,9 +19,9 @@ from raflora.worker.trainer.model.targets import refuse_tied, resolve_heads, res
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
-_DEFAULT = "default"  # what PEFT calls an adapter, and its functions look for
-_SHOWN = 3  # names in a message
-# What a layer of PEFT's has inside.
+_DEFAULT = "default"  # PEFT's default adapter name, which its functions assume
+_SHOWN = 3  # names listed in a message
+# Names of the submodules inside PEFT's layers.
 _INSIDE_PEFT = frozenset(
     {"base_layer", "original_module", "modules_to_save", "lora_dropout", "lora_magnitude_vector"}
 ) | {f"lora_{name}" for name in ("A", "B", "embedding_A", "embedding_B")}
@@ -30,21 +30,21 @@ log = logging.getLogger(__name__)
 
 
 def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
-    """Puts LoRA where the federation wants it; a PEFT model must have it there already. Raises ModelError."""
+    """Add LoRA to the federation's target modules, or verify that a PEFT model has it there. Raises ModelError."""
     if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel) or hasattr(model, "_orig_mod"):
         raise ModelError(
-            f"the model is wrapped in {type(model).__name__}, under which its layers have other names than at other "
-            "sites; join with the model itself, and wrap what `site.model` is then (a Trainer does so by itself)"
+            f"the model is wrapped in {type(model).__name__}, so its layer names differ from those at other sites; "
+            "join with the unwrapped model, then wrap `site.model` (a Trainer does this automatically)"
         )
     given = model if isinstance(model, PeftModel) else None
     base = model if given is None else given.get_base_model()
     if not isinstance(base, torch.nn.Module):
-        raise ModelError(f"{type(model).__name__}: is no torch model; join with the model itself, or its PEFT model")
+        raise ModelError(f"{type(model).__name__}: not a torch model; join with the model itself or its PEFT model")
     if given is None:
         if any(hasattr(module, "lora_A") for module in base.modules()):
-            raise ModelError("the model has LoRA layers, but is no PeftModel; join with what get_peft_model gave back")
+            raise ModelError("the model has LoRA layers but is not a PeftModel; join with the result of get_peft_model")
         targets, heads = resolve_targets(base, order), resolve_heads(base, order.modules_to_save)
-        with torch.random.fork_rng(devices=[]):  # what PEFT draws is replaced; the script's own draws stay the same
+        with torch.random.fork_rng(devices=[]):  # PEFT's random initialization must not advance the script's RNG
             live = put_lora(base, targets, heads, order.first_rank, _DEFAULT)
     else:
         live, heads = given, _checked_heads(given, order)
@@ -61,20 +61,21 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
     if order.trains_core:
         take_form(adapted, order.lora_rank, trains_core=True)
     if order.core_beside:
-        for layer in lora_layers(live).values():  # so that an optimizer that is made before the first round knows it
+        for layer in lora_layers(live).values():  # so that an optimizer created before the first round includes it
             place_core(layer, order.core_beside, adapted.device)
     return adapted
 
 
 def device_of(live: PeftModel) -> torch.device:
-    """Where the model is now: its own code may move it."""
+    """Return the model's current device; the script may have moved the model."""
     return next(live.parameters()).device
 
 
 def digest_of_base(model: Any, path: str) -> tuple[str, Path | None]:
-    """What "the same base model" means: of its weight files, in this folder, or else of the frozen weights in memory.
+    """Return the digest that identifies the base model, and the folder of its weight files.
 
-    `path` is what the settings name; else the model says itself what it was loaded from.
+    `path` is the model path from the settings; if it is empty, the model's `name_or_path` is used. If there are no
+    weight files, the digest covers the frozen weights in memory, and the folder is None.
     """
     base = model.get_base_model() if isinstance(model, PeftModel) else model
     source = path or name_of_base(model)
@@ -83,7 +84,7 @@ def digest_of_base(model: Any, path: str) -> tuple[str, Path | None]:
             folder = resolve_folder(ModelConfig(path=source, offline=True))
             return digest_of_weights(folder), folder
         except ModelError:
-            if path:  # somebody named it
+            if path:  # a path that was set explicitly must exist
                 raise
     total = hashlib.sha256()
     for name, tensor in sorted(base.state_dict().items()):
@@ -97,13 +98,13 @@ def digest_of_base(model: Any, path: str) -> tuple[str, Path | None]:
 
 
 def name_of_base(model: Any) -> str:
-    """What the model says that it was loaded from; empty if it says nothing."""
+    """Return the name or path that the model was loaded from, or an empty string if it is unknown."""
     base = model.get_base_model() if isinstance(model, PeftModel) else model
     return str(getattr(base, "name_or_path", "") or "")
 
 
 def _adapter_of(live: PeftModel) -> str:
-    """The name of its active adapter. Raises ModelError for another kind than a federation merges."""
+    """Return the name of the active adapter. Raises ModelError unless it is a trainable, plain LoRA adapter."""
     names = list(live.active_adapters)
     if len(names) != 1:
         raise ModelError(f"the PEFT model has the active adapters {names}; exactly one is expected")
@@ -111,11 +112,11 @@ def _adapter_of(live: PeftModel) -> str:
     kind = str(getattr(config["peft_type"], "value", config["peft_type"]))
     more = beyond_lora(config)
     if kind != "LORA" or more:
-        raise ModelError(f"the PEFT model's adapter is {kind} {', '.join(more)}; a federation merges plain LoRA")
+        raise ModelError(f"the PEFT model's adapter is {kind} {', '.join(more)}; a federation supports only plain LoRA")
     if start := start_that_changes_base(config):
         raise ModelError(
-            f"the PEFT model's adapter began with init_lora_weights={start!r}, which changed the base model, and "
-            "every site has to have the same; load it anew and set init_lora_weights=True, or join without PEFT"
+            f"the PEFT model's adapter uses init_lora_weights={start!r}, which modified the base model, but all sites "
+            "need the same base model; reload it with init_lora_weights=True, or join without PEFT"
         )
     for state, undo in (("merged", "unmerge_adapter"), ("disable_adapters", "enable_adapter_layers")):
         if any(getattr(layer, state) for layer in lora_layers(live).values()):
@@ -124,17 +125,17 @@ def _adapter_of(live: PeftModel) -> str:
 
 
 def _tell_what_is_not_used(given: PeftModel, name: str) -> None:
-    """What somebody may take for a part of the federation."""
+    """Warn about adapter weights and trainable parameters that the federation does not use."""
     if any(bool(layer.lora_B[name].weight.any()) for layer in lora_layers(given).values()):
         log.warning(
-            "join: the numbers in this PEFT model's adapter are not used, for every site begins with the federation's; "
-            "to build on what it has learnt, merge it into the base model, save that, and load it at every site"
+            "join: this PEFT model's adapter weights are discarded, because every site starts from the federation's; "
+            "to keep them, merge the adapter into the base model, save it, and load that model at every site"
         )
     inside = [f".{name}.", f".{name}"]
     others = [key for key, p in given.named_parameters() if p.requires_grad and not any(end in key for end in inside)]
     if others:
         log.warning(
-            "join: %d tensors beside the adapter are trained at this site alone, and no other site gets them (%s); "
+            "join: %d trainable tensors outside the adapter are not shared with other sites (%s); "
             "freeze them with requires_grad_(False), or name their modules in the federation's modules_to_save",
             len(others),
             ", ".join(others[:_SHOWN]),
@@ -142,7 +143,7 @@ def _tell_what_is_not_used(given: PeftModel, name: str) -> None:
 
 
 def _checked_heads(given: PeftModel, order: ModelOrder) -> tuple[str, ...]:
-    """The modules that it trains whole. Raises ModelError if it trains something else than the federation."""
+    """Return the model's modules_to_save. Raises ModelError if they or its LoRA layers differ from the federation's."""
     adapter = _adapter_of(given)
     base = given.get_base_model()
     heads = tuple(
@@ -152,7 +153,7 @@ def _checked_heads(given: PeftModel, order: ModelOrder) -> tuple[str, ...]:
     is_same_head = len(heads) == len(wanted) and all(any(h == w or h.endswith(f".{w}") for h in heads) for w in wanted)
     if not is_same_head:
         raise ModelError(
-            f"the PEFT model trains {list(heads)} whole, but the federation {list(wanted)}; set "
+            f"the PEFT model fully trains {list(heads)}, but the federation trains {list(wanted)}; set "
             f"LoraConfig(modules_to_save={list(wanted) or None}), or join with the model without PEFT"
         )
     for head in heads:
@@ -162,15 +163,15 @@ def _checked_heads(given: PeftModel, order: ModelOrder) -> tuple[str, ...]:
     if layers != expected:
         missing, more = sorted(expected - layers), sorted(layers - expected)
         raise ModelError(
-            f"the PEFT model has LoRA on other layers than the federation: it lacks {missing[:_SHOWN] or 'none'}, and "
-            f"has {more[:_SHOWN] or 'none'} besides; set LoraConfig(target_modules={list(order.target_modules)}), or "
+            f"the PEFT model's LoRA layers differ from the federation's: missing {missing[:_SHOWN] or 'none'}, "
+            f"unexpected {more[:_SHOWN] or 'none'}; set LoraConfig(target_modules={list(order.target_modules)}), or "
             "join with the model without PEFT"
         )
     return heads
 
 
 class _BeforePeft:
-    """An adapted model as it was: every layer of PEFT's is the one that it stands for."""
+    """A view of an adapted model in which every PEFT layer appears as the original layer that it wraps."""
 
     def __init__(self, base: torch.nn.Module) -> None:
         self._base = base

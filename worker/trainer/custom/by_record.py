@@ -1,6 +1,6 @@
-"""A Trainer's own compute_metrics, asked for one record at a time: which are right, and not only how many.
+"""Per-record scores, obtained by calling a Trainer's `compute_metrics` on one record at a time.
 
-Two adapters can be told apart on fewer records where each record is compared with itself.
+A paired comparison of per-record scores needs fewer records to distinguish two adapters than a comparison of means.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,30 +12,30 @@ from raflora.common.telemetry.metric_names import SHARES
 from raflora.worker.trainer.custom.measured import Metrics
 from raflora.worker.trainer.custom.planned import changed
 
-_MOST_RECORDS = 2000  # a metric may take milliseconds for each
-_MAY_DIFFER = 1e-4  # between a share and the mean of its records
+_MOST_RECORDS = 2000  # a metric may take milliseconds per record
+_MAY_DIFFER = 1e-4  # tolerance between a metric and the mean of its per-record values
 
 
 class Records:
-    """What was predicted last."""
+    """A wrapper around `compute_metrics` that keeps the most recent predictions."""
 
     def __init__(self, compute_metrics: Any) -> None:
         self._compute_metrics = compute_metrics
         self._found: Any = None
 
     def __call__(self, found: Any) -> Any:
-        """In the place of the trainer's own function."""
+        """Store the predictions and call the trainer's `compute_metrics`."""
         self._found = found
         return self._compute_metrics(found)
 
     def outcomes(self, metrics: Metrics) -> Sequence[float]:
-        """How right each record is; nothing where no share of these metrics is a mean over records."""
+        """Return each record's score, or () if no metric in SHARES is a mean over records."""
         labels = () if self._found is None else self._found.label_ids
         if isinstance(labels, tuple) or not 1 < len(labels) <= _MOST_RECORDS:
             return ()
         try:
             rows = [self._compute_metrics(_one(self._found, row)) for row in range(len(labels))]
-        except Exception:  # it may need more than one, or both classes
+        except Exception:  # the metric may need several records, or both classes
             return ()
         for name in sorted(SHARES & metrics.keys()):
             found = [float(row[name]) for row in rows if name in row]
@@ -46,7 +46,7 @@ class Records:
 
 @contextmanager
 def by_record(trainer: Any) -> Iterator[Records]:
-    """While it lasts the trainer's predictions are remembered."""
+    """Record the trainer's predictions within the context."""
     records = Records(trainer.compute_metrics)
     if trainer.compute_metrics is None or trainer.args.batch_eval_metrics:
         yield records
@@ -60,5 +60,5 @@ def _one(found: Any, row: int) -> Any:
 
 
 def _row(values: Any, row: int) -> Any:
-    """Of an array, or of several in a tuple, as models with more than one output have them."""
+    """Select a row of an array, or of each array in the tuple that a model with several outputs returns."""
     return tuple(_row(each, row) for each in values) if isinstance(values, tuple) else values[row : row + 1]

@@ -1,7 +1,7 @@
-"""A script's end of the line to its agent: orders come in, answers go out, and a Stop is answered at once.
+"""The script's side of the connection to its agent: it receives requests, sends answers and acknowledges a Stop.
 
-The agent is a process of its own: the script starts it, or a worker that started the script is it. Nothing here imports
-torch or grpc.
+The agent is a separate process: either the script starts it, or it is the worker that started the script. This module
+imports neither torch nor grpc.
 """
 
 import queue
@@ -28,42 +28,42 @@ from raflora.worker.trainer_protocol import (
     to_line,
 )
 
-_GOODBYE = b"!"  # on the lifeline: the script leaves for good
-_AGENT_ENDS_SECONDS = 20.0  # it gives a task back first
+_GOODBYE = b"!"  # sent on the lifeline socket: the script is leaving permanently
+_AGENT_ENDS_SECONDS = 20.0  # how long to wait for the agent to exit; it first returns its task
 _NOTEBOOK = "a notebook"
 
 
 @dataclass(eq=False)
 class Order:
-    """What the agent asked, and whether it still waits for the answer."""
+    """A request from the agent, and whether the agent has stopped waiting for the answer."""
 
     request: Request
     is_over: bool = False
 
 
 class Orders(Protocol):
-    """Where a site's orders come from, and where their answers go."""
+    """The channel on which a site receives requests and sends answers."""
 
-    is_first: bool  # of the processes that train together; it alone writes files
+    is_first: bool  # whether this is process 0 of a multi-process script; only that process writes files
 
     def next(self) -> Order:
-        """The next order, whenever it comes; an End if nobody is there any more."""
+        """Block until the next request arrives. Return an End if the agent has exited."""
 
     def answer(self, order: Order, answer: Answer) -> bool:
-        """Whether somebody still waited for it."""
+        """Answer a request and return whether the agent was still waiting for the answer."""
 
     def tell(self, order: Order, progress: ProgressMade) -> None:
-        """How far the work on an order is."""
+        """Report progress on a request."""
 
     def is_wanted(self, order: Order) -> bool:
-        """Whether somebody still waits for the answer."""
+        """Return whether the agent is still waiting for the answer."""
 
     def close(self, *, for_good: bool) -> None:
-        """Leaves."""
+        """Close the channel. `for_good=False` means that the script may be restarted."""
 
 
 class Connection:
-    """One agent, spoken to from one thread; another one reads."""
+    """A connection to one agent. The caller uses it from one thread, and a background thread reads requests."""
 
     is_first = True
 
@@ -73,48 +73,48 @@ class Connection:
         self._line = line
         self._lifeline = lifeline
         self._agent = agent
-        self._speaking = threading.Lock()
+        self._send_lock = threading.Lock()
         self._newest: Order | None = None
-        self._orders: queue.Queue[Order | None] = queue.Queue()  # one, and those that were dropped before
-        self._said_end = End(Unavailable.reason, "the agent of this site has ended; its last lines say why")
+        self._orders: queue.Queue[Order | None] = queue.Queue()  # the current request and earlier, canceled ones
+        self._end = End(Unavailable.reason, "this site's agent has exited; see its last log lines for the cause")
         threading.Thread(target=self._read, name="raflora", daemon=True).start()
 
     def next(self) -> Order:
-        """The next order, whenever it comes; an End if nobody is there any more."""
+        """Block until the next request arrives. Return an End if the agent has exited."""
         while (order := self.next_within(None)) is None:
             pass
         return order
 
     def next_within(self, seconds: float | None) -> Order | None:
-        """The same, or None if nothing comes for so long."""
+        """Like `next`, but return None if no request arrives within `seconds`."""
         try:
             while (order := self._orders.get(timeout=seconds)) is not None:
                 if not order.is_over:
                     return order
         except queue.Empty:
             return None
-        return Order(self._said_end, is_over=True)
+        return Order(self._end, is_over=True)
 
     def answer(self, order: Order, answer: Answer) -> bool:
-        """Whether the agent still waited for it."""
-        with self._speaking:
+        """Answer a request and return whether the agent was still waiting for the answer."""
+        with self._send_lock:
             if order.is_over:
                 return False
             order.is_over = True
-            return self._say(answer)
+            return self._send(answer)
 
     def tell(self, order: Order, progress: ProgressMade) -> None:
-        """How far the work on an order is."""
-        with self._speaking:
+        """Report progress on a request."""
+        with self._send_lock:
             if not order.is_over:
-                self._say(progress)
+                self._send(progress)
 
     def is_wanted(self, order: Order) -> bool:
-        """Whether the agent still waits for the answer."""
+        """Return whether the agent is still waiting for the answer."""
         return not order.is_over
 
     def close(self, *, for_good: bool) -> None:
-        """Leaves; returns when the agent has given back what it had. Not for good: this script may be started again."""
+        """Disconnect and wait for the agent to return its task. With `for_good=False` the script may be restarted."""
         if self._lifeline is not None:
             with suppress(OSError):
                 self._lifeline.sendall(_GOODBYE if for_good else b"")
@@ -126,65 +126,65 @@ class Connection:
             with suppress(subprocess.TimeoutExpired):
                 self._agent.wait(_AGENT_ENDS_SECONDS)
 
-    def _say(self, answer: Answer) -> bool:
+    def _send(self, answer: Answer) -> bool:
         try:
             self._line.sendall(to_line(answer))
-        except OSError:  # it is gone, as the reading thread notices
+        except OSError:  # the agent has exited; the reader thread handles that
             return False
         return True
 
     def _read(self) -> None:
         with suppress(OSError), self._line.makefile("rb") as lines:
             while line := lines.readline(MAX_LINE_BYTES + 1):
-                self._take(request_from_line(line))
-        self._nobody_waits()
+                self._dispatch(request_from_line(line))
+        self._cancel_request()
         self._orders.put(None)
 
-    def _take(self, request: Request) -> None:
+    def _dispatch(self, request: Request) -> None:
         if isinstance(request, Stop):
-            # At once, whatever the script does just now: its round is over, and the next order may come.
+            # Answer immediately, even if the script is busy: its round is over, and the next request may arrive.
             if self._newest is not None:
                 self.answer(self._newest, Failed("stopped", "the round is no longer wanted"))
         elif isinstance(request, End):
-            self._nobody_waits()
-            self._said_end = request
+            self._cancel_request()
+            self._end = request
             self._orders.put(None)
         else:
             self._newest = Order(request)
             self._orders.put(self._newest)
 
-    def _nobody_waits(self) -> None:
-        with self._speaking:
+    def _cancel_request(self) -> None:
+        with self._send_lock:
             if self._newest is not None:
                 self._newest.is_over = True
 
 
 def connect(settings: str) -> Connection:
-    """The agent that started this script, or one that is started here with these settings."""
+    """Connect to the agent that started this script, or start a new agent with these settings."""
     if site := take_site():
         line = socket.socket(socket.AF_UNIX)
         line.connect(site)
         return Connection(line)
-    line, of_agent = socket.socketpair()
+    line, agent_end = socket.socketpair()
     lifeline, alive = socket.socketpair()
-    told = (str(of_agent.fileno()), str(alive.fileno()), _script(), settings)
-    with of_agent, alive:
+    arguments = (str(agent_end.fileno()), str(alive.fileno()), _script(), settings)
+    with agent_end, alive:
         agent = subprocess.Popen(
-            [sys.executable, "-P", "-m", "raflora.agent", *told],
+            [sys.executable, "-P", "-m", "raflora.agent", *arguments],
             stdin=subprocess.DEVNULL,
-            pass_fds=(of_agent.fileno(), alive.fileno()),
-            start_new_session=True,  # Ctrl-C is the script's, which then leaves in order
+            pass_fds=(agent_end.fileno(), alive.fileno()),
+            start_new_session=True,  # Ctrl-C must reach only the script, which then shuts the agent down cleanly
         )
     return Connection(line, lifeline, agent)
 
 
 def error_of(ending: End) -> RafloraError:
-    """What ended the agent, as the error that it was."""
+    """Reconstruct the error that stopped the agent."""
     kind = by_reason(ending.reason)
     return kind(ending.message)
 
 
 def _script() -> str:
-    """What runs here, for messages."""
+    """Return the name of the running script, for use in messages."""
     path = getattr(sys.modules.get("__main__"), "__file__", None)
     return str(Path(path)) if path else _NOTEBOOK

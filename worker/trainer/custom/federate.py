@@ -1,4 +1,4 @@
-"""`raflora.federate`: one line around a Trainer that somebody has already, whatever its task, loss and data are."""
+"""`raflora.federate`: federated training with an existing Trainer, for any task, loss and data."""
 
 import gc
 import logging
@@ -23,24 +23,44 @@ from raflora.worker.trainer.custom.private import check_trainer, privately
 from raflora.worker.trainer.fitting import MicroBatch
 from raflora.worker.trainer.training import SPEED
 
-log = logging.getLogger(__name__)  # standard: a script that sets up nothing sees it in its terminal
+log = logging.getLogger(__name__)  # not structlog, so warnings reach the terminal without any logging setup
 
-_UNFIT = re.compile("[^a-z0-9_]")  # in the name of a metric
+_UNFIT = re.compile("[^a-z0-9_]")  # characters that are not allowed in a metric name
 _LONGEST_NAME = 63
 
 
 def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
-    """Trains with the federation until it is over; the trainer's model then holds the result.
+    """Train an existing `Trainer` in a federation. Call this function instead of `trainer.train()`.
 
-    raflora.federate(trainer, "worker.toml")     # in the place of trainer.train()
+    The call returns when the federation has finished. `trainer.model` is then a `PeftModel` with the final adapter.
 
-    `trainer` is transformers' Trainer, trl's, or one of your own that inherits from them; `settings` are those of
-    `raflora join`. Model, data, loss, collator, precision and callbacks stay yours. The federation's plan says how long
-    a round is, its learning rate, batch size, weight decay, warmup and seed. With an eval_dataset every published
-    adapter is evaluated, too. No checkpoints are written in between. Under a policy.privacy every record is a batch of
-    its own, whose gradient is clipped; what cannot be covered is refused by name.
+    The model, data, loss, collator, precision and callbacks remain the trainer's. The federation's training plan sets
+    the length of a round, the learning rate, batch size, weight decay, warmup and seed. No checkpoints are written
+    during training. If the trainer has an `eval_dataset`, the site also evaluates every published adapter.
 
-    Raises what `raflora worker` would end with (raflora.errors).
+    If the settings contain `policy.privacy`, training uses DP-SGD: each record is processed as a separate batch, and
+    its gradient is clipped. Trainer options that would break the privacy guarantee are rejected.
+
+    Args:
+        trainer: A `Trainer` from transformers or trl, or an instance of a subclass.
+        settings: Path to the site's settings file, as for `raflora.join`.
+
+    Raises:
+        InvalidRequest: If `trainer` is not a `Trainer`, its `train_dataset` is empty or has no length, it uses FSDP
+            or DeepSpeed, or it was given an optimizer instance; or if the federation's batch size is not divisible
+            by the number of devices.
+        ConfigError: If the settings file is missing or invalid.
+        BaseModelMismatch: If the base model differs from the federation's.
+        RafloraError: If the model cannot take the federation's adapter (`reason` is `"model_error"`), if the trainer
+            is incompatible with `policy.privacy` (`"not_private"`), or on any other error that would stop
+            `raflora worker`.
+
+    Examples:
+        `trainer` is a `transformers.Trainer`, and `worker.toml` holds the site's name, its rank and the coordinator's
+        address:
+
+        >>> raflora.federate(trainer, "worker.toml")
+        >>> trainer.save_model("adapter")
     """
     _check(trainer)
     num_test_examples = _count(trainer.eval_dataset)
@@ -55,57 +75,56 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
     with site, _little_garbage():
         trainer.model = trainer.model_wrapped = site.model  # so that save_model() writes the adapter
         if (trainer.args.gradient_checkpointing_kwargs or {}).get("use_reentrant"):
-            site.model.enable_input_require_grads()  # else no gradient comes through to the adapter
-        whole, memory, is_first, seen = trainer.train_dataset, MicroBatch(), True, 0
+            site.model.enable_input_require_grads()  # otherwise no gradient reaches the adapter
+        dataset, memory, is_first, seen = trainer.train_dataset, MicroBatch(), True, 0
         for round in site:
             if is_first:
                 _tell_what_is_set_aside(trainer, round.plan)
                 _tell_who_chooses_examples(trainer, round.plan)
-            trainer.train_dataset = _part_of(whole, round.examples or _order_from(trainer, seen))
-            result = _trained(trainer, round, memory, _Watch(round, tells=is_first))
+            trainer.train_dataset = _part_of(dataset, round.examples or _order_from(trainer, seen))
+            result = _trained(trainer, round, memory, _Watch(round, warns=is_first))
             is_first, seen = False, seen + result.global_step * round.plan.batch_size
             if round.is_wanted:
                 loss = float(result.training_loss)
                 round.submit(metrics={"train_loss": loss} if isfinite(loss) else {})
 
 
-def _trained(trainer: Any, round: Round, memory: MicroBatch, watch: "_Watch") -> Any:
-    """What `trainer.train()` gives, after a training as the round's plan has it."""
+def _trained(trainer: Any, round: Round, memory: MicroBatch, callback: "_Watch") -> Any:
+    """Train one round according to its plan and return the result of `trainer.train()`."""
 
     def train(at_most: int) -> Any:
         with planned(trainer, round.plan, at_most), privately(trainer, round.privacy):
             return trainer.train()
 
-    def begin_anew(at_most: int) -> Any:
-        round._restore()  # what ran out of memory has trained a part of it
+    def restart(at_most: int) -> Any:
+        round._restore()  # an attempt that ran out of memory may have changed the adapter
         return train(at_most)
 
     at_once = trainer.args.per_device_train_batch_size
-    trainer.add_callback(watch)
+    trainer.add_callback(callback)
     try:
         if not trainer.args.auto_find_batch_size or round.privacy is not None:
             return train(at_once)
         device = str(trainer.args.device)
-        return memory.fit(begin_anew, batch_size=at_once, doing=f"training at LoRA rank {round.rank}", device=device)[0]
+        return memory.fit(restart, batch_size=at_once, doing=f"training at LoRA rank {round.rank}", device=device)[0]
     finally:
-        trainer.remove_callback(watch)
+        trainer.remove_callback(callback)
 
 
 def _tell_what_is_set_aside(trainer: Any, plan: TrainingPlan) -> None:
-    if aside := set_aside(trainer, plan):
+    if overridden := set_aside(trainer, plan):
         batches = f"{plan.local_steps} steps of {plan.batch_size} examples"
         length = batches if plan.local_steps else f"{plan.local_epochs:g} epochs in batches of {plan.batch_size}"
         log.warning(
-            "federate: the federation decides in the place of this trainer's %s; a round has %s at the "
-            "learning rate %g",
-            ", ".join(aside),
+            "federate: the federation overrides this trainer's %s; a round has %s at learning rate %g",
+            ", ".join(overridden),
             length,
             plan.learning_rate,
         )
 
 
 def _order_from(trainer: Any, seen: int) -> tuple[int, ...]:
-    """All rows from where the last round ended, if the trainer takes them in their order; else none: as they are."""
+    """Return all row indices, starting where the last round stopped, for a sequential sampler; otherwise ()."""
     if trainer.args.train_sampling_strategy != "sequential" or isinstance(trainer.train_dataset, IterableDataset):
         return ()
     count = len(trainer.train_dataset)
@@ -113,7 +132,7 @@ def _order_from(trainer: Any, seen: int) -> tuple[int, ...]:
 
 
 def _tell_who_chooses_examples(trainer: Any, plan: TrainingPlan) -> None:
-    """Each round begins anew, so what chooses the same first examples each time would never get to the others."""
+    """Warn about custom sampling: it restarts every round, so a fixed order would never reach the later examples."""
     if not plan.local_steps or plan.local_steps * plan.batch_size >= len(trainer.train_dataset):
         return
     choosing = ["its IterableDataset"] if isinstance(trainer.train_dataset, IterableDataset) else []
@@ -123,8 +142,8 @@ def _tell_who_chooses_examples(trainer: Any, plan: TrainingPlan) -> None:
             choosing.append(f"{type(trainer).__name__}.{name}")
     if choosing:
         log.warning(
-            "federate: a round sees %d of this trainer's %d examples, which %s chooses; let that depend on args.seed, "
-            "which differs in every round, or all rounds may see the same ones",
+            "federate: a round uses %d of this trainer's %d examples, chosen by %s; make the choice depend on "
+            "args.seed, which changes every round, or all rounds may use the same examples",
             plan.local_steps * plan.batch_size,
             len(trainer.train_dataset),
             " and ".join(choosing),
@@ -132,42 +151,42 @@ def _tell_who_chooses_examples(trainer: Any, plan: TrainingPlan) -> None:
 
 
 def _check(trainer: Any) -> None:
-    """Raises InvalidRequest for a trainer whose training cannot be divided into rounds."""
+    """Raise InvalidRequest if the trainer's training cannot be split into rounds."""
     if not all(hasattr(trainer, name) for name in ("train", "evaluate", "add_callback", "train_dataset", "args")):
         raise InvalidRequest(
-            f"federate: {type(trainer).__name__} is no Trainer of transformers or trl; for a loop of your own there is "
-            "raflora.join"
+            f"federate: {type(trainer).__name__} is not a transformers or trl Trainer; use raflora.join for a custom "
+            "training loop"
         )
     if trainer.train_dataset is None or not isinstance(trainer.train_dataset, Sized):
-        raise InvalidRequest("federate: the trainer's train_dataset has no length; the federation weighs sites by it")
+        raise InvalidRequest("federate: the trainer's train_dataset has no length, which is needed to weight this site")
     if getattr(trainer, "is_fsdp_enabled", False) or getattr(trainer, "is_deepspeed_enabled", False):
         raise InvalidRequest(
-            "federate: the model is divided by FSDP or DeepSpeed, so that no process holds the whole adapter; "
-            "`raflora worker` does that for the built-in tasks (docs/several-gpus.md)"
+            "federate: the model is sharded by FSDP or DeepSpeed, so no process holds the full adapter; "
+            "`raflora worker` supports sharding for the built-in tasks (`raflora docs multi-gpu`)"
         )
     if trainer.optimizer is not None and not trainer.state.global_step:
         raise InvalidRequest(
-            "federate: the trainer was given an optimizer, which knows no parameters of the federation's adapter; give "
-            "optimizer_cls_and_kwargs=(AdamW, {...}) instead of optimizers=(...)"
+            "federate: the trainer was given an optimizer, which lacks the parameters of the federation's adapter; "
+            "pass optimizer_cls_and_kwargs=(AdamW, {...}) instead of optimizers=(...)"
         )
 
 
 def _part_of(dataset: Any, examples: tuple[int, ...]) -> Any:
-    """What a simulated client has of it; a real site has all."""
+    """Return the given rows of the dataset, such as a simulated client's; the whole dataset if none are given."""
     if not examples:
         return dataset
     return dataset.select(examples) if hasattr(dataset, "select") else Subset(dataset, examples)
 
 
 def _count(dataset: Any) -> int:
-    """Of several evaluation sets, as the Trainer takes them by name, all together."""
+    """Return the number of examples in a dataset, or the total in a dict of evaluation datasets."""
     if isinstance(dataset, Mapping):
         return sum(_count(part) for part in dataset.values())
     return len(dataset) if isinstance(dataset, Sized) else 0
 
 
 def _measured(trainer: Any) -> Measured:
-    """What the trainer's own evaluation measures, without its speed; and of its records, for who asks."""
+    """Evaluate and return the trainer's metrics without timings, plus a function that computes per-record outcomes."""
     with by_record(trainer) as records:
         metrics = _metrics_of(trainer.evaluate())
     return {**metrics, OUTCOMES: lambda: records.outcomes(metrics)}
@@ -179,7 +198,10 @@ def _metrics_of(found: Mapping[str, Any]) -> Metrics:
 
 
 def metric_name(name: str) -> str:
-    """As coordinators take it: "eval_Macro F1" is macro_f1; what would begin with a digit, and the loss, keep eval_."""
+    """Convert a metric name to a form that the coordinator accepts, such as "eval_Macro F1" to "macro_f1".
+
+    The loss, and names that would not start with a letter, keep the `eval_` prefix.
+    """
     fit = _UNFIT.sub("_", name.lower())
     short = fit.removeprefix("eval_")
     return (short if short[:1].isalpha() and short != "loss" else fit)[:_LONGEST_NAME]
@@ -187,10 +209,11 @@ def metric_name(name: str) -> str:
 
 @contextmanager
 def _little_garbage() -> Iterator[None]:
-    """While it lasts the collector leaves alone what is there: the Trainer calls it in every round, and to look at all
-    of the libraries takes it a quarter of a second.
+    """Exclude existing objects from garbage collection within the context.
+
+    The Trainer runs a collection every round, and scanning the objects of all libraries takes a quarter of a second.
     """
-    if gc.get_freeze_count():  # somebody has seen to it, and would find it undone
+    if gc.get_freeze_count():  # the caller has already frozen objects; gc.unfreeze() would undo that
         yield
         return
     gc.collect()
@@ -202,30 +225,30 @@ def _little_garbage() -> Iterator[None]:
 
 
 class _Watch(TrainerCallback):
-    """Tells the operator how far a round is, and ends it when nobody waits for it any more."""
+    """A callback that reports a round's progress and stops training when the round is no longer wanted."""
 
-    def __init__(self, round: Round, *, tells: bool) -> None:
+    def __init__(self, round: Round, *, warns: bool) -> None:
         self._round = round
-        self._tells = tells  # what is the same in every round is told once
+        self._warns = warns  # a warning that would be the same in every round is logged only once
         self._loss = 0.0
 
     def on_train_begin(self, args: TrainingArguments, *_: Any, optimizer: Any = None, **__: Any) -> None:
-        """When the trainer has made its optimizer."""
+        """Warn if the trainer's optimizer ignores the federation's learning rate."""
         rates = {float(group.get("initial_lr", group["lr"])) for group in getattr(optimizer, "param_groups", ())}
-        if self._tells and rates and args.learning_rate not in rates:
+        if self._warns and rates and args.learning_rate not in rates:
             log.warning(
-                "federate: this trainer's own optimizer learns at the rate %s and not at the federation's %g; take it "
+                "federate: this trainer's custom optimizer uses learning rate %s, not the federation's %g; read it "
                 "from args.learning_rate",
                 ", ".join(f"{rate:g}" for rate in sorted(rates)),
                 args.learning_rate,
             )
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
-        """Whatever ended it."""
+        """Warn if training stopped before the planned number of steps."""
         if state.global_step < state.max_steps and self._round.is_wanted:
             log.warning(
-                "federate: round %d ended after %d of its %d steps, for a callback of this trainer stops it, or its "
-                "data ended; the federation counts it as a whole one",
+                "federate: round %d ended after %d of its %d steps, because a callback stopped it or the data ran "
+                "out; the federation counts it as a full round",
                 self._round.number,
                 state.global_step,
                 state.max_steps,
@@ -235,11 +258,11 @@ class _Watch(TrainerCallback):
         self,
         args: TrainingArguments,  # noqa: ARG002
         state: TrainerState,  # noqa: ARG002
-        control: TrainerControl,  # noqa: ARG002 # the Trainer passes all by position
+        control: TrainerControl,  # noqa: ARG002 # the Trainer passes these positionally
         logs: Mapping[str, float] | None = None,
         **_: Any,
     ) -> None:
-        """As often as the trainer logs."""
+        """Record the most recently logged loss."""
         self._loss = float((logs or {}).get("loss", self._loss))
 
     def on_step_end(
@@ -249,6 +272,6 @@ class _Watch(TrainerCallback):
         control: TrainerControl,
         **_: Any,
     ) -> None:
-        """After each optimizer step."""
+        """Report progress after each optimizer step, and stop if the round is no longer wanted."""
         self._round.progress(state.global_step, state.max_steps, self._loss)
         control.should_training_stop = control.should_training_stop or not self._round.is_wanted

@@ -1,7 +1,6 @@
-"""Whether the model in memory is the one in its files, by whose digest the federation knows it.
+"""A check that the model in memory matches its weight files, whose digest identifies it in the federation.
 
-A few adapted layers are compared: an adapter that was merged into the weights, or a training of all of them, is in
-those at least.
+Only a few adapted layers are compared: merging an adapter or full fine-tuning would change at least those.
 """
 
 import logging
@@ -17,17 +16,17 @@ log = logging.getLogger(__name__)
 
 
 def tell_if_changed(model: LiveAdapter, folder: Path) -> None:
-    """Warns if it is not: the result would be loaded onto another base model than it was trained on."""
+    """Warn if the weights differ from the files: the adapter would later be loaded onto a different base model."""
     layers = lora_layers(model.live)
     for name in sorted({min(layers), max(layers)}):
         weight = layers[name].get_base_layer().weight.detach()
         in_files = list(_stored(folder, f"{name}.weight"))
         if not weight.is_floating_point() or len(in_files) != 1 or in_files[0].shape != weight.shape:
-            continue  # quantised, or under another name or form in the files: nobody can tell
+            continue  # quantized, or stored under another name or shape, so it cannot be compared
         if not any(torch.equal(form, weight.cpu()) for form in _forms(in_files[0], weight.dtype)):
             log.warning(
-                "join: %s is not what %s has, for which the federation takes this model; were its weights trained, or "
-                "an adapter merged into them? Then save it, and load it from there at every site",
+                "join: %s differs from the weights in %s, which identify this model in the federation; if you trained "
+                "it or merged an adapter into it, save the model and load that copy at every site",
                 name,
                 folder,
             )
@@ -35,15 +34,15 @@ def tell_if_changed(model: LiveAdapter, folder: Path) -> None:
 
 
 def _stored(folder: Path, name: str) -> Iterator[torch.Tensor]:
-    """The tensor of that name; a file may leave out what stands before the first dots, or have more there."""
+    """Yield the stored tensors with this name. A key in a file may have a shorter or longer dotted prefix."""
     for path in sorted(folder.glob("*.safetensors")):
         with safe_open(path, "pt") as file:
-            for key in file.keys():  # noqa: SIM118 - it is no mapping
+            for key in file.keys():  # noqa: SIM118 - not a mapping
                 if f".{key}".endswith(f".{name}") or f".{name}".endswith(f".{key}"):
                     yield file.get_tensor(key)
 
 
 def _forms(stored: torch.Tensor, dtype: torch.dtype) -> Iterator[torch.Tensor]:
-    """As it may lie in memory: it may have been loaded in a smaller precision than it has now."""
+    """Yield the values that the tensor may have in memory, where it may have passed through a lower precision."""
     for via in (stored.dtype, torch.bfloat16, torch.float16):
         yield stored.to(via).to(dtype)

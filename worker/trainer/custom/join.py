@@ -1,4 +1,4 @@
-"""`raflora.join`: a training loop of one's own takes part in a federation, round by round."""
+"""`raflora.join`: federated training with a custom training loop."""
 
 import os
 import time
@@ -47,7 +47,7 @@ from raflora.worker.trainer_protocol import (
     Trained,
 )
 
-_WHAT_TO_CHECK = "give the optimizer what requires gradients in the joined model, and make it after joining"
+_WHAT_TO_CHECK = "create the optimizer after joining, from the joined model's parameters that require gradients"
 
 
 def join(
@@ -58,20 +58,46 @@ def join(
     evaluate: Callable[[], Measured] | None = None,
     num_test_examples: int = 0,
 ) -> "Site":
-    """Takes part in a federation with a training loop of your own.
+    """Join a federation with a custom training loop.
 
-    with raflora.join("worker.toml", model, num_examples=len(data)) as site:
-        for round in site:                                # waits for work; the adapter of this round is in the model
-            loss = my_training(model, round.plan)
-            round.submit(metrics={"train_loss": loss})
+    The call waits for the coordinator and adds the federation's LoRA layers to `model`, so create the optimizer
+    afterward. Iterate over the returned `Site` to receive the rounds. The federation's `model.task` must be
+    `"custom"`.
 
-    `settings` are those of `raflora worker`, without [model] and [data]; the federation's model.task is "custom".
-    `model` is a torch, transformers or PEFT model that you loaded; it gets the federation's LoRA layers here, so build
-    your optimizer afterwards. `num_examples` is how many you train on: the weight of this site, and the most that a
-    round may say. With `evaluate`, which returns metrics on `num_test_examples` of yours, this site evaluates every
-    published adapter too.
+    Args:
+        settings: Path to the site's settings file. It has the same format as for `raflora worker`, but needs no
+            `[model]` or `[data]` section.
+        model: A torch, transformers or PEFT model, which is modified in place. A PEFT model must already have LoRA on
+            the federation's target modules; its adapter weights are replaced.
+        num_examples: The number of training examples. It is the site's weight in the aggregation, and the maximum
+            that `Round.submit` accepts.
+        evaluate: A function without arguments that evaluates the model and returns a dict of metrics, with the same
+            rules as in `Round.submit`. If given, the site evaluates every published adapter. The dict may also
+            contain `"outcomes"`, one score from 0 to 1 per record, which is used for personalization and never
+            leaves the site.
+        num_test_examples: The number of examples that `evaluate` uses. Required if, and only if, `evaluate` is given.
 
-    Raises what `raflora worker` would end with (raflora.errors). Without `with`, call `site.close()`.
+    Returns:
+        The site. Use it as a context manager, or call `Site.close` when you are done.
+
+    Raises:
+        InvalidRequest: If `num_examples` is less than 1, if only one of `evaluate` and `num_test_examples` is given,
+            or if the script runs in several processes and their process group is not initialized yet.
+        ConfigError: If the settings file is missing or invalid.
+        RafloraError: If the model cannot take the federation's adapter (`reason` is `"model_error"`), if the settings
+            contain `policy.privacy`, which requires `raflora.federate` (`"not_private"`), or on any other error that
+            would stop `raflora worker`.
+
+    Examples:
+        `train` is your function that trains `model` on `dataset` for one round and returns the loss. `worker.toml`
+        holds the site's name, its rank and the coordinator's address. The federation has two rounds:
+
+        >>> with raflora.join("worker.toml", model, num_examples=len(dataset)) as site:
+        ...     for round in site:
+        ...         loss = train(model, round.plan)
+        ...         round.submit(metrics={"train_loss": loss})
+        True
+        True
     """
     return joined(
         settings,
@@ -92,11 +118,11 @@ def joined(
     evaluate: Callable[[], Measured] | None,
     num_test_examples: int,
 ) -> "Site":
-    """The same for who can train as `Round.privacy` says; the check raises NotPrivate if that is impossible."""
+    """Join like `join`, for callers that implement `Round.privacy`. `check_privacy` raises NotPrivate if they can't."""
     if num_examples < 1:
         raise InvalidRequest(f"join: num_examples {num_examples}; at least 1 is expected")
     if (evaluate is None) != (num_test_examples < 1):
-        raise InvalidRequest("join: evaluate and num_test_examples go together; give both or neither")
+        raise InvalidRequest("join: evaluate and num_test_examples require each other; pass both or neither")
     leave_hub_kernels(model)
     site = Site(
         connected(str(Path(settings))),
@@ -115,64 +141,150 @@ def joined(
 
 
 class Round:
-    """One round of this site: train the model, then `submit`."""
+    """One training round of a site, as yielded by iterating over a `Site`.
+
+    When the round is yielded, its adapter is already loaded and the model is in training mode. Train the model, then
+    call `submit`.
+
+    Attributes:
+        number (int): The round's number in the federation, counted from 1.
+        plan (TrainingPlan): The hyperparameters that the federation requests, including `learning_rate`,
+            `local_steps` (0 means that `local_epochs` applies), `batch_size`, `weight_decay`, `max_grad_norm`,
+            `warmup_steps` and `seed`. Shuffle the data with `seed`, or every round may use the same examples.
+        rank (int): The LoRA rank of the adapter in the model.
+        examples (tuple[int, ...]): In a simulation, this client's row indices in the experiment's training data.
+            Otherwise empty, which means that all of the site's data is used.
+        privacy (Privacy | None): The DP-SGD parameters that the site's policy requires and its privacy ledger has
+            recorded. Always `None` in a custom training loop.
+        is_at_home (bool): Whether this is a personalization round after the federation has finished
+            (`home = "afterwards"`). Submit it like any other round; the adapter stays at the site.
+
+    Examples:
+        >>> with raflora.join("worker.toml", model, num_examples=len(dataset)) as site:
+        ...     for round in site:
+        ...         print(f"round {round.number}: rank {round.rank}, {round.plan.local_steps} steps")
+        ...         loss = train(model, round.plan)
+        ...         sent = round.submit(metrics={"train_loss": loss})
+        round 1: rank 4, 3 steps
+        round 2: rank 4, 3 steps
+    """
 
     def __init__(self, site: "Site", order: Order, request: Train, given: Adapter) -> None:
         self.number = request.round
-        """Of the federation, from 1."""
         self.plan: TrainingPlan = request.plan
-        """What the federation asks: learning_rate, local_steps or local_epochs, batch_size, seed, ..."""
         self.rank = request.lora_rank
-        """Of the adapter in the model."""
         self.examples = request.examples
-        """In a simulation the rows of the experiment's training data that this client has; else empty: all of yours."""
         self.privacy = request.privacy
-        """What the site's policy asks, and its ledger has written down; always None in a loop of your own."""
         self.is_at_home = request.keeps_steps
-        """The federation is over, and this trains the site's own adapter, which stays here (home = "afterwards")."""
         self._site = site
         self._order = order
         self._request = request
-        self._given = given  # what was in the model at first
+        self._given = given  # the adapter at the start of the round
         self._began = time.monotonic()
         self._is_done = False
 
     @property
     def is_wanted(self) -> bool:
-        """Whether anybody still waits for it: a round that missed its deadline may be left early."""
+        """Whether the federation still waits for this round. If not, as after a missed deadline, training may stop.
+
+        Always `True` if the script runs in several processes, because they must all finish the round together.
+        """
         return self._site._connection.is_wanted(self._order)
 
     def progress(self, step: int, total_steps: int, train_loss: float = 0.0) -> None:
-        """Tells the operator how far the training is; optional."""
+        """Report training progress to the federation's operator. Calling this method is optional.
+
+        Args:
+            step: The number of steps completed in this round.
+            total_steps: The total number of steps in this round.
+            train_loss: The current training loss. NaN and infinity are reported as 0.
+
+        Examples:
+            `train_step` is your function that runs one optimizer step and returns the loss:
+
+            >>> with raflora.join("worker.toml", model, num_examples=len(dataset)) as site:
+            ...     for round in site:
+            ...         for step in range(1, round.plan.local_steps + 1):
+            ...             loss = train_step(model, round.plan)
+            ...             round.progress(step, round.plan.local_steps, loss)
+            ...         sent = round.submit()
+        """
         loss = train_loss if isfinite(train_loss) else 0.0
         self._site._connection.tell(self._order, ProgressMade("training", step, total_steps, loss))
 
     def submit(self, *, num_examples: int | None = None, metrics: Metrics | None = None) -> bool:
-        """Sends what is in the model. False if it is not sent: nobody wants it any more, or it holds NaN.
+        """Send the model's current adapter as this round's update. Call this method once per round.
 
-        `num_examples` is this round's weight, by itself that of `join`.
+        Args:
+            num_examples: The weight of this update, from 1 to the `num_examples` passed to `raflora.join`, which is
+                also the default.
+            metrics: Training metrics to report. A name starts with a lower-case letter and consists of at most 63
+                lower-case letters, digits and underscores. Fractions such as `accuracy` and `f1` must be from 0 to 1.
+
+        Returns:
+            `True` if the update was handed over for upload. `False`, with a warning, if the round is no longer wanted
+            or the adapter contains NaN or infinity; the loop can continue with the next round.
+
+        Raises:
+            InvalidRequest: If the round was already submitted, the loop has moved on to another round,
+                `num_examples` is out of range, or a metric has an invalid name or value.
+            NotFinite: If a metric is NaN or infinite.
+
+        Examples:
+            >>> with raflora.join("worker.toml", model, num_examples=len(dataset)) as site:
+            ...     for round in site:
+            ...         loss = train(model, round.plan)
+            ...         if round.submit(metrics={"train_loss": loss}):
+            ...             print(f"submitted round {round.number}")
+            submitted round 1
+            submitted round 2
         """
         if self._is_done:
-            raise InvalidRequest(f"round {self.number}: submitted already; wait for the next one: `for round in site`")
+            raise InvalidRequest(f"round {self.number}: already submitted; get the next round with `for round in site`")
         if self._site._round is not self:
-            raise InvalidRequest(f"round {self.number}: is over; submit within its turn of `for round in site`")
+            raise InvalidRequest(f"round {self.number}: is over; submit it in its own iteration of `for round in site`")
         declared = self._site.num_examples
         examples = declared if num_examples is None else num_examples
         if not 1 <= examples <= declared:
             raise InvalidRequest(
-                f"round {self.number}: num_examples {examples}; 1 to {declared}, as joined, is expected"
+                f"round {self.number}: num_examples {examples}; 1 to {declared}, the value passed to join, is expected"
             )
-        told = checked(metrics or {})
+        valid_metrics = checked(metrics or {})
         self._is_done = True
-        return self._site._send(self, examples, told)
+        return self._site._send(self, examples, valid_metrics)
 
     def _restore(self) -> None:
-        """Puts the adapter into the model that came with this round."""
-        self._site._put(self._request)
+        """Reset the model's adapter to its state at the start of this round."""
+        self._site._load_adapter(self._request)
 
 
 class Site:
-    """A place in a federation; made by `raflora.join`. Going through it gives the rounds."""
+    """A site's membership in a federation, as returned by `raflora.join`.
+
+    A site is a context manager and an iterator of `Round` objects. Each iteration blocks until the site is selected
+    for training, and runs any evaluations in the meantime. Iteration stops when the federation has finished; the
+    model then holds the final adapter and is in evaluation mode.
+
+    Attributes:
+        federation (str): The federation's name.
+        num_examples (int): The number of training examples passed to `raflora.join`, which is the maximum that
+            `Round.submit` accepts.
+
+    Raises:
+        InvalidRequest: During iteration, if the previous round is still wanted but was not submitted, or if
+            `evaluate` returns an invalid metric.
+        BaseModelMismatch: During iteration, if the base model differs from the federation's.
+        RafloraError: During iteration, on any other error that would stop `raflora worker`.
+
+    Examples:
+        Train until the federation has finished, then save the adapter:
+
+        >>> with raflora.join("worker.toml", model, num_examples=len(dataset)) as site:
+        ...     for round in site:
+        ...         loss = train(model, round.plan)
+        ...         sent = round.submit(metrics={"train_loss": loss})
+        >>> site.model.save_pretrained("adapter")
+    """
 
     def __init__(
         self,
@@ -185,9 +297,7 @@ class Site:
         num_test_examples: int,
     ) -> None:
         self.num_examples = num_examples
-        """The most that a round of this site may say."""
         self.federation = ""
-        """Its name."""
         self._connection = connection
         self._given = model
         self._evaluate = evaluate
@@ -201,11 +311,24 @@ class Site:
 
     @property
     def model(self) -> Any:
-        """The model with LoRA, as PEFT has it: `site.model.save_pretrained(folder)` keeps the adapter."""
+        """The `PeftModel` with the federation's LoRA layers. `site.model.save_pretrained(folder)` saves the adapter."""
         return self._live.live
 
     def close(self) -> None:
-        """Leaves the federation; a round that was not submitted is given back."""
+        """Leave the federation. A round that was not submitted is returned to the coordinator.
+
+        A `with` block closes the site automatically. Closing a closed site has no effect.
+
+        Examples:
+            Leave after the first round:
+
+            >>> site = raflora.join("worker.toml", model, num_examples=len(dataset))
+            >>> round = next(site)
+            >>> loss = train(model, round.plan)
+            >>> round.submit(metrics={"train_loss": loss})
+            True
+            >>> site.close()
+        """
         self._leave(None)
 
     def __enter__(self) -> Self:
@@ -220,16 +343,16 @@ class Site:
         return self
 
     def __next__(self) -> Round:
-        """The next round, as soon as this site is asked to train. Raises what ended the agent."""
+        """Wait for the next round that this site trains. If the agent failed, raise its error."""
         if self._is_closed:
             raise StopIteration
         unfinished, self._round = self._round, None
         if unfinished is not None and not unfinished._is_done and unfinished.is_wanted:
-            self._connection.answer(unfinished._order, Failed("not_submitted", "the loop came round without it"))
+            self._connection.answer(unfinished._order, Failed("not_submitted", "the loop continued without submitting"))
             self._leave(None)
             raise InvalidRequest(
-                f"round {unfinished.number}: the loop came round without round.submit(...), so the task was given "
-                "back; submit every round, or leave the loop"
+                f"round {unfinished.number}: the loop continued without round.submit(...), so the task was returned; "
+                "submit every round, or break out of the loop"
             )
         while True:
             order = self._connection.next()
@@ -237,7 +360,7 @@ class Site:
                 case Train():
                     return self._begin(order, order.request)
                 case Evaluate():
-                    self._evaluated(order, order.request)
+                    self._run_evaluation(order, order.request)
                 case Load():
                     self._load(order, order.request)
                 case End():
@@ -247,11 +370,11 @@ class Site:
     @property
     def _live(self) -> LiveAdapter:
         if self._adapter is None:
-            raise InvalidRequest("this site has not joined; use what raflora.join gives back")
+            raise InvalidRequest("this site has not joined; use the Site that raflora.join returns")
         return self._adapter
 
     def _prepare(self) -> None:
-        """Waits for the coordinator's first word, and puts LoRA on the model."""
+        """Wait for the agent's first request, a Load, and add LoRA to the model."""
         order = self._connection.next()
         if isinstance(order.request, End):
             raise error_of(order.request)
@@ -262,16 +385,16 @@ class Site:
     def _load(self, order: Order, request: Load) -> None:
         if self._loaded is None or self._order != request.order:
             try:
-                self._loaded, self._order = self._adapted(request), request.order
+                self._loaded, self._order = self._add_lora(request), request.order
             except RafloraError as error:
                 self._connection.answer(order, Failed(error.reason, str(error)))
                 raise
         self.federation = request.federation
         self._connection.answer(order, self._loaded)
 
-    def _adapted(self, request: Load) -> Loaded:
+    def _add_lora(self, request: Load) -> Loaded:
         if self._adapter is not None:
-            raise InvalidRequest("the federation trains other layers now; start this script again")
+            raise InvalidRequest("the federation now trains different layers; restart this script")
         config = WorkerConfig.model_validate_json(request.config_json)
         if config.policy.privacy is not None:
             self._check_privacy()
@@ -291,8 +414,8 @@ class Site:
             base_model=source,
         )
 
-    def _put(self, request: Train | Evaluate) -> None:
-        """Makes the adapter in the model the one in the request's file."""
+    def _load_adapter(self, request: Train | Evaluate) -> None:
+        """Load the adapter from the request's file into the model."""
         adapter = self._live
         adapter.device = device_of(adapter.live)
         own, remainder = read_slice(request, adapter.spec), read_remainder(request, adapter.spec)
@@ -300,7 +423,7 @@ class Site:
         write_adapter(adapter, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core)
 
     def _begin(self, order: Order, request: Train) -> Round:
-        self._put(request)
+        self._load_adapter(request)
         set_dropout(self._live, request.plan.lora_dropout)
         let_learn(self._live, freezes_lora_A=request.plan.freezes_lora_A)
         self._live.live.train()
@@ -314,7 +437,7 @@ class Site:
             content = codec.encode(adapter, codec.WireDtype(request.wire_dtype))
         except RafloraError as error:
             self._connection.answer(round._order, Failed("diverged", str(error)))
-            warnings.warn(f"round {round.number} was given back: {error}; lower the learning rate", stacklevel=3)
+            warnings.warn(f"round {round.number} was not submitted: {error}; lower the learning rate", stacklevel=3)
             return False
         if self._connection.is_first and not round._order.is_over:
             tell_if_nothing(round._given, adapter, round.plan, round_number=round.number, advice=_WHAT_TO_CHECK)
@@ -328,11 +451,11 @@ class Site:
         )
         return False
 
-    def _evaluated(self, order: Order, request: Evaluate) -> None:
+    def _run_evaluation(self, order: Order, request: Evaluate) -> None:
         if self._evaluate is None:
-            self._connection.answer(order, Failed("no_test_data", "this site's own code evaluates nothing"))
+            self._connection.answer(order, Failed("no_test_data", "this site's training script has no evaluation"))
             return
-        self._put(request)
+        self._load_adapter(request)
         was_training = self._live.live.training
         self._live.live.eval()
         answer: Evaluated | Failed
@@ -348,9 +471,9 @@ class Site:
         self._connection.answer(order, answer)
 
     def _end(self, ending: End) -> None:
-        """The result is in the model, or the agent's error is raised."""
+        """Load the final adapter into the model and leave the federation. If the agent failed, raise its error."""
         if ending.result is not None:
-            self._put(ending.result)
+            self._load_adapter(ending.result)
             self._live.live.eval()
         self._leave(None)
         if ending.reason:
@@ -364,14 +487,14 @@ class Site:
         if unfinished is not None and not unfinished._is_done:
             what = "the loop ended without round.submit(...)" if error is None else f"{type(error).__name__}: {error}"
             self._connection.answer(unfinished._order, Failed("script_failed", what))
-        # After an error it may be started again, and then goes on where it was.
+        # After an error the script may be restarted, and then resumes where it stopped.
         self._connection.close(for_good=error is None or isinstance(error, KeyboardInterrupt))
 
 
 def _refuse_privacy() -> None:
     raise NotPrivate(
-        "policy.privacy: in a training loop of your own nobody here can cut a record's gradient and add noise to its "
-        "steps; give a Trainer to raflora.federate, which trains it privately, or leave policy.privacy out"
+        "policy.privacy: per-record clipping and noise cannot be applied to a custom training loop; pass a Trainer to "
+        "raflora.federate, which trains with DP-SGD, or remove policy.privacy"
     )
 
 

@@ -1,4 +1,4 @@
-"""What a site's own evaluation returns: metrics for the coordinator, and records one by one, which stay here."""
+"""Validation of a custom evaluation's result: metrics for the coordinator, and per-record scores that stay local."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -12,14 +12,14 @@ Metrics = Mapping[str, float]
 Outcomes: TypeAlias = Sequence[float]
 Measured: TypeAlias = Mapping[str, float | Outcomes | Callable[[], Outcomes]]
 
-OUTCOMES = "outcomes"  # how right each record was, from 0 to 1; or what finds it out
-_METRIC_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")  # what a coordinator accepts
+OUTCOMES = "outcomes"  # key for the per-record scores from 0 to 1, or for a function that computes them
+_METRIC_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")  # the names that the coordinator accepts
 
 
 def outcomes_in(measured: Measured, count: int, *, is_asked: bool) -> tuple[Metrics, tuple[float, ...]]:
-    """The metrics, and the outcomes if they are asked for. Raises InvalidRequest, NotFinite."""
+    """Return the metrics and, if `is_asked`, the per-record outcomes. Raises InvalidRequest or NotFinite."""
     found = measured.get(OUTCOMES)
-    if found is None or isinstance(found, int | float):  # a metric like any other
+    if found is None or isinstance(found, int | float):  # a scalar named "outcomes" is an ordinary metric
         return checked(measured), ()
     metrics = checked({name: value for name, value in measured.items() if name != OUTCOMES})
     if not is_asked:
@@ -37,11 +37,11 @@ def outcomes_in(measured: Measured, count: int, *, is_asked: bool) -> tuple[Metr
 
 
 def checked(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """The metrics as numbers. Raises InvalidRequest, or NotFinite, for what no coordinator takes."""
+    """Convert the metrics to floats. Raises InvalidRequest or NotFinite if the coordinator would reject one."""
     numbers = {}
     for name, value in metrics.items():
         if not _METRIC_NAME.fullmatch(str(name)):
-            raise InvalidRequest(f"metrics: {name!r} cannot be a name; small letters, digits and underscores are taken")
+            raise InvalidRequest(f"metrics: {name!r} is not a valid name; use lower-case letters, digits, underscores")
         try:
             numbers[name] = float(value)
         except (TypeError, ValueError):
@@ -49,5 +49,5 @@ def checked(metrics: Mapping[str, Any]) -> dict[str, float]:
         if not isfinite(numbers[name]):
             raise NotFinite(f"metrics: {name} is {value}; a finite number is expected")
         if name in SHARES and not 0 <= numbers[name] <= 1:
-            raise InvalidRequest(f"metrics: {name} is {value}; a share from 0 to 1 is expected, not percent")
+            raise InvalidRequest(f"metrics: {name} is {value}; a fraction from 0 to 1 is expected, not a percentage")
     return numbers

@@ -1,6 +1,6 @@
-"""The federation's plan in a Trainer that somebody has already, for as long as a round lasts; and what is said of it.
+"""Temporary overrides that apply the federation's training plan to a user's Trainer for one round.
 
-What the plan decides, and what would end a round early or begin its model anew, is set aside; all else stays.
+Only the settings that the plan controls, and those that would stop a round early or reinitialize the model, change.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,29 +17,29 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
-# What trl's trainers that generate have left over from the last round: answers, and which weights gave them.
+# Reset values for the state that trl's generating trainers keep between rounds: completions and their weights' step.
 _OF_GENERATION = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": -1}
 
 
 @contextmanager
 def planned(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[None]:
-    """While it lasts `trainer.train()` does what the plan says, with `at_most` examples at once on each device.
+    """Make `trainer.train()` follow the plan within the context, with at most `at_most` examples per device at once.
 
-    Its optimizer is new, as in every round.
+    The optimizer is recreated, as in every round.
     """
     seed = plan.seed % MAX_SEED
     with ExitStack() as stack:
-        stack.callback(_take_batch, trainer)  # at last, when the arguments are its own again
-        for thing, values in (
+        stack.callback(_take_batch, trainer)  # runs last, after the trainer's own arguments are restored
+        for target, values in (
             (trainer.args, _arguments(trainer.args, plan, at_most)),
-            # It would make the batch smaller; `federate` finds parts of it that fit.
+            # This option would shrink the batch; `federate` finds a micro-batch size that fits instead.
             (trainer.args, {"auto_find_batch_size": False}),
-            (trainer, {"model_init": None, **_optimizer(trainer, plan)}),  # a new model would have no adapter of ours
+            (trainer, {"model_init": None, **_optimizer(trainer, plan)}),  # a new model would lack the adapter
             (trainer.callback_handler, {"callbacks": [c for c in _callbacks(trainer) if not _stops_early(c)]}),
-            # The Trainer hands data_seed on when it is made; each train() would begin with the same examples.
+            # The Trainer copies data_seed here on creation; otherwise every round would start with the same examples.
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
-            stack.enter_context(changed(thing, values))
+            stack.enter_context(changed(target, values))
         _take_batch(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model
@@ -47,12 +47,12 @@ def planned(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[None]:
             vars(trainer).update({name: value for name, value in _OF_GENERATION.items() if hasattr(trainer, name)})
         if trainer.args.gradient_accumulation_steps > 1 and trainer.loss_is_scaled_for_ga is None:
             trainer.loss_is_scaled_for_ga = _is_of_whole_batch(trainer)
-        set_seed(seed)  # as a Trainer does when it is made: samplers and dropout draw from it
+        set_seed(seed)  # seeds samplers and dropout, as the Trainer's constructor does
         yield
 
 
 def set_aside(trainer: Any, plan: TrainingPlan) -> list[str]:
-    """What somebody has set and a federation decides, as it stands in the trainer."""
+    """List the trainer's non-default settings that the plan overrides, with their current values."""
     args = trainer.args
     usual = {f.name: f.default if f.default_factory is MISSING else f.default_factory() for f in fields(args)}
     found = []
@@ -68,7 +68,7 @@ def set_aside(trainer: Any, plan: TrainingPlan) -> list[str]:
 
 @contextmanager
 def changed(thing: Any, values: Mapping[str, Any]) -> Iterator[None]:
-    """While it lasts an object has these attributes; then its own again, or its class's."""
+    """Set attributes on an object within the context, then restore its previous instance or class attributes."""
     before = {name: vars(thing)[name] for name in values if name in vars(thing)}
     for name, value in values.items():
         setattr(thing, name, value)
@@ -90,7 +90,7 @@ def _arguments(args: Any, plan: TrainingPlan, at_most: int) -> dict[str, Any]:
         "weight_decay": plan.weight_decay,
         "max_grad_norm": plan.max_grad_norm,
         "warmup_steps": plan.warmup_steps,
-        "lr_scheduler_type": "constant_with_warmup",  # the federation lowers the rate over the rounds
+        "lr_scheduler_type": "constant_with_warmup",  # the federation decays the learning rate across rounds
         "seed": seed,
         "data_seed": seed,
         "save_strategy": "no",
@@ -102,10 +102,10 @@ def _arguments(args: Any, plan: TrainingPlan, at_most: int) -> dict[str, Any]:
 
 
 def _batches(args: Any, batch_size: int, at_most: int) -> dict[str, int]:
-    """The federation's batch in parts of what fits here; as it is where examples are generated in such batches."""
+    """Split the federation's batch into micro-batches that fit. Trainers that generate keep their own batch sizes."""
     if hasattr(args, "steps_per_generation"):
         return {}
-    devices = args.world_size * max(1, args.n_gpu)  # one process may copy the model to several GPUs
+    devices = args.world_size * max(1, args.n_gpu)  # one process may replicate the model on several GPUs
     share, rest = divmod(batch_size, devices)
     if rest or not share:
         raise InvalidRequest(f"plan: a batch of {batch_size} cannot be divided among {devices} processes or GPUs")
@@ -114,7 +114,7 @@ def _batches(args: Any, batch_size: int, at_most: int) -> dict[str, int]:
 
 
 def _optimizer(trainer: Any, plan: TrainingPlan) -> dict[str, Any]:
-    """An optimizer of one's own takes nothing but its keywords."""
+    """Set the learning rate in `optimizer_cls_and_kwargs`, because such an optimizer ignores the training arguments."""
     if trainer.optimizer_cls_and_kwargs is None:
         return {}
     kind, keywords = trainer.optimizer_cls_and_kwargs
@@ -122,18 +122,18 @@ def _optimizer(trainer: Any, plan: TrainingPlan) -> dict[str, Any]:
 
 
 def _is_of_whole_batch(trainer: Any) -> bool | None:
-    """Whether the loss of a part is its share of the whole batch's, or a mean of its own, which has to be divided.
+    """Return whether a micro-batch's loss is already normalized over the whole batch, or None if that is not known yet.
 
-    The Trainer takes the first for granted wherever a model's forward has `**kwargs`; classifiers do not divide, nor do
-    many losses of one's own, and the gradient would grow with the number of parts. None: not known yet.
+    The Trainer assumes so whenever the model's forward accepts `**kwargs`. But classifiers and many custom losses
+    return the micro-batch's own mean, and the gradient would then grow with the number of accumulation steps.
     """
-    if hasattr(trainer, "_metrics"):  # trl's say so themselves, and keep what each loss measured
+    if hasattr(trainer, "_metrics"):  # trl's trainers declare it themselves, and a probe would pollute their metrics
         return None
     inputs = trainer._prepare_inputs(next(iter(trainer.get_train_dataloader())))
     trainer.model.eval()
 
     def loss_of(count: int) -> float:
-        set_seed(0)  # what a loss draws must not tell the two apart
+        set_seed(0)  # randomness in the loss must not make the two calls differ
         items = torch.tensor(count, device=trainer.args.device)
         return float(trainer.compute_loss(trainer.model, dict(inputs), num_items_in_batch=items))
 
@@ -143,7 +143,7 @@ def _is_of_whole_batch(trainer: Any) -> bool | None:
 
 
 def _take_batch(trainer: Any) -> None:
-    trainer._train_batch_size = trainer.args.train_batch_size  # which it has read when it was made
+    trainer._train_batch_size = trainer.args.train_batch_size  # the Trainer caches this value on creation
 
 
 def _callbacks(trainer: Any) -> list[Any]:
@@ -151,10 +151,10 @@ def _callbacks(trainer: Any) -> list[Any]:
 
 
 def _stops_early(callback: Any) -> bool:
-    """It wants evaluations within a training, and would keep from later rounds what earlier ones measured."""
+    """Return whether the callback does early stopping, which needs in-round evaluations and keeps state over rounds."""
     return isinstance(callback, EarlyStoppingCallback)
 
 
 def _plain(value: Any) -> Any:
-    """An option's word, whether it is an enum by now or not."""
+    """Return an enum's value, or the argument unchanged if it is not an enum."""
     return getattr(value, "value", value)

@@ -1,7 +1,7 @@
-"""A Trainer that somebody has already, made to train under differential privacy; or the refusal, by name.
+"""DP-SGD for a user's existing Trainer, and checks that reject incompatible options by name.
 
-Each step draws its records by chance, cuts the gradient of each, and adds noise. Optimizer, precision and callbacks
-stay the trainer's own.
+Each step selects records by Poisson sampling, clips each record's gradient and adds noise. The trainer keeps its own
+optimizer, precision and callbacks.
 """
 
 import os
@@ -18,12 +18,12 @@ from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
 
-_WHO_IS_IN_A_BATCH = ("get_train_dataloader", "_get_train_sampler")  # is decided by these methods of a Trainer
-_STEPS_IN_BACKWARD = ("lomo", "layerwise")  # in the names of optimizers that use each gradient as soon as it is there
+_WHO_IS_IN_A_BATCH = ("get_train_dataloader", "_get_train_sampler")  # Trainer methods that select a batch's records
+_STEPS_IN_BACKWARD = ("lomo", "layerwise")  # substrings of the names of optimizers that step during the backward pass
 
 
 def check_trainer(trainer: Any) -> None:
-    """Raises NotPrivate, before anything is spent, for what no noise can cover; it says all of it, and what to do."""
+    """Raise NotPrivate, before any privacy budget is spent, listing every incompatible option and its fix."""
     if obstacles := list(_obstacles(trainer)):
         raise NotPrivate(f"policy.privacy: {'; '.join(obstacles)}")
     check_model(trainer.model)
@@ -32,53 +32,53 @@ def check_trainer(trainer: Any) -> None:
 def _obstacles(trainer: Any) -> Iterator[str]:
     args = trainer.args
     if args.world_size > 1:
-        yield f"{args.world_size} processes train together, each with noise of its own; start the script as one process"
+        yield f"{args.world_size} processes train together, each with its own noise; start the script as one process"
     if trainer.accelerator.mixed_precision == "fp16":
         yield "with fp16 the gradient of a single record is lost to rounding; set bf16=True, or neither"
     if getattr(args, "packing", False):
         yield "packing puts several records into one row of the data; set packing=False"
     if getattr(trainer, "calculate_KL", False):
-        yield f"the loss {args.loss_type!r} holds each answer against another record's; choose another loss_type"
+        yield f"the loss {args.loss_type!r} compares each answer with another record's; choose another loss_type"
     optimizer = str(getattr(args.optim, "value", args.optim))
     if any(word in optimizer for word in _STEPS_IN_BACKWARD):
-        yield f"the optimizer {optimizer!r} uses gradients before there is noise on them; choose another optim"
+        yield f"the optimizer {optimizer!r} applies gradients before noise is added; choose another optim"
     for name in _WHO_IS_IN_A_BATCH:
         if getattr(getattr(trainer, name), "__func__", None) is not getattr(Trainer, name):
-            yield f"{type(trainer).__name__}.{name} decides who is in a batch, which only chance may; do without it"
+            yield f"{type(trainer).__name__}.{name} selects batches, but DP-SGD must sample them; remove the override"
 
 
 @contextmanager
 def privately(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes = os.urandom) -> Iterator[None]:
-    """While it lasts `trainer.train()` makes the steps that the site's ledger says; without privacy it is as ever.
+    """Make `trainer.train()` run the DP-SGD steps recorded in the site's privacy ledger, within the context.
 
-    Raises NotPrivate.
+    Has no effect if `privacy` is None. Raises NotPrivate.
     """
     if privacy is None:
         yield
         return
     records = OneByOne(trainer)
     steps = _Steps(trainer, records, Mechanism(privacy, len(records), random_bytes))
-    own = {
+    methods = {
         "training_step": steps.take,
-        "get_train_dataloader": lambda: [()] * privacy.steps,  # each step draws its records itself
+        "get_train_dataloader": lambda: [()] * privacy.steps,  # each step samples its own records
     }
     plan = {
         "max_steps": privacy.steps,
         "gradient_accumulation_steps": 1,
-        "max_grad_norm": 0.0,  # each record's is cut already
-        "auto_find_batch_size": False,  # it would begin anew, with steps that are in no ledger
+        "max_grad_norm": 0.0,  # gradients are already clipped per record
+        "auto_find_batch_size": False,  # a restart would run steps that the ledger has not recorded
     }
-    with changed(trainer, own), changed(trainer.args, plan):
+    with changed(trainer, methods), changed(trainer.args, plan):
         yield
     if steps.made != trainer.state.global_step:
         raise NotPrivate(
             f"policy.privacy: {type(trainer).__name__}.train() made {trainer.state.global_step} steps, of which "
-            f"{steps.made} went through training_step; what it does besides cannot be covered"
+            f"{steps.made} went through training_step; the privacy guarantee does not cover the others"
         )
 
 
 class _Steps:
-    """In the place of a trainer's own training step."""
+    """A DP-SGD replacement for a trainer's `training_step`."""
 
     def __init__(self, trainer: Any, records: OneByOne, mechanism: Mechanism) -> None:
         self._trainer = trainer
@@ -87,12 +87,12 @@ class _Steps:
         self.made = 0
 
     def take(self, model: Any, _batch: Any, _num_items: Any = None) -> torch.Tensor:
-        """Leaves the gradients of one private step in the model; the records' mean loss. Raises NotPrivate."""
+        """Set the model's gradients for one DP-SGD step and return the records' mean loss. Raises NotPrivate."""
         privacy = self._mechanism.privacy
         if self.made == privacy.steps:
             raise NotPrivate(
-                f"policy.privacy: the trainer makes more steps than are written down for this round ({self.made}); "
-                "let train() go through its data once"
+                f"policy.privacy: the trainer makes more steps than the ledger records for this round ({self.made}); "
+                "let train() iterate over its data only once"
             )
         if not self.made:
             self._check_optimizer()
@@ -119,6 +119,6 @@ class _Steps:
             for parameter in group["params"]:
                 if parameter.requires_grad and parameter not in known:
                     raise NotPrivate(
-                        f"policy.privacy: the optimizer trains a tensor {tuple(parameter.shape)} that is not the "
-                        "model's, on which there would be no noise; make it a part of the model, or freeze it"
+                        f"policy.privacy: the optimizer trains a tensor {tuple(parameter.shape)} outside the model, "
+                        "which would get no noise; make it a part of the model, or freeze it"
                     )

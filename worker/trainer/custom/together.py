@@ -1,6 +1,6 @@
-"""Own code in several processes (torchrun, accelerate launch): process 0 speaks to the agent, all do what it hears.
+"""Custom scripts in several processes (torchrun, accelerate launch): process 0 relays the agent's requests to all.
 
-Orders travel as the very lines of the protocol, in torch's own collectives; nothing is pickled.
+Requests are broadcast as protocol lines with torch's collectives; nothing is pickled.
 """
 
 import torch
@@ -11,62 +11,62 @@ from raflora.common.settings import number_of_processes
 from raflora.worker.trainer.custom.connection import Connection, Order, Orders, connect
 from raflora.worker.trainer_protocol import Answer, End, ProgressMade, request_from_line, to_line
 
-_ALIVE_SECONDS = 30.0  # between two words of process 0, or the others' collective would be given up
+_ALIVE_SECONDS = 30.0  # longest interval between broadcasts of process 0, so that the others do not time out
 
 
 def connected(settings: str) -> Orders:
-    """The agent of this site, whichever process this is. Raises InvalidRequest if the processes have not met."""
+    """Connect to this site's agent from any process. Raises InvalidRequest if the process group is not initialized."""
     if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
         return Together(connect(settings) if distributed.get_rank() == 0 else None)
     if (processes := number_of_processes()) > 1:
         raise InvalidRequest(
-            f"this is one of {processes} processes, which have not met yet; join after Accelerator(), "
-            "TrainingArguments(...) or torch.distributed.init_process_group()"
+            f"this is one of {processes} processes, but their process group is not initialized; join after "
+            "Accelerator(), TrainingArguments(...) or torch.distributed.init_process_group()"
         )
     return connect(settings)
 
 
 class Together:
-    """See Orders. Every process calls the same, in the same order."""
+    """An `AgentChannel` for a process group. Every process must make the same calls in the same order."""
 
     def __init__(self, first: Connection | None) -> None:
-        self._first = first  # of process 0
+        self._first = first  # the connection to the agent in process 0; None in the other processes
         self.is_first = first is not None
         on_gpu = distributed.get_backend() == "nccl"
         self._device = torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
 
     def next(self) -> Order:
-        """See Orders."""
+        """Block until process 0 broadcasts the next request."""
         while True:
             order = None if self._first is None else self._first.next_within(_ALIVE_SECONDS)
-            line = self._heard(b"" if order is None else to_line(order.request))
+            line = self._broadcast(b"" if order is None else to_line(order.request))
             if line:
                 request = request_from_line(line)
                 return order or Order(request, is_over=isinstance(request, End))
 
     def answer(self, order: Order, answer: Answer) -> bool:
-        """What process 0 has to say counts."""
+        """Send the answer of process 0. The answers of the other processes are discarded."""
         if self._first is not None:
             return self._first.answer(order, answer)
         order.is_over = True
         return True
 
     def tell(self, order: Order, progress: ProgressMade) -> None:
-        """See Orders."""
+        """Report the progress of process 0."""
         if self._first is not None:
             self._first.tell(order, progress)
 
     def is_wanted(self, _: Order) -> bool:
-        """Always: if one process left a round early the others would wait for it for ever."""
+        """Return True: if one process left a round early, the others would wait for it forever."""
         return True
 
     def close(self, *, for_good: bool) -> None:
-        """See Orders."""
+        """Close the connection of process 0."""
         if self._first is not None:
             self._first.close(for_good=for_good)
 
-    def _heard(self, line: bytes) -> bytes:
-        """Process 0's line, in every process."""
+    def _broadcast(self, line: bytes) -> bytes:
+        """Broadcast the line of process 0 and return it in every process."""
         length = torch.tensor([len(line)], dtype=torch.int64, device=self._device)
         distributed.broadcast(length, src=0)
         content = torch.zeros(int(length), dtype=torch.uint8)
