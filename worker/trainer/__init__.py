@@ -1,6 +1,6 @@
-"""The trainer process: loads torch, trains and evaluates what its agent asks for, and never imports grpc."""
+"""The trainer process: it loads torch, trains and evaluates at its agent's request, and never imports grpc."""
 
 import logging
 
-# Here, before any of its modules imports PEFT and that bitsandbytes, which warns while it is imported.
+# Must run before any submodule imports PEFT: PEFT imports bitsandbytes, which logs warnings on import.
 logging.getLogger("bitsandbytes").setLevel(logging.ERROR)

@@ -1,4 +1,4 @@
-"""`python -m raflora.worker.trainer`: the trainer process."""
+"""Entry point of the trainer process: `python -m raflora.worker.trainer`."""
 
 from raflora.worker.trainer.process import run
 

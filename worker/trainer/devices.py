@@ -1,9 +1,9 @@
-"""Which GPUs a worker's trainer would use, by their own names: one line of JSON, from a process that uses none.
+"""A helper process that prints the IDs and names of a trainer's GPUs as one line of JSON, without using them.
 
     python -P -m raflora.worker.trainer.devices cuda:1 1
 
-The first argument is the worker's model.device, the second how many there are from that one on, 0: all. What
-CUDA_VISIBLE_DEVICES hides or renumbers is known to torch alone.
+The first argument is the worker's model.device. The second is the number of GPUs starting at that device, or 0 for all.
+torch is needed because only torch knows how CUDA_VISIBLE_DEVICES hides and renumbers devices.
 """
 
 import json
@@ -11,15 +11,15 @@ import sys
 
 
 def main() -> None:
-    """Prints a list of pairs, id and name; an empty one if torch finds no GPU."""
+    """Print a list of [ID, name] pairs, which is empty if torch finds no GPU."""
     import torch  # noqa: PLC0415
 
     wanted, number = sys.argv[1], int(sys.argv[2])
     first = int(wanted.partition(":")[2] or 0)
-    there = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    chosen = range(first, min(there, first + number) if number else there)
+    available = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    chosen = range(first, min(available, first + number) if number else available)
     found = [(torch.cuda.get_device_properties(index), index) for index in chosen]
-    print(json.dumps([[str(getattr(about, "uuid", index)), about.name] for about, index in found]))
+    print(json.dumps([[str(getattr(gpu, "uuid", index)), gpu.name] for gpu, index in found]))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""What happens when memory runs out: the same work with fewer examples at once, or an error that says what to do.
+"""Out-of-memory handling: retry with a smaller micro-batch, or raise an error that says what to change.
 
-The batch stays the one that the federation asked for; it is accumulated from smaller parts. Nothing here imports torch,
-so that the trainer can answer before it is loaded. Messages name no file: they leave the site.
+Gradient accumulation keeps the batch size that the federation requested. This module does not import torch, so the
+trainer can answer before torch is loaded. Error messages contain no file names, because they leave the site.
 """
 
 import gc
@@ -15,13 +15,13 @@ from raflora.common.errors import RafloraError
 
 Result = TypeVar("Result")
 _GIB = 1 << 30
-# In what torch, Triton and the libraries of CUDA say where a plain RuntimeError is raised.
+# Substrings of the plain RuntimeErrors with which torch, Triton and the CUDA libraries report a lack of memory.
 _SIGNS = (
     "DefaultCPUAllocator",
     "std::bad_alloc",
     "out of memory",
     "CUBLAS_STATUS_ALLOC_FAILED",
-    "CUBLAS_STATUS_NOT_INITIALIZED",  # there was no memory for its workspace
+    "CUBLAS_STATUS_NOT_INITIALIZED",  # cuBLAS could not allocate its workspace
     "CUDNN_STATUS_ALLOC_FAILED",
 )
 
@@ -29,25 +29,25 @@ log = structlog.get_logger()
 
 
 class OutOfMemory(RafloraError):
-    """Not even one example at a time fits, or not even the model; the message says what to change."""
+    """The model, or a micro-batch of one example, does not fit in memory. The message says what to change."""
 
     reason = "out_of_memory"
 
 
 class MicroBatch:
-    """How many examples are worked on at once: as many as are asked for until memory runs out, then half, and so on.
+    """The micro-batch size, which starts at the full batch and is at least halved whenever memory runs out.
 
-    What did not fit once is not tried again: memory that was too small in one round is too small in the next.
+    A size that has failed is never tried again, because it would also fail in the next round.
     """
 
     def __init__(self, at_most: int | None = None) -> None:
         self.at_most = at_most  # None: the whole batch
 
     def fit(self, work: Callable[[int], Result], *, batch_size: int, doing: str, device: str) -> tuple[Result, int]:
-        """What `work(size)` gives, and the size, a divisor of `batch_size`, at which it fitted. Raises OutOfMemory.
+        """Return the result of `work(size)` and the size that fit, a divisor of `batch_size`. Raises OutOfMemory.
 
-        `doing` names the rank too, as in "training at LoRA rank 8". `work` may be begun several times and must start
-        from the beginning each time.
+        `doing` describes the work and its rank, as in "training at LoRA rank 8". `work` may be called several times and
+        must start from the beginning each time.
         """
         size = largest_divisor(batch_size, at_most=self.at_most or batch_size)
         while True:
@@ -56,8 +56,8 @@ class MicroBatch:
             except Exception as error:
                 if not is_out_of_memory(error):
                     raise
-                said = f"{type(error).__name__}: {error}".partition("\n")[0]
-            # Only here: the error held the frames, and they what filled the memory.
+                summary = f"{type(error).__name__}: {error}".partition("\n")[0]
+            # Free memory outside the except block: the exception's frames keep the tensors alive.
             free_memory()
             if size == 1:
                 raise OutOfMemory(_one_is_too_many(doing, device))
@@ -68,13 +68,13 @@ class MicroBatch:
                 micro_batch=smaller,
                 before=size,
                 batch_size=batch_size,
-                error=said,
+                error=summary,
             )
             self.at_most = size = smaller
 
 
 def loaded(load: Callable[[], Result], *, lora_rank: int, device: str) -> Result:
-    """What `load` gives. Raises OutOfMemory if the model with LoRA of that rank is larger than the memory."""
+    """Return the result of `load`. Raises OutOfMemory if the model with LoRA of this rank does not fit in memory."""
     try:
         return load()
     except Exception as error:
@@ -85,17 +85,17 @@ def loaded(load: Callable[[], Result], *, lora_rank: int, device: str) -> Result
     raise OutOfMemory(
         f"the base model with LoRA of rank {lora_rank} does not fit into the memory of {device}{_memory_of(device)}; "
         'set model.quantization = "4bit" or "8bit", model.dtype = "bfloat16", or a smaller rank, '
-        "or stop what else uses that memory; `raflora probe` measures what fits"
+        "or stop other processes that use this memory; `raflora probe` measures what fits"
     )
 
 
 def largest_divisor(number: int, *, at_most: int) -> int:
-    """The largest divisor of `number` that is not above `at_most`; both at least 1."""
+    """Return the largest divisor of `number` that is at most `at_most`. Both must be at least 1."""
     return next(part for part in range(min(number, at_most), 0, -1) if number % part == 0)
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether the device or the machine had no memory left: fewer examples at once or a smaller rank may help."""
+    """Return whether the error means that the device or the host ran out of memory."""
     if isinstance(error, MemoryError):
         return True
     torch = sys.modules.get("torch")
@@ -105,7 +105,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def free_memory() -> None:
-    """Gives back what nobody holds any more; call it where no error with its frames is alive."""
+    """Release unreferenced memory. Call this outside any except block, whose exception keeps frames alive."""
     gc.collect()
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_initialized():
@@ -126,6 +126,6 @@ def _memory_of(device: str) -> str:
         return ""
     try:
         free, total = torch.cuda.mem_get_info(None if device == "auto" else device)
-    except RuntimeError:  # so full that CUDA itself cannot begin there
+    except RuntimeError:  # the GPU is too full to create a CUDA context
         return ""
     return f" ({free / _GIB:.1f} of {total / _GIB:.1f} GiB free)"

@@ -1,10 +1,9 @@
-"""Trainers that start at once, for several sites on one machine: torch, transformers and PEFT are imported once.
+"""A fork server that imports torch, transformers and PEFT once, so that trainers on one machine start immediately.
 
-Whatever else of ours needs them can be forked here, too.
+    python -P -m raflora.worker.trainer.fork_server FD TASK...
 
-    python -P -m raflora.worker.trainer.fork_server FD TASK...     # a listening socket; see common/system/fork_server.py
-
-Nothing is computed before the fork: neither torch's threads nor a GPU's driver survive one.
+FD is a listening socket; see common/system/fork_server.py. Other raflora modules that need these libraries can be
+forked here too. Nothing is computed before the fork, because neither torch's threads nor the GPU driver survive it.
 """
 
 import runpy
@@ -18,14 +17,14 @@ from raflora.worker.trainer.hub_code import refuse_hub_code
 
 
 def main() -> None:
-    """Imports what trainers need, and lives on as each module that is asked for."""
+    """Import the trainer's dependencies, then run each requested module in a forked child."""
     listener, environment = socket.socket(fileno=int(sys.argv[1])), read_at_import()
     share_cores()
     refuse_hub_code()
-    import torch  # noqa: PLC0415 # it reads what was just set
+    import torch  # noqa: PLC0415 # reads the environment variables set above
 
     if torch.cuda.is_available():
-        sys.exit("there is a GPU here, so each trainer starts by itself")
+        sys.exit("this machine has a GPU, so each trainer starts without the fork server")
     import numpy as np  # noqa: PLC0415
 
     import raflora.worker.trainer.custom.join  # noqa: PLC0415
@@ -34,9 +33,9 @@ def main() -> None:
     from raflora.worker.trainer.tasks.kinds import task_named  # noqa: PLC0415
 
     for name in set(sys.argv[2:]) - {CUSTOM}:
-        task_named(name)  # imports what that task alone needs
+        task_named(name)  # imports the dependencies specific to this task
     serve(listener, environment)
-    np.random.seed()  # libraries' own draws differ between processes, as Python's do after a fork
+    np.random.seed()  # reseed NumPy in each child; Python reseeds its own generator after a fork
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 

@@ -1,6 +1,6 @@
-"""Compiled code from a model hub: what trains or evaluates here fetches none.
+"""Guards that stop training and evaluation from downloading compiled kernels from a model hub.
 
-transformers does from 5.26 on, with the package `kernels` that it brings, and so does bitsandbytes beside that.
+transformers 5.26 and later downloads them through its dependency `kernels`, and bitsandbytes also uses that package.
 """
 
 import sys
@@ -10,29 +10,29 @@ from raflora.common.settings import chooses_hub_kernels, no_hub_kernels, unsay_h
 
 
 def refuse_hub_code() -> None:
-    """For this process and those that it starts; call it before transformers is imported."""
+    """Disable hub kernels for this process and its children. Call this before transformers is imported."""
     no_hub_kernels()
     if "transformers" not in sys.modules:
-        # Some callers fetch whatever the variable says (4-bit weights on a CPU, attention that a model names). They do
-        # without where the package is not installed, and so it looks.
-        sys.modules.setdefault("kernels", None)  # type: ignore[arg-type] # as the import system has it
+        # Some code paths ignore the environment variable (4-bit weights on a CPU, an attention kernel named by the
+        # model). They have a fallback if the package is not installed, so make it look uninstalled.
+        sys.modules.setdefault("kernels", None)  # type: ignore[arg-type] # None makes the import fail
 
 
 def leave_it_to_the_script() -> None:
-    """A site's own script fetches none by itself, unless USE_HUB_KERNELS says so; what else it imports is its own."""
+    """Disable hub kernels for a custom script unless USE_HUB_KERNELS is set; the script may still import `kernels`."""
     if not chooses_hub_kernels():
         no_hub_kernels()
-    if sys.modules.get("kernels", sys) is None:  # a nursery has refused it
+    if sys.modules.get("kernels", sys) is None:  # blocked by the fork server
         del sys.modules["kernels"]
 
 
 def leave_hub_kernels(model: Any) -> None:
-    """The same for a model that such a script has loaded already: it would fetch them when it is trained."""
+    """Disable hub kernels on a model that a custom script has already loaded, unless the user chose them."""
     loaded = [module for module in getattr(model, "modules", tuple)() if getattr(module, "use_kernels", False)]
     if chooses_hub_kernels() or any(getattr(module, "kernel_config", None) is not None for module in loaded):
         return
     unsay_hub_kernels()
     for module in loaded:
-        if hasattr(module, "reset_kernels"):  # before 5.26 they are on only where somebody chose them
+        if hasattr(module, "reset_kernels"):  # before transformers 5.26, kernels are on only if the user enabled them
             module.use_kernels = False
     no_hub_kernels()

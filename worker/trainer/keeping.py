@@ -1,6 +1,6 @@
-"""A site's records through the frozen layers once, kept in main memory: model.keep_frozen.
+"""An in-memory cache of the frozen layers' activations for a site's records (model.keep_frozen).
 
-Where only the last layers are adapted a step is several times as fast. Nothing is written to a disk.
+If only the last layers are adapted, the cache makes a step several times faster. Nothing is written to disk.
 """
 
 import math
@@ -26,9 +26,9 @@ from raflora.worker.trainer.model.frozen_part import (
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.task import Collator, ModelError, Preparation
 
-MAX_BYTES = 4 << 30  # of what is kept
+MAX_BYTES = 4 << 30  # size limit of the cached activations
 _PIXELS = "pixel_values"
-_TELL_SECONDS = 10.0  # between two lines about how far it is, which may take minutes
+_TELL_SECONDS = 10.0  # interval between progress log lines; filling the cache can take minutes
 
 log = structlog.get_logger()
 
@@ -36,11 +36,11 @@ log = structlog.get_logger()
 def keep_frozen(
     model: AdaptedModel, preparation: Preparation, data: LocalData, processes: int = 1
 ) -> tuple[Preparation, LocalData]:
-    """The same data and preparation, with which the frozen layers are not run again. Raises ModelError."""
+    """Fill the cache and return a preparation and data that skip the frozen layers. Raises ModelError."""
     if processes > 1:
-        raise ModelError(f"model.keep_frozen: {processes} processes train for this worker; leave one of the two out")
+        raise ModelError(f"model.keep_frozen: {processes} processes train for this worker; use one, or set it to false")
     if data.num_packed:
-        raise ModelError("model.keep_frozen: packed examples cannot be kept; set data.packing = false")
+        raise ModelError("model.keep_frozen: packed examples cannot be cached; set data.packing = false")
     if not layers_of(model).frozen:
         log.warning("nothing to keep", why="LoRA is on the first layer (adapter.target_modules, the operator's)")
         return preparation, data
@@ -53,7 +53,7 @@ def keep_frozen(
 
 
 def numbered(examples: Sequence[Example], numbers: Iterable[int]) -> Sequence[Example]:
-    """The examples with their numbers among the kept ones; of a picture only its shape is still asked."""
+    """Return the examples with their cache indices. Images become placeholders, since only their shape is needed."""
     if isinstance(examples, Dataset):
         with_numbers: Any = examples.add_column(RECORD, list(numbers))
         return with_numbers  # type: ignore[no-any-return]
@@ -63,11 +63,11 @@ def numbered(examples: Sequence[Example], numbers: Iterable[int]) -> Sequence[Ex
 def _kept(
     model: AdaptedModel, collator: Collator, examples: Sequence[Example], kept: dict[int, NDArray[np.float32]]
 ) -> Sequence[Example]:
-    """Adds what the examples' layers give."""
-    first, told_at = len(kept), -math.inf
+    """Add the examples' activations to the cache and return the examples with their cache indices."""
+    first, logged_at = len(kept), -math.inf
     for batch in equally_long(examples):
-        if time.monotonic() - told_at >= _TELL_SECONDS:
-            told_at = time.monotonic()
+        if time.monotonic() - logged_at >= _TELL_SECONDS:
+            logged_at = time.monotonic()
             log.info("running the frozen layers once for each record", done=len(kept) - first, records=len(examples))
         states = run_frozen(model, collator([examples[number] for number in batch]))
         if states[0].nbytes * len(examples) > MAX_BYTES:
@@ -85,7 +85,7 @@ def _light(example: Example) -> Mapping[str, Any]:
 
 
 class _Recalling:
-    """A task's preparation with the collator that brings what was kept."""
+    """A task's preparation whose collator supplies the cached activations."""
 
     def __init__(self, preparation: Preparation, collator: Collator) -> None:
         self.collator = collator

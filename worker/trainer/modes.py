@@ -1,4 +1,4 @@
-"""A model that is asked and not trained: in evaluation mode, without gradients, and afterwards as it was."""
+"""Temporary evaluation mode for a model, and the dtype in which a model computes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,15 +9,15 @@ from torch import nn
 
 @contextmanager
 def asked(model: nn.Module) -> Iterator[None]:
-    """While it lasts the model is in evaluation mode and keeps no gradients; then every layer is as it was."""
+    """Put the model in evaluation mode without gradients within the context, then restore every layer's mode."""
     modes = [(module, module.training) for module in model.modules()]
-    # Of what is trained: frozen weights may wait elsewhere than where they are computed with.
+    # Use a trainable parameter's device, because frozen weights may be offloaded.
     device = next(p.device for p in model.parameters() if p.requires_grad)
     dtype = computing_dtype(model)
     model.eval()
     try:
-        # Not inference_mode: what a model keeps from here (a table of positions) could never be trained through.
-        # And as the Trainer computes: a head that is trained in float32 takes what a base in bfloat16 gives it.
+        # Not inference_mode: tensors that the model caches here (a position table) could not be used in training.
+        # Autocast as the Trainer does, so that a float32 head accepts the output of a bfloat16 base model.
         with torch.no_grad(), torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
             yield
     finally:
@@ -26,5 +26,8 @@ def asked(model: nn.Module) -> Iterator[None]:
 
 
 def computing_dtype(model: nn.Module) -> torch.dtype:
-    """That of the frozen weights, if there are any; quantised ones are integers, and the others beside them say it."""
+    """Return the dtype of the frozen floating-point weights, if any, else of the trainable ones.
+
+    Quantized weights are integers, so the unquantized weights next to them determine the result.
+    """
     return min((p for p in model.parameters() if p.is_floating_point()), key=lambda p: p.requires_grad).dtype

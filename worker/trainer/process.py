@@ -1,11 +1,11 @@
-"""The trainer process: holds the base model across rounds and does what its agent asks, one request at a time.
+"""The trainer process, which keeps the base model loaded across rounds and serves one agent request at a time.
 
     python -m raflora.worker.trainer
 
-Requests come as lines on standard input, answers go as lines to what was standard output; everything that
-libraries print goes to standard error. It never imports grpc, never speaks to the network about a task, drops a
-task at its next step when it is told to stop, and ends at once when its input ends: an agent that is gone wants
-nothing any more.
+Requests arrive as lines on standard input, and answers are written as lines to the original standard output. Anything
+that libraries print goes to standard error. The process never imports grpc and sends no task data over the network.
+It abandons a task at the next step after a Stop, and exits immediately when its input closes, which means that the
+agent has exited.
 """
 
 import gc
@@ -65,8 +65,8 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
 
-MAX_WAITING_REQUESTS = 4  # an agent asks one thing at a time; more waiting is a mistake of ours
-_WHAT_TO_CHECK = "is there anything to learn in these data (labels, answers within max_length)?"
+MAX_WAITING_REQUESTS = 4  # the agent sends one request at a time, so a longer queue indicates a bug
+_WHAT_TO_CHECK = "check that the data contains something to learn (labels, answers within max_length)"
 
 Given = TypeVar("Given")
 Result = TypeVar("Result")
@@ -74,33 +74,33 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class _Session:
-    """What one Load made: kept until the next Load or the end."""
+    """The model, data and settings from a Load request, kept until the next Load."""
 
     config: WorkerConfig
     model: "AdaptedModel"
     preparation: "Preparation"
     data: "LocalData"
-    seed: int  # the federation's
+    seed: int  # the federation's seed
     training: MicroBatch
     evaluating: MicroBatch
 
 
 def run() -> NoReturn:
-    """The whole life of this process."""
+    """Run the trainer and exit the process."""
     status = main()
     sys.stderr.flush()
-    # Not sys.exit: it would wait for the lock of the input, which the reading thread holds.
+    # Not sys.exit: it would wait for the stdin lock, which the reader thread holds.
     os._exit(status)
 
 
 def main() -> int:
-    """Serves requests until the input ends; exit status 1 if something happened that nobody foresaw."""
-    # Ctrl-C in a terminal reaches the whole process group; the agent decides when its trainer ends.
+    """Serve requests until the input closes. Return exit status 1 after an unexpected error."""
+    # Ctrl-C in a terminal reaches the whole process group; the agent decides when its trainer exits.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     share_cores()
     refuse_hub_code()
     if SOCKET_OPTION in sys.argv[:-1]:
-        from raflora.worker.trainer.distributed.member import serve  # noqa: PLC0415 # only a group needs torch to speak
+        from raflora.worker.trainer.distributed.member import serve  # noqa: PLC0415 # imports torch, needed early only in a group
 
         return serve(sys.argv[-1], lambda say, stopping, group: _Trainer(say, stopping, group).answer)
     answers = _keep_stdout_for_answers()
@@ -123,32 +123,32 @@ def main() -> int:
 
 
 class _Trainer:
-    """Does one request after the other."""
+    """The request handler, which processes one request at a time."""
 
     def __init__(self, say: Say, stopping: threading.Event, group: "Group | None" = None) -> None:
         self._say = say
         self._stopping = stopping
-        self._group = group  # None: this process is alone
+        self._group = group  # None for single-process training
         self._session: _Session | None = None
-        self._bench: tuple[str, ModelOrder, Bench] | None = None  # what a dry run loaded, and by which words
+        self._bench: tuple[str, ModelOrder, Bench] | None = None  # a dry run's settings, model request and model
 
     def answer(self, line: bytes) -> Answer:
-        """The last answer to a request; progress is said on the way. Everything that goes wrong is a Failed."""
+        """Handle a request and return its final answer, or Failed on any error. Progress is reported meanwhile."""
         try:
-            return self._in_step(self._do)(request_from_line(line))
+            return self._synchronized(self._do)(request_from_line(line))
         except RafloraError as error:
-            # Without the others a process of a group can do nothing more.
+            # A broken process group is fatal: this process cannot continue without the others.
             return Failed(error.reason, str(error), fatal=getattr(error, "is_the_end", False))
         except Exception as error:
             if not is_out_of_memory(error):
                 traceback.print_exc()
-                # Only the kind goes on: what an unforeseen error says may quote a file, a path or a record.
+                # Report only the type: the text of an unexpected error may quote a file, a path or a record.
                 return Failed("trainer_died", f"{type(error).__name__}; the worker's log says more", fatal=True)
             print(f"{type(error).__name__}: {error}".partition("\n")[0], file=sys.stderr)
             failed = Failed(
                 "out_of_memory", f"{type(error).__name__}; a smaller batch_size or rank may help, the log says more"
             )
-        # Only here: the error held the frames, and they what filled the memory.
+        # Free memory outside the except block: the exception's frames keep the tensors alive.
         free_memory()
         return failed
 
@@ -163,20 +163,20 @@ class _Trainer:
             case DryRun():
                 return self._dry_run(request)
             case Stop() | End():
-                raise InvalidRequest(f"trainer: {type(request).__name__} is no request of its own")
+                raise InvalidRequest(f"trainer: {type(request).__name__} is not a standalone request")
 
     @property
     def _size(self) -> int:
         return 1 if self._group is None else self._group.size
 
-    def _in_step(self, work: Callable[[Given], Result]) -> Callable[[Given], Result]:
-        """The same work; in a group it ends in every process if it ends in one."""
+    def _synchronized(self, work: Callable[[Given], Result]) -> Callable[[Given], Result]:
+        """Wrap `work` so that, in a process group, a failure in one process fails it in all of them."""
         group = self._group
         return work if group is None else lambda given: group.together(lambda: work(given), _word_of)
 
     def _load(self, request: Load) -> Loaded:
-        config = self._begin_anew(request.config_json, request.federation)
-        from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # seconds of imports, after the protocol is up
+        config = self._reset(request.config_json, request.federation)
+        from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.tasks.earlier_labels import prepare_data  # noqa: PLC0415
         from raflora.worker.trainer.tasks.reading import reading_of  # noqa: PLC0415
@@ -195,7 +195,7 @@ class _Trainer:
             preparation, data = keep_frozen(model, preparation, data, self._size)
         limits = MicroBatch(config.batch_size), MicroBatch()
         self._session = _Session(config, model, preparation, data, request.order.seed, *limits)
-        # The Trainer collects garbage after every round; what stays for ever need not be looked at each time.
+        # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
         return Loaded(
@@ -209,11 +209,11 @@ class _Trainer:
             reading=reading_of(model, config.data.image_size),
         )
 
-    def _begin_anew(self, config_json: str, federation: str = "") -> WorkerConfig:
-        """Lets go of what is loaded and takes these settings."""
+    def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
+        """Release the loaded model and data, and apply these settings."""
         self._session = self._bench = None
         if self._group is not None:
-            self._group.accompany = None  # it holds the model
+            self._group.accompany = None  # this closure references the model
         gc.unfreeze()
         free_memory()
         config = _config_from(config_json)
@@ -225,7 +225,7 @@ class _Trainer:
         from raflora.worker.trainer.measuring.dry_run import load_bench, measure  # noqa: PLC0415
 
         if self._bench is None or self._bench[:2] != (request.config_json, request.order):
-            config = self._begin_anew(request.config_json)
+            config = self._reset(request.config_json)
             self._bench = request.config_json, request.order, load_bench(config, request.order)
         bench = self._bench[2]
         step = measure(bench, request, Progress(self._say, "measuring", self._stopping))
@@ -248,10 +248,10 @@ class _Trainer:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
         train = training_for(request.privacy, session.data)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
-        how = {"decays": True} if request.decays else {}
+        options = {"decays": True} if request.decays else {}
 
         def from_the_slice(micro_batch: int) -> "WorkOutcome":
-            self._put_slice(request)  # anew, for what ran out of memory has trained a part of it
+            self._load_slice(request)  # on every attempt: one that ran out of memory may have changed the adapter
             return train(
                 session.model,
                 session.data.train,
@@ -260,13 +260,13 @@ class _Trainer:
                 memory_batch=micro_batch,
                 report=progress,
                 group=self._group or ALONE,
-                **how,
+                **options,
             )
 
         try:
             outcome, micro_batch = session.training.fit(
-                self._in_step(from_the_slice),
-                batch_size=max(1, request.plan.batch_size // self._size),  # train refuses what is below
+                self._synchronized(from_the_slice),
+                batch_size=max(1, request.plan.batch_size // self._size),  # `train` rejects a batch that is too small
                 doing=f"training at LoRA rank {request.lora_rank}",
                 device=str(session.model.device),
             )
@@ -296,12 +296,12 @@ class _Trainer:
             outcomes_by,
         )
 
-        session = self._put_slice(request)
+        session = self._load_slice(request)
         tests = TestData(session.data, session.preparation, session.config.data, session.seed)
         progress = Progress(self._say, "evaluating", self._stopping, session.model.device)
 
         def at_once(micro_batch: int) -> Evaluated:
-            # Until memory runs out each kind of evaluation knows best how many.
+            # Until memory runs out, let each evaluation method choose its own batch size.
             limit = micro_batch if session.evaluating.at_most else session.config.batch_size
             pace = Pace(limit, progress, self._group or ALONE)
             if request.by_record:
@@ -309,15 +309,15 @@ class _Trainer:
             return Evaluated(*evaluate_by(request.plan, session.model, tests, pace))
 
         evaluated, _ = session.evaluating.fit(
-            self._in_step(at_once),
+            self._synchronized(at_once),
             batch_size=Pace(session.config.batch_size, progress).batch,
             doing=f"evaluating at LoRA rank {request.lora_rank}",
             device=str(session.model.device),
         )
         return evaluated
 
-    def _put_slice(self, request: Train | Evaluate) -> _Session:
-        """Makes the live adapter the one in the request's file."""
+    def _load_slice(self, request: Train | Evaluate) -> _Session:
+        """Load the adapter from the request's file into the model."""
         from raflora.worker.trainer.model.adapter import write_adapter  # noqa: PLC0415
 
         session = self._session_for(request)
@@ -334,14 +334,14 @@ class _Trainer:
 
 
 def _word_of(error: Exception) -> str:
-    """What the other processes of a group hear of it."""
+    """Return the failure reason to report to the other processes of the group."""
     if is_out_of_memory(error):
         return "out_of_memory"
     return error.reason if isinstance(error, RafloraError) else "failed"
 
 
 def log_context(config: WorkerConfig, federation: str) -> dict[str, str]:
-    """What stands in every line of the trainer's log, as in the agent's."""
+    """Return the fields added to every line of the trainer's log, which match the agent's."""
     named = {"federation": federation} if federation else {}
     return {"role": "trainer", "client": client_id_of(config.name), **named}
 
@@ -358,10 +358,10 @@ def _read_requests(source: BinaryIO, requests: "queue.Queue[bytes]", stopping: t
         if line == stop:
             stopping.set()
             continue
-        # A request follows the answer to the last one, so a stop from before, which came too late, is not meant.
+        # The previous request has been answered, so a Stop that arrived too late for it must not cancel this one.
         stopping.clear()
         requests.put(line)
-    # Not sys.exit: the main thread may be hours deep in a training step loop, and nothing is left to tidy.
+    # Not sys.exit: the main thread may be in a training loop for hours, and there is nothing to clean up.
     os._exit(0)
 
 
@@ -373,7 +373,7 @@ def _config_from(text: str) -> WorkerConfig:
 
 
 def _set_up_libraries(config: WorkerConfig) -> None:
-    """Threads as configured; no chatter; no network if the site says so."""
+    """Apply the thread count and offline mode from the settings, and silence the libraries."""
     import torch  # noqa: PLC0415
     from huggingface_hub import constants  # noqa: PLC0415
 

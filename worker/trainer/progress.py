@@ -1,4 +1,7 @@
-"""How far the trainer is with what it was asked, and how it hears that nobody wants it any more."""
+"""The trainer's progress reports, its check for a stop request, and device memory figures.
+
+The memory functions import torch lazily; by the time that a caller has a device, torch is already loaded.
+"""
 
 import os
 import threading
@@ -12,11 +15,9 @@ from raflora.worker.trainer_protocol import Answer, ProgressMade
 if TYPE_CHECKING:
     import torch
 
-PROGRESS_SECONDS = 0.2  # between two lines of progress
+PROGRESS_SECONDS = 0.2  # minimum interval between progress reports
 
 Say = Callable[[Answer], None]
-if TYPE_CHECKING:
-    import torch
 
 
 class Stopped(RafloraError):
@@ -26,7 +27,7 @@ class Stopped(RafloraError):
 
 
 class Progress:
-    """Says how far the work is, but not at every step of a tiny model. Raises Stopped if nobody wants it any more."""
+    """A rate-limited progress reporter, which raises Stopped once the agent has canceled the task."""
 
     def __init__(
         self, say: Say, activity: str, stopping: threading.Event, device: "torch.device | None" = None
@@ -35,23 +36,23 @@ class Progress:
         self._activity = activity
         self._device = device
         self._stopping = stopping
-        self._said_at = float("-inf")
-        self.step = self.total_steps = 0  # the last that were heard of
+        self._reported_at = float("-inf")
+        self.step = self.total_steps = 0  # values of the most recent call
 
     def __call__(self, step: int, total_steps: int, train_loss: float) -> None:
-        """After every step. Raises Stopped."""
+        """Report a finished step. Raises Stopped."""
         self.step, self.total_steps = step, total_steps
         if self._stopping.is_set():
             raise Stopped(f"{self._activity} was stopped at step {step} of {total_steps}")
         now = time.monotonic()
-        if step < total_steps and now - self._said_at < PROGRESS_SECONDS:
+        if step < total_steps and now - self._reported_at < PROGRESS_SECONDS:
             return
-        self._said_at = now
+        self._reported_at = now
         self._say(ProgressMade(self._activity, step, total_steps, train_loss, reserved_bytes(self._device)))
 
 
 def memory_bytes(device: "torch.device") -> int:
-    """Of the GPU, or of this machine where training runs on its processors."""
+    """Return the GPU's total memory, or the host's if the device is a CPU."""
     if device.type == "cuda":
         import torch  # noqa: PLC0415
 
@@ -60,7 +61,7 @@ def memory_bytes(device: "torch.device") -> int:
 
 
 def reserved_bytes(device: "torch.device | None") -> int:
-    """Of the GPU's memory, by torch; 0 where there is none."""
+    """Return the GPU memory that torch has reserved, or 0 if the device is not a GPU."""
     if device is None or device.type != "cuda":
         return 0
     import torch  # noqa: PLC0415

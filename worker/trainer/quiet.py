@@ -1,4 +1,4 @@
-"""Keeps libraries from talking over us: no progress bars, no advice for authors of training scripts."""
+"""Suppression of library output: progress bars, and warnings meant for authors of training scripts."""
 
 import logging
 import warnings
@@ -7,19 +7,19 @@ from raflora.worker.trainer.hub_code import refuse_hub_code
 
 
 def silence_libraries() -> None:
-    """For the whole process; real errors still come through. Nor do they fetch code."""
+    """Silence the libraries for the whole process, except for errors, and disable hub kernels."""
     refuse_hub_code()
-    import transformers  # noqa: PLC0415 - seconds, which only those who load a model pay
+    import transformers  # noqa: PLC0415 - takes seconds, so only callers that load a model import it
     from huggingface_hub import constants  # noqa: PLC0415
     from huggingface_hub.utils.tqdm import disable_progress_bars  # noqa: PLC0415
 
     transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     disable_progress_bars()
-    constants.HF_HUB_DISABLE_TELEMETRY = True  # trl would tell its makers about every trainer
-    for client in ("httpx", "httpx2"):  # which one asks the hub depends on huggingface_hub's version
-        logging.getLogger(client).setLevel(logging.WARNING)  # else a line for every request
+    constants.HF_HUB_DISABLE_TELEMETRY = True  # otherwise trl sends telemetry for every trainer
+    for client in ("httpx", "httpx2"):  # the HTTP client depends on the version of huggingface_hub
+        logging.getLogger(client).setLevel(logging.WARNING)  # otherwise every request is logged
     logging.captureWarnings(True)
-    # Each has been read, and none is the site's business.
+    # These libraries' warnings have been reviewed, and none requires action by the site.
     for module in ("torch", "transformers", "peft", "accelerate", "bitsandbytes", "trl"):
         warnings.filterwarnings("ignore", module=rf"{module}(\..*)?")

@@ -1,4 +1,4 @@
-"""Runs a site's own training script, which a worker starts as its trainer.
+"""The entry point through which a worker runs a custom training script as its trainer.
 
 python -P -m raflora.worker.trainer.script train.py ARGUMENT...
 """
@@ -13,8 +13,8 @@ from raflora.worker.trainer.hub_code import leave_it_to_the_script
 
 
 def run() -> None:
-    """As `python train.py ARGUMENT...` would."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the agent decides when this ends
+    """Run the script as `python train.py ARGUMENT...` would."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group; the agent stops the script
     share_cores()
     leave_it_to_the_script()
     script = sys.argv[1]

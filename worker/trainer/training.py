@@ -1,7 +1,7 @@
-"""One round of local work: train the live adapter, or evaluate it, with transformers' Trainer.
+"""One round of local training or evaluation of the live adapter, using transformers' Trainer.
 
-The optimizer is new each round, the learning rate constant within it (the coordinator lowers it over the rounds).
-The same adapter, plan and data give the same bytes on a CPU. No checkpoint, no log file, no report to anybody.
+Each round has a new optimizer and a constant learning rate; the coordinator decays the rate across rounds. On a CPU,
+the same adapter, plan and data give identical bytes. The Trainer writes no checkpoints, log files or tracker reports.
 """
 
 import math
@@ -35,18 +35,18 @@ from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 MAX_SEED = 1 << 32  # numpy's limit
 
-Report = Callable[[int, int, float], None]  # step, total_steps, train_loss; what it raises ends the work
+Report = Callable[[int, int, float], None]  # (step, total_steps, train_loss); raising an exception aborts the work
 
 
 class Diverged(RafloraError):
-    """The loss or a factor is no longer a finite number; a smaller learning rate may help."""
+    """The loss or a LoRA factor is no longer finite. A smaller learning rate may help."""
 
     reason = "diverged"
 
 
 @dataclass(frozen=True)
 class WorkOutcome:
-    """What a round of local work measured."""
+    """The metrics and duration of a round of local training or evaluation."""
 
     metrics: Mapping[str, float]
     seconds: float
@@ -54,20 +54,20 @@ class WorkOutcome:
 
 @dataclass(frozen=True)
 class Pruning:
-    """HetLoRA's loss term: weak high directions are pushed to nothing, so that they can be cut off afterwards.
+    """HetLoRA's regularizer, which pushes weak trailing directions toward zero so that they can be pruned.
 
-    penalty * sum over modules of ||lora_B[:, t:]||_F ||lora_A[t:]||_F, with t = floor(share * rank). With t = 0 there
-    is no rank to shrink to, and no term.
+    The loss term is penalty * sum over modules of ||lora_B[:, t:]||_F ||lora_A[t:]||_F, with t = floor(share * rank).
+    If t = 0, there is no rank to shrink to, and the term is omitted.
     """
 
-    share: float  # of its rank that a client may shrink to
+    share: float  # fraction of its rank to which a client may shrink
     penalty: float
 
 
 class LastTrainer:
-    """Keeps the Trainer of a model and its data for the next training, if that differs in no setting but these.
+    """A one-entry cache of a model's Trainer, reused if only the data, seed and learning rate change.
 
-    To make one takes as long as some steps of a small model, which counts where many small clients take turns.
+    Creating a Trainer takes as long as several steps of a small model, which matters with many small simulated clients.
     """
 
     def __init__(self) -> None:
@@ -75,12 +75,15 @@ class LastTrainer:
         self._trainer: Any = None
 
     def take(self, settings: Mapping[str, Any]) -> Any:
-        """None if there is none with these settings. Gone until it is put back: none whose work broke off is kept."""
+        """Remove and return the cached Trainer, or None if its settings differ.
+
+        The caller puts it back only after success, so a Trainer whose training was interrupted is never reused.
+        """
         trainer, self._trainer = self._trainer, None
         return trainer if settings == self._settings else None
 
     def put(self, trainer: Any, settings: Mapping[str, Any]) -> None:
-        """For the next one."""
+        """Cache the Trainer for the next call of `take`."""
         self._trainer, self._settings = trainer, settings
 
 
@@ -97,29 +100,30 @@ def train(
     group: Group = ALONE,
     last: LastTrainer | None = None,
 ) -> WorkOutcome:
-    """Trains the live adapter in place. Raises Diverged.
+    """Train the live adapter in place. Raises Diverged.
 
-    `memory_batch` is how many examples fit at once; the plan's batch is accumulated from equal parts of at most
-    that size, so it is the same batch on every machine. With `pruning` its term is a part of the train_loss.
-    In a group every process calls this, and each computes its part of every batch. A learning rate that `decays` sinks
-    to nothing from the last warm-up step to the end. `last` is for who trains one client after the other.
+    `memory_batch` is the number of examples that fit in memory at once. The plan's batch is accumulated from equal
+    micro-batches of at most that size, so the effective batch is the same on every machine. With `pruning`, train_loss
+    includes the regularizer. With `decays`, the learning rate falls linearly to zero after the warmup. In a process
+    group, every process calls this function and computes its part of each batch. `last` caches the Trainer for callers
+    that train many clients in sequence.
     """
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
     set_dropout(model, plan.lora_dropout)
-    own = own_batch(plan.batch_size, group.size)
-    part = largest_divisor(own, at_most=memory_batch or own)
+    per_process = own_batch(plan.batch_size, group.size)
+    part = largest_divisor(per_process, at_most=memory_batch or per_process)
     duration = {"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}
     settings = {
-        "per_device_train_batch_size": part * group.size,  # what the group computes at once
-        "gradient_accumulation_steps": own // part,
+        "per_device_train_batch_size": part * group.size,  # the micro-batch of the whole process group
+        "gradient_accumulation_steps": per_process // part,
         "lr_scheduler_type": "linear" if decays else "constant_with_warmup",
         "warmup_steps": plan.warmup_steps,
         "weight_decay": plan.weight_decay,
         "max_grad_norm": plan.max_grad_norm,
         "logging_strategy": "steps",
         "logging_steps": 1,
-        "logging_nan_inf_filter": False,  # a loss that is not finite must be seen, not smoothed over
+        "logging_nan_inf_filter": False,  # a non-finite loss must be reported, not replaced by an average
         **duration,
     }
     trainer = last.take(settings) if last else None
@@ -146,12 +150,12 @@ def train(
 
 
 def check_finite(model: nn.Module) -> None:
-    """Raises Diverged if what was trained holds no finite numbers."""
+    """Raise Diverged if a trainable parameter contains NaN or infinity."""
     for name, parameter in model.named_parameters():
-        if not parameter.requires_grad or math.isfinite(parameter.detach().sum()):  # far faster than to look at each
+        if not parameter.requires_grad or math.isfinite(parameter.detach().sum()):  # much faster than elementwise
             continue
         if not bool(torch.isfinite(parameter).all()):
-            raise Diverged(f"{name} holds numbers that are not finite after training; lower the learning rate")
+            raise Diverged(f"{name} contains values that are not finite after training; lower the learning rate")
 
 
 def evaluate(
@@ -164,16 +168,16 @@ def evaluate(
     group: Group = ALONE,
     look: Callable[[EvalPrediction], None] = lambda _: None,
 ) -> WorkOutcome:
-    """The live adapter's `eval_loss` and the task's metrics on these examples. Raises Diverged.
+    """Return the live adapter's `eval_loss` and the task's metrics on these examples. Raises Diverged.
 
-    In a group every process evaluates a part, and all get the metrics of the whole. `look` is shown the predictions.
+    In a process group, each process evaluates a part, and all get the overall metrics. `look` receives the predictions.
     """
     mine, share = share_of(examples, group)
 
     def measure(prediction: EvalPrediction) -> dict[str, float]:
-        everybodys = share.gathered(prediction)
-        look(everybodys)
-        return model.task.metrics(everybodys)
+        gathered = share.gathered(prediction)
+        look(gathered)
+        return model.task.metrics(gathered)
 
     most = model.task.evaluation_batch
     arguments = _arguments(model, per_device_eval_batch_size=min(memory_batch or most, most))
@@ -190,7 +194,7 @@ def evaluate(
     return WorkOutcome(metrics, seconds)
 
 
-# What the Trainer adds to the task's metrics.
+# Timing metrics that the Trainer adds to the task's metrics.
 SPEED = {
     "eval_runtime",
     "eval_samples_per_second",
@@ -200,7 +204,7 @@ SPEED = {
 
 
 class _Watch(TrainerCallback):
-    """Reports progress and stops at the first loss that is not finite."""
+    """A callback that reports progress and raises Diverged at the first non-finite loss."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
@@ -211,11 +215,11 @@ class _Watch(TrainerCallback):
         self,
         args: TrainingArguments,
         state: TrainerState,
-        control: TrainerControl,  # noqa: ARG002 # the Trainer passes it by position
+        control: TrainerControl,  # noqa: ARG002 # the Trainer passes it positionally
         logs: Mapping[str, float] | None = None,
         **_: Any,
     ) -> None:
-        """After each optimizer step."""
+        """Check the loss and report progress after each optimizer step."""
         loss = (logs or {}).get("loss")
         if loss is None:
             return
@@ -228,11 +232,11 @@ class _Watch(TrainerCallback):
         self._report(state.global_step, state.max_steps, loss)
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
-        """After each part of a batch that is accumulated: a large batch must not work on unheard."""
+        """Report after each micro-batch, so that a large accumulated batch still sends progress and can be stopped."""
         self._report(state.global_step, state.max_steps, self._loss)
 
     def on_prediction_step(self, *_: Any, eval_dataloader: Any = None, **__: Any) -> None:
-        """After each batch of an evaluation."""
+        """Report progress after each evaluation batch."""
         self._predicted += 1
         self._report(self._predicted, len(eval_dataloader), 0.0)
 
@@ -266,20 +270,20 @@ def _trainer(
         model=model.live, args=arguments, data_collator=collator, callbacks=callbacks, **more
     )
     trainer.remove_callback(PrinterCallback)
-    trainer.accelerator.device_placement = False  # accelerate's part of OneDevice.place_model_on_device
+    trainer.accelerator.device_placement = False  # accelerate's counterpart of OneDevice.place_model_on_device
     return trainer
 
 
 @contextmanager
 def lora_A_frozen(model: AdaptedModel) -> Iterator[None]:
-    """While it lasts only lora_B, and what is trained outside LoRA, learns: the optimizer never sees lora_A."""
+    """Freeze lora_A within the context, so that the optimizer sees only lora_B and the modules_to_save."""
     frozen = [lora_A for lora_A, _ in live_factors(model)]
     for lora_A in frozen:
         lora_A.requires_grad_(False)
     try:
         yield
     finally:
-        # The live model serves other rounds and ranks after this one.
+        # The live model is reused for later rounds and other ranks.
         for lora_A in frozen:
             lora_A.requires_grad_(True)
 
@@ -294,7 +298,7 @@ def _pruning_loss(model: AdaptedModel, pruning: Pruning) -> torch.Tensor:
 
 
 def _run(trainer: Any, work: Callable[[], Any]) -> Any:
-    """Does the work and lets go of the gradients, whatever comes of it."""
+    """Run `work`, then close the trainer and release the gradients, even after an error."""
     try:
         return work()
     finally:

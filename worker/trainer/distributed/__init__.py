@@ -1,1 +1,1 @@
-"""Training divided over the processes of one client."""
+"""Multi-GPU training: one client's work distributed over a process group."""

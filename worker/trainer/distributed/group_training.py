@@ -1,8 +1,8 @@
-"""What a group of processes does differently from one: each takes its part of every batch, and gradients are summed.
+"""Data-parallel training and evaluation: each process computes its part of every batch, and the gradients are summed.
 
-Every process runs the whole round as if it were alone, with the same order of examples, and sees of each batch only
-its own part. The sum of the gradients is the gradient of the batch, whatever the number of processes; nothing is
-averaged twice. Nothing here knows a kind of task.
+Every process runs the whole round with the same example order as a single process would, but sees only its part of
+each batch. The summed gradient equals the batch gradient for any number of processes; nothing is averaged twice. This
+module is independent of the task.
 """
 
 from collections.abc import Sequence
@@ -17,13 +17,13 @@ from transformers import EvalPrediction
 from raflora.common.errors import InvalidRequest
 from raflora.worker.trainer.distributed.group import Group
 
-_NONE_OF_IT = "raflora_no_part"  # in a batch that stands in for none: it takes part in the step and counts nothing
+_NONE_OF_IT = "raflora_no_part"  # marks a placeholder batch, which takes part in the step but contributes nothing
 
 Item = TypeVar("Item")
 
 
 class _Numbers:
-    """Stands for examples: each is only its number, so that nobody prepares what another process learns from."""
+    """A dataset of example indices, so that a process does not prepare the examples of other processes."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -36,7 +36,7 @@ class _Numbers:
 
 
 class _PartCollator:
-    """Makes a batch of this process's part of a list of examples, which come as their numbers."""
+    """A collator that receives a batch's example indices and collates only this process's part."""
 
     def __init__(self, examples: Sequence[Any], collator: Any, group: Group) -> None:
         self._examples = examples
@@ -44,46 +44,46 @@ class _PartCollator:
         self._group = group
 
     def __call__(self, numbers: list[int]) -> dict[str, Any]:
-        """The part; of a short batch that has none for this process, one example that counts nothing."""
+        """Collate this process's part, or a one-example placeholder if a short batch leaves it no examples."""
         mine = [numbers[place] for place in part_of(len(numbers), self._group)]
         batch: dict[str, Any] = self._collator([self._examples[number] for number in mine or numbers[:1]])
         return batch if mine else {**batch, _NONE_OF_IT: True}
 
 
 class GroupSteps:
-    """Before a Trainer's class: steps of a group."""
+    """A Trainer mixin for data-parallel training steps. It must precede the Trainer class in the bases."""
 
     group: Group
     train_dataset: Any
     data_collator: Any
-    _flat: torch.Tensor | None = None  # all gradients and the loss, made once: later there may be no memory
+    _flat: torch.Tensor | None = None  # buffer for all gradients and the loss; allocated early, while memory is free
     _loss: torch.Tensor | None = None
 
     def get_train_dataloader(self) -> Any:
-        """The Trainer's, in the order of one process alone; of each batch comes this process's part."""
+        """Return a data loader with the single-process batch order that yields this process's part of each batch."""
         examples, collator = self.train_dataset, self.data_collator
         self.train_dataset = _Numbers(len(examples))
         self.data_collator = _PartCollator(examples, collator, self.group)
         try:
-            return super().get_train_dataloader()  # type: ignore[misc] # the Trainer's
+            return super().get_train_dataloader()  # type: ignore[misc] # defined by the Trainer
         finally:
             self.train_dataset, self.data_collator = examples, collator
 
     def compute_loss(self, model: Any, inputs: Any, *rest: Any, **more: Any) -> Any:
-        """The part's share of the whole batch's mean loss."""
+        """Return this part's contribution to the mean loss of the whole batch."""
         is_none = inputs.pop(_NONE_OF_IT, False)
-        found = super().compute_loss(model, inputs, *rest, **more)  # type: ignore[misc] # the Trainer's
+        found = super().compute_loss(model, inputs, *rest, **more)  # type: ignore[misc] # defined by the Trainer
         if not is_none:
             return found
         return (0 * found[0], *found[1:]) if isinstance(found, tuple) else 0 * found
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
-        """The part's gradients; with the last part of a batch those of everybody, and the batch's loss."""
+        """Accumulate local gradients. After the last micro-batch, sum them over the group and return the batch loss."""
         trained = [p for p in model.parameters() if p.requires_grad]
         if self._flat is None:
             self._flat = torch.zeros(sum(p.numel() for p in trained) + 1, device=trained[0].device)
             self.group.agree()
-            self.group.add_up(self._flat)  # at its first sum NCCL takes memory of its own, beside torch's
+            self.group.add_up(self._flat)  # NCCL allocates its own memory, outside torch's, on the first all-reduce
         loss: torch.Tensor = super().training_step(model, inputs, num_items_in_batch)  # type: ignore[misc]
         self._loss = loss if self._loss is None else self._loss + loss
         if not self.accelerator.sync_gradients:  # type: ignore[attr-defined]
@@ -99,7 +99,7 @@ class GroupSteps:
         return torch.tensor(self.group.agree(int(mine or 0)), device=device)
 
     def _sum(self, trained: Sequence[torch.nn.Parameter], loss: torch.Tensor) -> torch.Tensor:
-        """Makes every gradient that of the group. The group's loss."""
+        """Replace every gradient with its sum over the group, and return the summed loss."""
         flat = self._flat
         if flat is None:
             raise RuntimeError("no step was made")
@@ -120,26 +120,26 @@ class GroupSteps:
 
 @dataclass(frozen=True)
 class EvaluationShare:
-    """This process's part of an evaluation: rows of its own, in the order of all."""
+    """This process's part of an evaluation: a contiguous range of the examples."""
 
     group: Group
-    count: int  # how many of what it evaluates count; what stands in for none is not among them
+    count: int  # number of real examples in this part, excluding a placeholder
 
     def gathered(self, prediction: EvalPrediction) -> EvalPrediction:
-        """Everybody's predictions, in the order of the examples. Raises as the group does."""
+        """Gather the predictions of all processes, in example order. Raises like `Group.together`."""
         if self.group.size == 1:
             return prediction
         return EvalPrediction(self._rows(prediction.predictions), self._rows(prediction.label_ids))
 
     def mean(self, value: float) -> float:
-        """The mean over all examples, of a mean over mine."""
+        """Return the mean over all examples, given the mean over this process's examples."""
         if self.group.size == 1:
             return value
         rows = self.group.gather_rows(np.array([[value * self.count, self.count]]))
         return float(rows[:, 0].sum() / rows[:, 1].sum())
 
     def of_all(self, rows: Sequence[Any]) -> np.ndarray[Any, Any]:
-        """Everybody's rows, one for each example."""
+        """Gather the rows of all processes, one per example."""
         return self.group.gather_rows(np.asarray(rows)[: self.count])
 
     def _rows(self, rows: Any) -> Any:
@@ -147,27 +147,27 @@ class EvaluationShare:
 
 
 def share_of(items: Sequence[Item], group: Group) -> tuple[Sequence[Item], EvaluationShare]:
-    """What this process evaluates, prepared only when it is taken: at least one, so that all do the same."""
+    """Return a lazy view of this process's items. It has at least one item, so that all processes run the same code."""
     if group.size == 1:
         return items, EvaluationShare(group, len(items))
     mine = part_of(len(items), group)
-    share: Any = Subset(items, mine or range(1))  # type: ignore[arg-type] # anything with numbers will do
+    share: Any = Subset(items, mine or range(1))  # type: ignore[arg-type] # any indexable object works
     return share, EvaluationShare(group, len(mine))
 
 
 def part_of(count: int, group: Group) -> range:
-    """This process's part of so many: all parts in the order of the processes are the whole, as even as can be."""
+    """Return this process's range when `count` items are split as evenly as possible, in rank order."""
     return range(count * group.rank // group.size, count * (group.rank + 1) // group.size)
 
 
 class UnevenBatch(InvalidRequest):
-    """A batch that the processes of this worker cannot share evenly; the message holds their number, and no data."""
+    """The batch size is not divisible by the worker's number of processes. The message reveals no site data."""
 
     reason = "uneven_batch"
 
 
 def own_batch(batch_size: int, processes: int) -> int:
-    """How many examples of a batch are each process's. Raises UnevenBatch."""
+    """Return the number of examples per process in a batch. Raises UnevenBatch."""
     if batch_size % processes:
         below = batch_size // processes * processes
         near = [str(size) for size in (below, below + processes) if size]
@@ -180,7 +180,7 @@ def own_batch(batch_size: int, processes: int) -> int:
 
 
 def for_group(trainer_class: Any, group: Group) -> Any:
-    """The Trainer's class for this process of a group; for one alone the one that is given."""
+    """Return a data-parallel subclass of the Trainer class, or the class itself for a single process."""
     if group.size == 1:
         return trainer_class
     return type(f"Group{trainer_class.__name__}", (GroupSteps, trainer_class), {"group": group})

@@ -1,4 +1,4 @@
-"""What a site's launch settings make of one process of a group: its device, its part of the base, and what is told."""
+"""A site's launch settings applied to one process of a group: its device, its sharding, and the related log lines."""
 
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ from raflora.worker.trainer.distributed.fsdp import Division
 from raflora.worker.trainer.distributed.group import Group, own_device
 from raflora.worker.trainer.model.adapter import AdaptedModel
 
-_MOMENTS_BYTES = 8  # of one trained number in AdamW's state
+_MOMENTS_BYTES = 8  # AdamW state per trainable parameter
 _GRADIENT_BYTES = 4
 _MEGA = 1e6
 
@@ -19,7 +19,7 @@ log = structlog.get_logger()
 
 
 def as_launched(config: WorkerConfig, group: Group | None) -> tuple[WorkerConfig, Asked]:
-    """The settings for this process, and what else its launch file asks. Raises ConfigError."""
+    """Return the settings for this process and the options from its launch file. Raises ConfigError."""
     if group is None:
         return config, Asked()
     asked = asked_of(config.launch)
@@ -30,12 +30,12 @@ def as_launched(config: WorkerConfig, group: Group | None) -> tuple[WorkerConfig
 
 
 def division_of(asked: Asked, group: Group | None) -> Division | None:
-    """Over whom the base is divided; None: this process keeps it whole."""
+    """Return how the base model is sharded, or None if this process keeps a full copy."""
     return None if group is None or asked.sharding is None else Division(group, asked.sharding)
 
 
 def tell_what_was_asked(asked: Asked, model: AdaptedModel, group: Group | None) -> None:
-    """Says once what of the launch file was not done, and why that is well."""
+    """Log, in process 0 only, which options of the launch file were not applied and why."""
     if group is None or not group.is_first:
         return
     if asked.unused:
@@ -55,7 +55,7 @@ def tell_what_was_asked(asked: Asked, model: AdaptedModel, group: Group | None) 
 
 
 def saved_bytes(asked: Asked, trained: int, processes: int) -> float:
-    """What the stage would save of each GPU's memory, of so many trained numbers, if the state were divided."""
+    """Return the bytes per GPU that the ZeRO stage would save if the state of `trained` parameters were sharded."""
     if asked.offloads_optimizer:
         moments = float(_MOMENTS_BYTES * trained)
     else:

@@ -1,7 +1,7 @@
-"""One process of a group: process 0 speaks to the agent over its socket, the others do what it hands out.
+"""The main loop of one process in a group: process 0 talks to the agent over a socket and forwards its requests.
 
-A lone trainer's loop is in worker/trainer/process.py; this is the same for a group. It ends with its group: when the
-agent is gone, when the launcher is gone, and when process 0 is gone.
+This is the multi-process counterpart of the loop in worker/trainer/process.py. A process exits when the agent, the
+launcher or process 0 exits.
 """
 
 import os
@@ -16,7 +16,7 @@ from raflora.common.settings import Launched, take_launch
 from raflora.worker.trainer.distributed.group import Group, StopWatch, join_group
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, Answer, Failed, Stop, to_line
 
-_LAST_WORDS_SECONDS = 5.0  # in which process 0 can say why, before a launcher ends it because another one ended
+_LAST_WORDS_SECONDS = 5.0  # delay before exiting, so that process 0 can report the cause before the launcher kills it
 
 Say = Callable[[Answer], None]
 Work = Callable[[bytes], Answer]
@@ -24,7 +24,7 @@ Worker = Callable[[Say, threading.Event, Group], Work]
 
 
 def serve(socket_path: str, worker: Worker) -> int:
-    """Works until the group ends; the exit status. `worker` makes what answers a request."""
+    """Serve requests until the group exits, and return the exit status. `worker` creates the request handler."""
     launched = take_launch()
     stopping = threading.Event()
     if launched.rank == 0:
@@ -50,14 +50,14 @@ def serve(socket_path: str, worker: Worker) -> int:
 
 
 def _first(agent: socket.socket, launched: Launched, worker: Worker, stopping: threading.Event) -> int:
-    lines, saying = agent.makefile("rb"), threading.Lock()
+    lines, send_lock = agent.makefile("rb"), threading.Lock()
 
     def say(answer: Answer) -> None:
         try:
-            with saying:
+            with send_lock:
                 agent.sendall(to_line(answer))
         except OSError:
-            os._exit(1)  # not 0: the launcher is to end the others
+            os._exit(1)  # a nonzero status makes the launcher stop the other processes
 
     try:
         group, watch = join_group(launched, stopping)
@@ -85,18 +85,18 @@ def _concluded(group: Group, answer: Answer) -> Answer:
 
 
 class _Requests:
-    """What comes from the agent: stops go out at once, requests one by one. The agent's end ends the process."""
+    """The reader of the agent's socket: it forwards a Stop immediately, queues requests, and exits on disconnect."""
 
     def __init__(self, lines: BinaryIO, watch: StopWatch, stopping: threading.Event) -> None:
         self._lines = lines
         self._watch = watch
         self._stopping = stopping
         self._arrived = threading.Semaphore(0)
-        self._waiting: list[bytes] = []  # one at most, for the agent waits for the answer
+        self._waiting: list[bytes] = []  # at most one, because the agent waits for each answer
         threading.Thread(target=self._read, daemon=True).start()
 
     def next(self) -> bytes:
-        """The next request, whenever it comes."""
+        """Block until the next request arrives, and return it."""
         self._arrived.acquire()
         return self._waiting.pop()
 
@@ -107,7 +107,7 @@ class _Requests:
                 self._stopping.set()
                 self._watch.say(number)
                 continue
-            # A request follows the answer to the last one, so a stop from before, which came too late, is not meant.
+            # The previous request has been answered, so a Stop that arrived too late for it must not cancel this one.
             number += 1
             self._stopping.clear()
             self._waiting.append(line)
@@ -116,4 +116,4 @@ class _Requests:
 
 
 def _unheard(_: Answer) -> None:
-    """Progress is told by process 0 alone."""
+    """Discard a progress report; only process 0 reports progress."""

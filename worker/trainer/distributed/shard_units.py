@@ -1,6 +1,6 @@
-"""Which modules of a base model are gathered at once when it is divided over a group (PyTorch's `fully_shard`).
+"""Selection of FSDP units: the modules of a sharded base model whose weights `fully_shard` gathers together.
 
-A unit holds what lies in it and in none of the units inside it; what is in no unit is one more, the model itself.
+A unit owns the parameters inside it that belong to no nested unit. The root model is the unit for all remaining ones.
 """
 
 import re
@@ -12,14 +12,14 @@ from torch import nn
 from raflora.worker.distributed.sharing import FullyShard, Wrap
 from raflora.worker.trainer.tasks.task import ModelError
 
-_CONTAINERS = (nn.ModuleList, nn.ModuleDict)  # they are never called, so nothing could gather them
-_SHOWN = 8  # names in an error message
+_CONTAINERS = (nn.ModuleList, nn.ModuleDict)  # containers are never called, so no hook could gather their weights
+_SHOWN = 8  # names listed in an error message
 
 
 def units_of(base: nn.Module, wrap: Wrap, adapted: Iterable[str], kept: Collection[nn.Parameter]) -> list[nn.Module]:
-    """The units below the model itself, inner ones before those around them; `kept` parameters are not divided.
+    """Return the units below the root model, inner units first. The `kept` parameters are not sharded.
 
-    `adapted` names the layers with LoRA. Raises ModelError if the base has no module of a class that is named.
+    `adapted` names the layers with LoRA. Raises ModelError if the site names a class that the base model lacks.
     """
     if wrap.policy == "whole":
         return []
@@ -32,28 +32,31 @@ def units_of(base: nn.Module, wrap: Wrap, adapted: Iterable[str], kept: Collecti
 
 
 def parameters_of_head(base: nn.Module) -> list[nn.Parameter]:
-    """Of a language model's last layer, which training computes without calling it: its weights come with the model."""
+    """Return the parameters of a language model's head.
+
+    Training uses these weights without calling the head, so they must be gathered with the root model.
+    """
     head = getattr(base, "get_output_embeddings", lambda: None)()
     return [] if head is None else list(head.parameters())
 
 
 def shared_parameters(base: nn.Module) -> set[nn.Parameter]:
-    """Those that lie in several places, as in embeddings and a tied head: no one unit could gather them for all.
+    """Return the parameters that several modules share, such as tied embeddings, which no single unit could gather.
 
-    Whole in every process they take no more memory than gathered for a whole pass, as what is in no unit is.
+    Replicating them takes no more memory than leaving them to the root unit, which stays gathered for a whole pass.
     """
     places = Counter(parameter for _, parameter in base.named_parameters(remove_duplicate=False))
     return {parameter for parameter, count in places.items() if count > 1}
 
 
 def kept_by_name(base: nn.Module, how: FullyShard) -> set[nn.Parameter]:
-    """The parameters of the modules that the site wants whole in every process. Raises ModelError."""
+    """Return the parameters of the modules that the site excludes from sharding. Raises ModelError."""
     if not how.kept_whole:
         return set()
     try:
         pattern = re.compile(how.kept_whole)
     except re.error as error:
-        raise ModelError(f"fsdp_ignored_modules: {how.kept_whole!r} is no pattern of names: {error}") from None
+        raise ModelError(f"fsdp_ignored_modules: {how.kept_whole!r} is not a regular expression: {error}") from None
     chosen = [module for name, module in base.named_modules() if pattern.fullmatch(name)]
     if not chosen:
         raise ModelError(f"fsdp_ignored_modules: no module of this {type(base).__name__} matches {how.kept_whole!r}")
@@ -69,23 +72,23 @@ def _by_class(base: nn.Module, classes: Collection[str], *, named_by_the_site: b
     ]
     missing = sorted({*classes} - {type(module).__name__ for module in base.modules()})
     if named_by_the_site and missing:
-        whole = sorted(getattr(base, "_no_split_modules", None) or ())
-        there = sorted({type(module).__name__ for module in base.modules() if any(module.children())})
-        others = f"its modules with others inside are {', '.join(there[:_SHOWN])}"
-        advice = f"what must not be split, it says, is {', '.join(whole)}"
+        no_split = sorted(getattr(base, "_no_split_modules", None) or ())
+        composite = sorted({type(module).__name__ for module in base.modules() if any(module.children())})
+        others = f"its modules with submodules are {', '.join(composite[:_SHOWN])}"
+        advice = f"its _no_split_modules are {', '.join(no_split)}"
         raise ModelError(
             f"fsdp_transformer_layer_cls_to_wrap of the launch file: this {type(base).__name__} has no "
-            f"{', '.join(missing)}; {advice if whole else others}"
+            f"{', '.join(missing)}; {advice if no_split else others}"
         )
     return found[::-1]
 
 
 def _by_size(base: nn.Module, least: int, kept: Collection[nn.Parameter]) -> list[nn.Module]:
-    """As PyTorch's size_based_auto_wrap_policy: the smallest modules that hold so many weights not yet in a unit."""
+    """Return the smallest modules with at least `least` unassigned weights, like size_based_auto_wrap_policy."""
     units: list[nn.Module] = []
 
     def rest(module: nn.Module) -> int:
-        """How many weights in here are in no unit; a module with enough of them becomes one."""
+        """Return the number of unassigned weights in the module, after making it a unit if it has enough."""
         free = sum(parameter.numel() for parameter in module.parameters(recurse=False) if parameter not in kept)
         free += sum(map(rest, module.children()))
         if module is base or isinstance(module, _CONTAINERS) or free < least:
@@ -98,7 +101,7 @@ def _by_size(base: nn.Module, least: int, kept: Collection[nn.Parameter]) -> lis
 
 
 def _repeated(base: nn.Module, adapted: Iterable[str]) -> list[str]:
-    """The members of the outermost lists of modules that hold an adapted layer, in the model's order."""
+    """Return the children of the outermost ModuleLists that contain an adapted layer, in model order."""
     lists = {name for name, module in base.named_modules() if isinstance(module, nn.ModuleList)}
     holding = set()
     for layer in adapted:

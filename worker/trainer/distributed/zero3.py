@@ -1,9 +1,9 @@
-"""The frozen base divided by DeepSpeed's stage 3 (ZeRO-3), in the place of PyTorch's `fully_shard`.
+"""Sharding of the frozen base model with DeepSpeed ZeRO-3, as an alternative to PyTorch's `fully_shard`.
 
-Of DeepSpeed only what partitions, offloads and gathers weights is used (DeepSpeedZeRoOffload, the part of its stage 3
-that knows no optimizer), with the keys of the site's own file. Its engine, launcher and optimizers are not: the
-libraries see one process, as everywhere here (docs/decisions/0018). DeepSpeed keeps the model in globals, and replaces
-torch's function for linear layers; a trainer process loads one model in its life.
+Only DeepSpeedZeRoOffload is used: the optimizer-independent part of stage 3 that partitions, offloads and gathers
+weights. It is configured from the site's DeepSpeed file. DeepSpeed's engine, launcher and optimizers are not used, so
+the libraries still see a single process (docs/decisions/0018). DeepSpeed keeps the model in global variables and
+replaces torch's linear function, so a trainer process loads only one model in its lifetime.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -29,22 +29,22 @@ _SHARED_MEMORY = "deepspeed_shm_comm"
 def divide_by_deepspeed(
     base: Any, kept: Collection[nn.Parameter], device: torch.device, how: Zero3, group: Group
 ) -> dict[str, Any]:
-    """Divides all weights of the base but `kept`; what was done, for the log. Raises ModelError."""
-    told = partial(telling_deepspeed, device.type, device.index or 0)
-    with told(), _set_aside(base, kept):
+    """Shard all base model weights except `kept`, and return a summary for the log. Raises ModelError."""
+    environment = partial(telling_deepspeed, device.type, device.index or 0)
+    with environment(), _set_aside(base, kept):
         config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": _resolved(how, base), "aio": dict(how.aio)}
         try:
             offload = _offload(base, config, device)
         except ImportError as error:
             raise ModelError(f'stage 3 needs DeepSpeed ({error}): pip install "raflora[deepspeed]"') from None
-        except ValidationError as error:  # of its own check of the section
-            from deepspeed.runtime.zero.config import DeepSpeedZeroConfig  # noqa: PLC0415 # it is loaded by now
+        except ValidationError as error:  # from DeepSpeed's own validation of the section
+            from deepspeed.runtime.zero.config import DeepSpeedZeroConfig  # noqa: PLC0415 # already imported by now
 
             raise ModelError(explained(error, f"{how.file}: zero_optimization", DeepSpeedZeroConfig)) from None
         except (ValueError, AssertionError) as error:
             raise ModelError(f"{how.file}: DeepSpeed refuses zero_optimization: {error}") from None
     coordinator = offload.get_param_coordinator()
-    coordinator.reset_step = told()(coordinator.reset_step)  # at the beginning of a pass it looks there again
+    coordinator.reset_step = environment()(coordinator.reset_step)  # reads the environment at the start of each pass
     _keep_in_step(base, offload, group)
     parts = [p for p in base.parameters() if hasattr(p, "ds_numel")]
     return {
@@ -55,7 +55,7 @@ def divide_by_deepspeed(
 
 
 def _resolved(how: Zero3, base: Any) -> dict[str, Any]:
-    """The site's keys at stage 3; "auto" is what transformers makes of it from the hidden size, else DeepSpeed's."""
+    """Return the site's stage 3 options, with "auto" resolved as in transformers or left to DeepSpeed's default."""
     given = {key: value for key, value in how.zero_optimization.items() if value != _AUTO}
     hidden = getattr(base.config, "hidden_size", None)
     if hidden is not None:
@@ -68,17 +68,17 @@ def _resolved(how: Zero3, base: Any) -> dict[str, Any]:
 
 
 def _offload(base: nn.Module, config: dict[str, Any], device: torch.device) -> Any:
-    import deepspeed  # noqa: PLC0415 # an extra, and seconds to import
+    import deepspeed  # noqa: PLC0415 # an optional dependency that takes seconds to import
     from deepspeed.runtime.config import DeepSpeedConfig  # noqa: PLC0415
     from deepspeed.runtime.zero.parameter_offload import DeepSpeedZeRoOffload  # noqa: PLC0415
 
     kind = deepspeed.accelerator.get_accelerator().device_name()
     if kind != device.type:
-        raise ModelError(f"DeepSpeed works on {kind} here, and this process on {device.type}: export DS_ACCELERATOR")
+        raise ModelError(f"DeepSpeed runs on {kind} here, but this process on {device.type}; set DS_ACCELERATOR")
     if device.type == "cpu":
-        # On CPUs it would compile a kernel for all-reduce, which is not used here, with the machine's own compiler.
+        # On CPUs, DeepSpeed would use the local compiler to build an all-reduce kernel that is not needed here.
         deepspeed.ops.__compatible_ops__[_SHARED_MEMORY] = False
-    deepspeed.comm.init_distributed(dist_init_required=False, verbose=False)  # takes the group that there is
+    deepspeed.comm.init_distributed(dist_init_required=False, verbose=False)  # reuses the existing process group
     zero = DeepSpeedConfig(config).zero_config
     offload = DeepSpeedZeRoOffload(
         base,
@@ -103,9 +103,9 @@ def _offload(base: nn.Module, config: dict[str, Any], device: torch.device) -> A
 
 @contextmanager
 def _set_aside(base: nn.Module, kept: Collection[nn.Parameter]) -> Iterator[None]:
-    """While it lasts the model is without the modules that hold kept parameters alone, and DeepSpeed divides the rest.
+    """Detach the modules that contain only `kept` parameters within the context, so that DeepSpeed skips them.
 
-    It hooks itself to the modules that it sees, and takes everything in them for its own.
+    DeepSpeed hooks into every module that it finds and shards all of that module's parameters.
     """
     inside = {id(parameter) for parameter in kept}
     places = [
@@ -115,11 +115,11 @@ def _set_aside(base: nn.Module, kept: Collection[nn.Parameter]) -> Iterator[None
         if any(True for _ in child.parameters()) and all(id(p) in inside for p in child.parameters())
     ]
     for parent, name, _ in places:
-        parent._modules[name] = None  # its place among its siblings stays
+        parent._modules[name] = None  # keeps the module's position among its siblings
     try:
         strays = [name for name, parameter in base.named_parameters() if id(parameter) in inside]
         if strays:
-            raise ModelError(f"DeepSpeed cannot divide a layer whose weights are trained in part: {strays[:3]}")
+            raise ModelError(f"DeepSpeed cannot shard a layer whose weights are only partly trained: {strays[:3]}")
         yield
     finally:
         for parent, name, child in places:
@@ -127,13 +127,13 @@ def _set_aside(base: nn.Module, kept: Collection[nn.Parameter]) -> Iterator[None
 
 
 def _keep_in_step(base: nn.Module, offload: Any, group: Group) -> None:
-    """Before every forward pass all processes agree to make one; who has none to make gathers along with the others.
+    """Synchronize before every forward pass, so that a process without a batch still takes part in the all-gathers.
 
-    DeepSpeed follows the order of modules from pass to pass, so along means: through the very same functions.
+    DeepSpeed tracks the module order across passes, so such a process must replay the same DeepSpeed hooks.
     """
     from deepspeed.runtime.zero.parameter_offload import FWD_MODULE_STACK  # noqa: PLC0415
 
-    order: list[tuple[Callable[[nn.Module], None], nn.Module]] = []  # of a pass, as the last one went
+    order: list[tuple[Callable[[nn.Module], None], nn.Module]] = []  # the hook calls of the last pass
 
     def noted(step: Callable[[nn.Module], None]) -> Callable[[nn.Module], None]:
         def noting(module: nn.Module) -> None:

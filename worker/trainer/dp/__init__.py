@@ -1,1 +1,1 @@
-"""Training under differential privacy: each record's gradient is cut, and noise covers their sum."""
+"""Training with differential privacy (DP-SGD): per-record gradient clipping, and noise added to the sum."""

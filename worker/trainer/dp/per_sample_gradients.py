@@ -1,8 +1,8 @@
-"""The gradient of each single example, from one backward pass of a batch.
+"""Per-example gradients from a single backward pass over a batch.
 
-An example's gradient of a Linear layer is the product of what came back and what went in, summed over its positions.
-While it lasts each trained layer keeps these two in place of their sum over the batch. Norms and weighted sums follow
-from them, so that a gradient for each example is hardly ever in memory. Nothing here knows of noise or of tasks.
+An example's gradient for a Linear layer is the outer product of the output gradient and the input, summed over
+positions. Each trainable layer stores these two tensors instead of the batch gradient. Norms and weighted sums are
+computed from them, so per-example gradients are rarely materialized. This module is independent of noise and tasks.
 """
 
 from collections.abc import Iterator, Mapping
@@ -20,33 +20,33 @@ from raflora.worker.trainer.tasks.task import ModelError
 
 @dataclass(frozen=True)
 class ExampleGradient:
-    """Of one parameter, for each example: back^T into, in float32."""
+    """The per-example gradients of one parameter in factored form, back^T @ into, in float32."""
 
-    back: torch.Tensor  # [examples, positions, out]
-    into: torch.Tensor  # [examples, positions, in]; of a bias [examples, positions, 1], all ones
-    shape: torch.Size  # the parameter's
+    back: torch.Tensor  # output gradients: [examples, positions, out]
+    into: torch.Tensor  # inputs: [examples, positions, in]; for a bias, ones of shape [examples, positions, 1]
+    shape: torch.Size  # the parameter's shape
 
     def dense(self) -> torch.Tensor:
-        """[examples, *shape]."""
+        """Materialize the gradients as a tensor of shape [examples, *shape]."""
         return torch.bmm(self.back.transpose(1, 2), self.into).view(-1, *self.shape)
 
     def squares(self) -> torch.Tensor:
-        """The squared norm of each [examples]."""
+        """Return the squared norm of each example's gradient, with shape [examples]."""
         (_, positions, out_features), in_features = self.back.shape, self.into.shape[-1]
         if positions * (out_features + in_features) > out_features * in_features:
             return self.dense().flatten(1).square().sum(dim=1)
-        # Fewer numbers: how alike two positions are in what came back, times how alike in what went in.
-        alike = torch.bmm(self.back, self.back.transpose(1, 2)) * torch.bmm(self.into, self.into.transpose(1, 2))
-        return alike.sum(dim=(1, 2)).clamp_min(0.0)
+        # With few positions this is cheaper: multiply the Gram matrices of the output gradients and of the inputs.
+        gram = torch.bmm(self.back, self.back.transpose(1, 2)) * torch.bmm(self.into, self.into.transpose(1, 2))
+        return gram.sum(dim=(1, 2)).clamp_min(0.0)
 
     def total(self, shares: torch.Tensor) -> torch.Tensor:
-        """The sum over all examples, each times its share [examples]; one whose share is 0 may hold any number."""
+        """Return the sum of the gradients weighted by `shares` [examples]. One with weight 0 may be non-finite."""
         is_in = (shares > 0)[:, None, None]
         back = torch.where(is_in, self.back * shares[:, None, None], 0.0).flatten(0, 1)
         return (back.T @ torch.where(is_in, self.into, 0.0).flatten(0, 1)).view(self.shape)
 
     def joined(self, other: "ExampleGradient") -> "ExampleGradient":
-        """Of a layer that was used twice."""
+        """Combine the gradients of a layer that was called twice."""
         back, into = torch.cat((self.back, other.back), dim=1), torch.cat((self.into, other.into), dim=1)
         return ExampleGradient(back, into, self.shape)
 
@@ -55,13 +55,13 @@ Gradients = Mapping[torch.Tensor, ExampleGradient]  # by parameter
 
 
 class NotPrivate(ModelError):
-    """Something in this model or its settings cannot be covered by differential privacy; the message names it."""
+    """The model or its settings are incompatible with differential privacy. The message names the cause."""
 
     reason = "not_private"
 
 
 class ExampleGradients:
-    """Collects what the layers find; `taken` after each backward pass of a SUM of the examples' losses."""
+    """A collector of per-example gradients. Call `taken` after each backward pass of the sum of the losses."""
 
     def __init__(self, layers: Mapping[str, nn.Linear]) -> None:
         self.trained: dict[torch.Tensor, str] = {
@@ -74,29 +74,29 @@ class ExampleGradients:
         self._found: dict[torch.Tensor, ExampleGradient] = {}
 
     def expect(self, num_examples: int) -> None:
-        """Says of how many examples the next batch is."""
+        """Reset the collector for a batch of this many examples."""
         self._num_examples, self._found = num_examples, {}
 
     def taken(self) -> Gradients:
-        """Those of the last backward pass; a parameter that no example used is not among them. Raises NotPrivate."""
+        """Return and clear the gradients of the last backward pass, without unused parameters. Raises NotPrivate."""
         for parameter, name in self.trained.items():
             if parameter.grad is not None:
                 parameter.grad = None
                 raise NotPrivate(
-                    f"policy.privacy: {name} is used outside its own layer (weights that are shared, or a kernel that "
-                    "takes them), where no gradient of a single example can be had; leave it out of what is trained"
+                    f"policy.privacy: {name} is used outside its own layer (tied weights, or a kernel that reads them "
+                    "directly), so per-example gradients are not available; exclude it from training"
                 )
         found, self._found = self._found, {}
         return found
 
     def note(self, layer: nn.Linear, inputs: torch.Tensor, gradient: torch.Tensor) -> None:
-        """What went into a layer [examples, ..., in], and what came back [examples, ..., out]. Raises NotPrivate."""
+        """Record a layer's inputs [examples, ..., in] and output gradient [examples, ..., out]. Raises NotPrivate."""
         if inputs.ndim < 2 or len(inputs) != self._num_examples:
             raise NotPrivate(
                 f"policy.privacy: {self._name_of(layer)} gets examples mixed with each other ({tuple(inputs.shape)} "
-                f"for {self._num_examples} examples), so what one of them changes cannot be bounded; do not train it"
+                f"for {self._num_examples} examples), so one example's influence cannot be bounded; do not train it"
             )
-        # Without an axis between it is one position.
+        # A two-dimensional input counts as one position per example.
         into = inputs.detach().reshape(len(inputs), -1, inputs.shape[-1]).float()
         back = gradient.detach().reshape(len(gradient), -1, gradient.shape[-1]).float()
         if layer.weight.requires_grad:
@@ -114,14 +114,14 @@ class ExampleGradients:
 
 @contextmanager
 def example_gradients(model: nn.Module) -> Iterator[ExampleGradients]:
-    """While it lasts, what is trained collects its examples' gradients and gets none itself. Raises NotPrivate."""
+    """Within the context, collect per-example gradients instead of setting `.grad`. Raises NotPrivate."""
     layers: dict[str, Any] = {}
     for name, layer in model.named_modules():
         if any(p.requires_grad for p in layer.parameters(recurse=False)):
             if not isinstance(layer, nn.Linear) or type(layer).forward is not nn.Linear.forward:
                 raise NotPrivate(
-                    f"policy.privacy: {name} is a {type(layer).__name__}; only what lies in Linear layers can be "
-                    "trained under differential privacy: other target_modules or modules_to_save are needed"
+                    f"policy.privacy: {name} is a {type(layer).__name__}; only Linear layers can be trained with "
+                    "differential privacy: choose other target_modules or modules_to_save"
                 )
             layers[name] = layer
     collected = ExampleGradients(layers)
@@ -140,18 +140,18 @@ def _forward(layer: nn.Linear, collected: ExampleGradients, inputs: torch.Tensor
 
 
 class _Linear(torch.autograd.Function):
-    """As functional.linear. What it keeps for the way back is kept as any layer's, so it can be recomputed, too."""
+    """`functional.linear` with a per-example backward pass. It uses save_for_backward, so checkpointing works."""
 
     @staticmethod
     def forward(ctx: Any, inputs: Any, weight: Any, bias: Any, note: Any) -> Any:
-        """[..., in] to [..., out]."""
+        """Map [..., in] to [..., out]."""
         ctx.save_for_backward(inputs, weight)
         ctx.note = note
         return functional.linear(inputs, weight, bias)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> Any:
-        """Of the inputs alone; the layer's own go to whoever collects them."""
+        """Return only the input gradient, and pass the factors of the parameter gradients to the collector."""
         (gradient,) = gradients
         inputs, weight = ctx.saved_tensors
         ctx.note(inputs, gradient)

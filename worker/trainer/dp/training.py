@@ -1,6 +1,6 @@
-"""A round of local work under differential privacy: DP-SGD with AdamW, over one site's records.
+"""One round of local training with DP-SGD and AdamW for the built-in tasks.
 
-The rules of a step are in dp_sgd; here a built-in task's examples get their gradients, many at once.
+The mechanism is in dp_sgd.py. This module computes the per-example gradients, in batches, and runs the steps.
 """
 
 import math
@@ -32,20 +32,20 @@ from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, lora_A_frozen, train
 from raflora.worker.trainer_protocol import Privacy
 
-_TRIED_EXAMPLES = 3  # together, if so many fit
-LEAST_TRIED = 2  # or nothing is told of what they do to each other
-_MAY_DIFFER = {torch.float32: 1e-2}  # of a gradient's norm; other dtypes round more
+_TRIED_EXAMPLES = 3  # batch size of the independence check, if that many examples fit
+LEAST_TRIED = 2  # a smaller batch cannot show whether examples affect each other
+_MAY_DIFFER = {torch.float32: 1e-2}  # tolerance relative to a gradient's norm; other dtypes round more
 _MAY_DIFFER_ROUNDED = 0.2
 
 
 def training_for(privacy: Privacy | None, data: LocalData) -> Callable[..., WorkOutcome]:
-    """What trains a round: `train`, or the same under differential privacy. Raises NotPrivate for packed records."""
+    """Return the training function: `train`, or its DP-SGD equivalent. Raises NotPrivate for packed records."""
     if privacy is None:
         return train
     if data.num_packed:
         raise NotPrivate(
             "policy.privacy: an example must be one whole record, or one record changes more than one gradient; set "
-            "data.packing = false, and cut texts that are longer than data.max_length"
+            "data.packing = false, and truncate texts that are longer than data.max_length"
         )
     return partial(train_with_dp_sgd, privacy=privacy)
 
@@ -62,16 +62,16 @@ def train_with_dp_sgd(
     group: Group = ALONE,
     random_bytes: RandomBytes = os.urandom,
 ) -> WorkOutcome:
-    """Trains the live adapter in place. Raises NotPrivate, Diverged.
+    """Train the live adapter in place with DP-SGD. Raises NotPrivate or Diverged.
 
-    `memory_batch` is how many examples fit at once; the noise is added once a step, however many parts it has.
+    `memory_batch` is the micro-batch size. Noise is added once per step, regardless of the number of micro-batches.
     """
     if plan.batch_size < 1 or privacy.steps < 1:
         raise InvalidRequest(f"plan: nothing to do in {plan}")
     if group.size > 1:
         raise NotPrivate(
-            f"policy.privacy: {group.size} processes train for this worker, each with a batch and noise of its own; "
-            "private training takes one process: leave [launch] out"
+            f"policy.privacy: {group.size} processes train for this worker, each with its own batch and noise; "
+            "DP-SGD needs a single process: remove [launch]"
         )
     check_model(model.live)
     set_dropout(model, plan.lora_dropout)
@@ -93,14 +93,14 @@ class _Order:
 
 
 def _descend(work: "Work", examples: Sequence[Example], order: _Order) -> float:
-    """All steps; the mean loss of the examples that were in them."""
+    """Run all steps and return the mean loss of the sampled examples."""
     plan, mechanism, report = order.plan, order.mechanism, order.report
     privacy = mechanism.privacy
     parameters = list(work.collected.trained)
     optimizer = torch.optim.AdamW(
         [
             {"params": [p for p in parameters if p.ndim > 1], "weight_decay": plan.weight_decay},
-            {"params": [p for p in parameters if p.ndim == 1], "weight_decay": 0.0},  # as the Trainer's
+            {"params": [p for p in parameters if p.ndim == 1], "weight_decay": 0.0},  # as in the Trainer
         ],
         lr=plan.learning_rate,
     )
@@ -124,7 +124,7 @@ def _descend(work: "Work", examples: Sequence[Example], order: _Order) -> float:
 
 
 class Work:
-    """What a step computes of its examples."""
+    """The computation of clipped per-example gradients, in micro-batches."""
 
     def __init__(self, model: AdaptedModel, collator: Collator, collected: ExampleGradients, at_once: int) -> None:
         self._model = model
@@ -133,11 +133,11 @@ class Work:
         self.collected = collected
 
     def parts_of(self, chosen: Any) -> Iterator[Any]:
-        """The batch in parts that fit, as even as can be; none of an empty batch, which costs a step all the same."""
+        """Split the batch into micro-batches of nearly equal size. An empty batch yields none."""
         yield from np.array_split(chosen, math.ceil(len(chosen) / self._at_once)) if len(chosen) else ()
 
     def add(self, sums: dict[torch.Tensor, torch.Tensor], examples: list[Example], clip: float) -> float:
-        """Adds the examples' clipped gradients; the sum of their losses."""
+        """Add the examples' clipped gradients to `sums` and return the sum of their losses."""
         self._model.live.train()
         found, loss = self._gradients(examples)
         shares = clip_factors(self._norms_of(found, len(examples)), clip)
@@ -146,26 +146,26 @@ class Work:
         return loss
 
     def try_out(self, examples: list[Example]) -> None:
-        """Whether each has in a batch the gradient that it has alone. Raises NotPrivate.
+        """Raise NotPrivate unless each example has the same gradient in a batch as on its own.
 
-        An architecture may mix the examples of a batch in ways that no rule here foresees.
+        This catches architectures that mix the examples of a batch in ways that the static checks miss.
         """
-        self._model.live.eval()  # without dropout, which would differ
-        together, _ = self._gradients(examples)
-        norms = self._norms_of(together, len(examples))
+        self._model.live.eval()  # disables dropout, which would differ between the passes
+        batched, _ = self._gradients(examples)
+        norms = self._norms_of(batched, len(examples))
         for number, example in enumerate(examples):
-            alone, _ = self._gradients([example])
-            apart = [(together[p].dense()[number] - alone[p].dense()[0]).flatten() for p in together if p in alone]
+            single, _ = self._gradients([example])
+            errors = [(batched[p].dense()[number] - single[p].dense()[0]).flatten() for p in batched if p in single]
             allowed = _MAY_DIFFER.get(self._model.dtype, _MAY_DIFFER_ROUNDED)
-            is_same = torch.cat(apart).norm() <= allowed * norms[number] + 1e-6
-            if together.keys() != alone.keys() or not bool(is_same):
+            is_same = torch.cat(errors).norm() <= allowed * norms[number] + 1e-6
+            if batched.keys() != single.keys() or not bool(is_same):
                 raise NotPrivate(
                     f"policy.privacy: in a {type(self._model.base).__name__} the examples of a batch change each "
-                    "other's gradients, so what one record changes cannot be bounded; another base model is needed"
+                    "other's gradients, so the influence of one record cannot be bounded; use another base model"
                 )
 
     def _norms_of(self, gradients: Gradients, num_examples: int) -> torch.Tensor:
-        """Of each example's gradient, over all that is trained."""
+        """Return the norm of each example's gradient over all trainable parameters."""
         squares = torch.zeros(num_examples, device=self._model.device)
         for each in gradients.values():
             squares += each.squares()
