@@ -1,1 +1,1 @@
-"""A site's own adapter after a federation: trained on at home, chosen on held-out records, and told in a sentence."""
+"""Personalization: local fine-tuning after a federation, selection on the test split, and a report of the gain."""

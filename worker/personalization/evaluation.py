@@ -1,4 +1,4 @@
-"""How a site's adapters do on its held-out records."""
+"""Evaluation of a site's candidate adapters on its test records."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -10,62 +10,62 @@ from raflora.worker.personalization.selection import FEW_RECORDS, Outcomes
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, EvaluationPlan, ProgressMade
 
-MAX_RECORDS = 2000  # held-out ones that are looked at: more hardly change the uncertainty, and take time
-_COUNTED = ("accuracy", "exact_match")  # of what a site's own code measures, the shares of records that are right
+MAX_RECORDS = 2000  # test records to evaluate; more would take time and barely narrow the confidence interval
+_COUNTED = ("accuracy", "exact_match")  # the metrics of a custom script that are fractions of correct records
 _NO_RECORDS = (
-    "your code evaluates nothing; give raflora.join `evaluate` and `num_test_examples`, or the Trainer an eval_dataset "
-    "and compute_metrics"
+    "your script has no evaluation; pass `evaluate` and `num_test_examples` to raflora.join, or give the Trainer an "
+    "eval_dataset and compute_metrics"
 )
 _NO_MEASURE = (
-    f"your evaluation returns no {' or '.join(_COUNTED)}, from 0 to 1; with `outcomes`, a list with such a number for "
-    "each record, any measure will do (`raflora docs python`)"
+    f"your evaluation returns no {' or '.join(_COUNTED)}, from 0 to 1; to use another metric, return `outcomes`, a "
+    "list with one score from 0 to 1 per record (`raflora docs python`)"
 )
 
 
 class Judge:
-    """Remembers how each adapter did last."""
+    """An evaluator of the candidate adapters that keeps the latest result for each."""
 
     def __init__(self, bench: PersonalizationContext, handed: Evaluate) -> None:
-        self._bench = bench
-        self._handed = handed
+        self._context = bench
+        self._received = handed
         self._found: dict[Kept, Evaluated] = {}
 
     async def see(self, kept: Kept, path: Path) -> None:
-        """Evaluates it, if anything can come of that."""
-        if self._bench.loaded.num_test_examples > FEW_RECORDS:
-            self._found[kept] = await self._judged(kept, path)
+        """Evaluate a candidate, unless there are too few test records for a comparison."""
+        if self._context.loaded.num_test_examples > FEW_RECORDS:
+            self._found[kept] = await self._evaluate(kept, path)
 
     @property
     def outcomes(self) -> Outcomes:
-        """Of all that were seen."""
-        count, is_own_code = self._bench.loaded.num_test_examples, self._bench.past.is_of_own_code
-        if is_own_code and not count:
+        """The per-record outcomes of all candidates evaluated so far."""
+        count, is_custom_script = self._context.loaded.num_test_examples, self._context.past.is_of_own_code
+        if is_custom_script and not count:
             return Outcomes((), (), (), untold=_NO_RECORDS)
-        if count <= FEW_RECORDS:  # nothing would be told apart
+        if count <= FEW_RECORDS:  # too few records to distinguish the candidates
             return Outcomes((), (), (0.0,) * count)
-        if is_own_code:
+        if is_custom_script:
             return by_own_measure(self._found)
         outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
         return replace(outcomes, num_classes=next(iter(self._found.values())).num_classes)
 
-    async def _judged(self, kept: Kept, path: Path) -> Evaluated:
-        handed, bench = self._handed, self._bench
+    async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
+        received, context = self._received, self._context
         order = Evaluate(
             slice_path=str(path),
-            lora_rank=handed.lora_rank,
-            scaling=handed.scaling,
+            lora_rank=received.lora_rank,
+            scaling=received.scaling,
             wire_dtype=DTYPE,
             plan=EvaluationPlan(max_examples=MAX_RECORDS),
-            remainder=None if kept is Kept.ALONE else handed.remainder,
+            remainder=None if kept is Kept.ALONE else received.remainder,
             by_record=True,
-            trains_core=bench.trains_core,
+            trains_core=context.trains_core,
         )
-        async with bench.trainer.turn("home"):
-            return await bench.trainer.evaluate(order, _ignore)
+        async with context.trainer.turn("home"):
+            return await context.trainer.evaluate(order, _ignore)
 
 
 def by_own_measure(found: Mapping[Kept, Evaluated]) -> Outcomes:
-    """What a site's own evaluation says of them."""
+    """Return the outcomes from a custom script's evaluation: per-record scores if available, otherwise counts."""
     if all(evaluated.outcomes for evaluated in found.values()):
         return _of({kept: evaluated.outcomes for kept, evaluated in found.items()})
     for name in _COUNTED:
@@ -77,16 +77,16 @@ def by_own_measure(found: Mapping[Kept, Evaluated]) -> Outcomes:
 
 def _of(found: Mapping[Kept, Sequence[float]]) -> Outcomes:
     together = found.get(Kept.TOGETHER, ())
-    # Until some steps at home are made, it is the federation's adapter that the site has.
+    # Until local fine-tuning has run, the global adapter stands in for the personalized one.
     return Outcomes(alone=found.get(Kept.ALONE, ()), together=together, home=found.get(Kept.HOME, together))
 
 
 def _counted(evaluated: Evaluated, name: str) -> Sequence[float]:
-    """So many right ones as the share means."""
+    """Expand a fraction of correct records into the corresponding number of ones and zeros."""
     count = evaluated.num_examples
     right = round(evaluated.metrics[name] * count)
     return (1.0,) * right + (0.0,) * (count - right)
 
 
 def _ignore(progress: ProgressMade) -> None:
-    """Nobody waits for it."""
+    """Discard a progress report."""

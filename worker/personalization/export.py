@@ -1,4 +1,4 @@
-"""A site's own adapter as a stock PEFT folder, with a model card and the record that `raflora export --from` reads."""
+"""Export of the selected adapter as a standard PEFT folder, with a model card and metadata for `raflora export`."""
 
 import json
 import shlex
@@ -18,17 +18,17 @@ from raflora.worker.peft_format import public_name, write_peft_folder
 from raflora.worker.personalization.history import Past
 from raflora.worker.personalization.selection import Adapter as Kept
 
-HOME = "home"  # below the state folder
-_RECORD = "raflora.json"  # as the exporter calls it
+HOME = "home"  # the output folder, inside the state folder
+_RECORD = "raflora.json"  # the file name that `raflora export --from` reads
 _CARD = "README.md"
 _METHOD = {
-    Kept.HOME: "the federation's adapter with what this site had learnt alone, trained on here",
-    Kept.TOGETHER: "the federation's adapter",
-    Kept.ALONE: "trained at this site alone",
+    Kept.HOME: "the global adapter combined with this site's local-only adapter and fine-tuned locally",
+    Kept.TOGETHER: "the federation's global adapter",
+    Kept.ALONE: "this site's local-only adapter",
 }
 _OURS = (
-    "It has learnt this site's records without noise, so whoever gets it can learn about\n"
-    "them. It leaves this machine only if somebody here copies it."
+    "It was trained on this site's records without differential privacy, so anyone who\n"
+    "obtains it can learn about them. It leaves this machine only if someone here copies it."
 )
 _WHO_HAS_IT = {
     Kept.HOME: _OURS,
@@ -39,18 +39,18 @@ _WHO_HAS_IT = {
 
 @dataclass(frozen=True)
 class Made:
-    """What goes into the folder."""
+    """The contents of the output folder."""
 
     adapter: Adapter
     scaling: float
     kept: Kept
-    base_model: str  # what this site loads it by
+    base_model: str  # the name or path from which this site loads the base model
     base_model_digest: str
-    sentence: str  # what the site gained
+    sentence: str  # summary of the site's gain
 
 
 def whole(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
-    """The adapter with the frozen directions above its rank, which PEFT multiplies by its scaling as well."""
+    """Append the frozen remainder to the adapter, dividing it by `scaling` because PEFT scales all directions."""
     if not remainder:
         return adapter
     modules = {
@@ -64,7 +64,7 @@ def whole(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
 
 
 def write_home(folder: Path, made: Made, past: Past) -> None:
-    """Writes or replaces the folder's files. Raises StorageFailed, TooBusy."""
+    """Write or replace the files of the output folder. Raises StorageFailed or TooBusy."""
     order = past.federation.load.order
     write_peft_folder(
         folder,
@@ -80,7 +80,7 @@ def write_home(folder: Path, made: Made, past: Past) -> None:
 
 
 def _record(made: Made, past: Past) -> Mapping[str, Any]:
-    """What the exporter's Origin needs."""
+    """Return the metadata from which `raflora export --from` builds its Origin."""
     federation, last_round = past.federation, max(past.plans, default=0)
     return {
         "federation": federation.load.federation,
@@ -103,7 +103,7 @@ def _record(made: Made, past: Past) -> Mapping[str, Any]:
 
 def _card(folder: Path, made: Made, past: Past) -> str:
     where, base = (shlex.quote(printable(str(name))) for name in (folder.absolute(), made.base_model))
-    # A site's own code need not say where it has its model from.
+    # A custom script's model may have no name or path.
     line, option = (f"    base model  {base}\n", f" --model {base}") if made.base_model else ("", "")
     return f"""\
 ---
@@ -115,16 +115,16 @@ tags:
 - peft
 ---
 
-# This site's own adapter
+# Personalized adapter
 
     {made.sentence}
 
-It is {_METHOD[made.kept]}. {_WHO_HAS_IT[made.kept]}
+This is {_METHOD[made.kept]}. {_WHO_HAS_IT[made.kept]}
 
     federation  {printable(past.federation.load.federation)}
 {line}    rank        {made.adapter.rank}
 
-These lines show how to load it, and write a copy for other software (`--merged`, `--for vllm`):
+This command shows how to load the adapter and writes a copy for other software (`--merged`, `--for vllm`):
 
     raflora export --from {where}{option} NEW-FOLDER
 """

@@ -1,4 +1,4 @@
-"""What this site did in its federation, in a file of its own: enough to train on at home without a coordinator."""
+"""A file with the site's training history and test split, which is enough to personalize without a coordinator."""
 
 import shutil
 from collections.abc import Mapping, Sequence
@@ -13,61 +13,61 @@ from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.messages import Blob, Result, Task
 from raflora.worker.trainer_protocol import Load
 
-WORK = "home-work"  # below the state folder: what is needed to make `home`, and can be deleted once that is there
+WORK = "home-work"  # in the state folder: intermediate files, which can be deleted once the `home` folder exists
 _FILE = "past.json"
 _ASKED = "asked"
 
 
 @dataclass(frozen=True)
 class Federation:
-    """What this site trained for."""
+    """The federation in which this site trained."""
 
-    load: Load  # what its trainer was told to load
+    load: Load  # the Load request that the site's trainer received
     manifest_digest: str
     wire_dtype: str
     global_rank: int
-    starts_script: bool = False  # a worker started the site's own code, and can do so again
+    starts_script: bool = False  # whether the worker started the custom script, and so can start it again
 
 
 @dataclass(frozen=True)
 class Handed:
-    """The newest adapter that this site was handed."""
+    """The most recent adapter that this site received."""
 
     adapter: Blob
     remainder: Blob | None
     lora_rank: int
     scaling: float
-    trains_core: bool = False  # it holds cores, as a task's does where sites train them; a last one is always LoRA
+    trains_core: bool = False  # whether it holds core matrices, as a task's adapter may; a final adapter is always LoRA
 
 
 @dataclass(frozen=True)
 class Past:
-    """All of it."""
+    """The site's training history in one federation."""
 
     federation: Federation
     plans: Mapping[int, TrainingPlan] = field(default_factory=dict)  # by round, each with its number of steps
     newest: Handed | None = None
-    seconds: Mapping[int, float] = field(default_factory=dict)  # that each took
-    spared: str | None = None  # the records that no round has trained on, as `held_out` names them; "": none are known
+    seconds: Mapping[int, float] = field(default_factory=dict)  # training time by round
+    spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
 
     @property
     def is_of_own_code(self) -> bool:
-        """Whether a script of the site's own trains."""
+        """Whether the site trains with a custom script."""
         return self.federation.load.order.task == CUSTOM
 
     @property
     def settings(self) -> WorkerConfig:
-        """Those of the worker, as it was started last."""
+        """The settings with which the worker was last started."""
         return WorkerConfig.model_validate_json(self.federation.load.config_json)
 
     @property
     def rounds(self) -> Sequence[TrainingPlan]:
-        """In their order."""
+        """The training plans in round order."""
         return [self.plans[number] for number in sorted(self.plans)]
 
 
 def begin(state_dir: Path, federation: Federation) -> None:
-    """Goes on with what is known of this federation, and forgets any other."""
+    """Start or resume the history of this federation, deleting the files of any other federation."""
     past = recall(state_dir)
     if past is None or past.federation.manifest_digest != federation.manifest_digest:
         shutil.rmtree(state_dir / WORK, ignore_errors=True)
@@ -76,7 +76,7 @@ def begin(state_dir: Path, federation: Federation) -> None:
 
 
 def recall(state_dir: Path) -> Past | None:
-    """What is known; None if nothing is, or the file is damaged: then there is nothing to go on with."""
+    """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
     try:
         return TypeAdapter(Past).validate_json((state_dir / WORK / _FILE).read_bytes())
     except (OSError, ValidationError):
@@ -84,7 +84,7 @@ def recall(state_dir: Path) -> Past | None:
 
 
 def hand(state_dir: Path, result: Result) -> None:
-    """The federation's last adapter came."""
+    """Record the federation's final adapter."""
     past = recall(state_dir)
     if past is not None:
         newest = Handed(result.adapter, result.remainder, result.lora_rank, result.scaling)
@@ -92,7 +92,7 @@ def hand(state_dir: Path, result: Result) -> None:
 
 
 def note(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:
-    """The adapter that came with a task, and if it was trained on, by so many steps, how."""
+    """Record the adapter of a task and, if the site trained it for `steps` steps, the plan and the duration."""
     past = recall(state_dir)
     if past is None:
         return
@@ -102,7 +102,7 @@ def note(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> N
     if steps:
         now = held_out(past.settings.data)
         spared = now if spared in (None, now) else ""
-        # Own code gets the plan once more as it knows it: it may count in epochs.
+        # A custom script gets its original plan again, because it may count in epochs.
         counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=0.0)
         plans[task.round] = counted
     took = {**past.seconds, task.round: seconds} if steps else past.seconds
@@ -112,17 +112,17 @@ def note(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> N
 
 
 def ask(state_dir: Path) -> None:
-    """Asks the worker that runs there for the site's own adapter."""
+    """Request a personalized adapter from the worker that is running in this state folder."""
     (state_dir / WORK / _ASKED).touch()
 
 
 def is_asked(state_dir: Path) -> bool:
-    """Whether somebody waits for it."""
+    """Return whether a personalization request is pending."""
     return (state_dir / WORK / _ASKED).exists()
 
 
 def answer(state_dir: Path) -> None:
-    """There is nothing more to wait for."""
+    """Clear the pending personalization request."""
     (state_dir / WORK / _ASKED).unlink(missing_ok=True)
 
 
@@ -131,7 +131,7 @@ def _write(state_dir: Path, past: Past) -> None:
 
 
 def held_out(data: DataConfig) -> str:
-    """For people, and to tell them from others; empty where a site's own code brings the data."""
+    """Return a readable description that identifies the test split, or "" if a custom script supplies the data."""
     if data.test:
         path = Path(data.test).expanduser()
         return f"{data.test} ({f'{path.stat().st_size} bytes' if path.is_file() else data.test_split})"
@@ -140,9 +140,9 @@ def held_out(data: DataConfig) -> str:
 
 
 def with_test_of(data: DataConfig, asked: DataConfig | None) -> DataConfig:
-    """What a site trained on, and the test records that who asks names.
+    """Return the site's data settings with the test file of the requester's settings.
 
-    Another share of the training data is not taken: the adapters may have learnt it.
+    A different holdout of the training data is ignored, because the adapters may have been trained on it.
     """
     if asked is None or not asked.test:
         return data

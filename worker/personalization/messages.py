@@ -1,73 +1,74 @@
-"""Whether the federation was worth it for this site, in one sentence: a number, or why there is none."""
+"""One-sentence summaries of a site's gain over local-only training, or of why the gain cannot be measured."""
 
 from collections.abc import Sequence
 
 from raflora.worker.personalization.selection import Adapter, Outcomes, choose, share
 
+# These two sentences are log event names, so their wording must not change.
 ASK_LATER = "`raflora home` says what the federation gained this site, and makes an adapter of its own"
 OWN_CODE = (
     'with home = "afterwards" in its settings this site\'s own code also makes an adapter of its own, and is told what '
     "the federation gained it: start it once more, while the coordinator still answers"
 )
-_UNTOLD = "What the federation gained you cannot be told: "
-_MORE_RECORDS = " More held-out records would help: data.test, or what your own code evaluates on."
+_UNTOLD = "Cannot compare with local-only training: "
+_MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
 
 
 def gain_sentence(outcomes: Outcomes) -> str:
-    """What the site gained over training alone, with its uncertainty.
+    """Describe the site's gain over local-only training, with its 95% confidence interval.
 
-    "With the federation" is the adapter that the site keeps; where that is the one trained alone, the federation's
-    trained on at home, which it could have had instead.
+    "Federated" is the adapter that the site keeps. If the site keeps the local-only adapter, "federated" is the
+    personalized adapter that it could have kept instead.
     """
     count = len(outcomes.home)
     if outcomes.untold:
         return f"{_UNTOLD}{outcomes.untold}."
     if not count:
-        return f"{_UNTOLD}no records are held out (data.test or data.holdout)."
+        return f"{_UNTOLD}there is no test split; set data.test or data.holdout."
     if not outcomes.tell_something:
         why = "all of one class" if outcomes.num_classes == 1 else "too few"
-        records = "1 held-out record is" if count == 1 else f"{count} held-out records are"
+        records = "1 test record is" if count == 1 else f"{count} test records are"
         return f"{_UNTOLD}your {records} {why}."
     kept = choose(outcomes)
     federated = outcomes.of(Adapter.HOME if kept is Adapter.ALONE else kept)
     if not outcomes.alone:
-        together = f"with the federation {_percent(share(federated))} %"
-        return f"On your {count} held-out records: {together}; nothing was trained alone to compare it with."
-    ending = " Alone is better here, and is what you keep." if kept is Adapter.ALONE else ""
+        score = f"federated {_percent(share(federated))} %"
+        return f"On your {count} test records: {score}; no local-only baseline was trained."
+    ending = " Local-only training is better here, so that adapter is kept." if kept is Adapter.ALONE else ""
     if not outcomes.difference(federated, than=outcomes.alone).is_clear:
         ending += _MORE_RECORDS
-    return f"On your {count} held-out records: {_beside(outcomes, federated)}.{ending}"
+    return f"On your {count} test records: {_beside(outcomes, federated)}.{ending}"
 
 
 def reason_in(sentence: str) -> str:
-    """Of a gain's sentence that has no number, why."""
+    """Extract the reason from a gain sentence that contains no result."""
     return sentence.removeprefix(_UNTOLD)
 
 
 def first_sentence(outcomes: Outcomes) -> str:
-    """What is known before anything is trained alone."""
-    together, home = (_percent(share(one)) for one in (outcomes.together, outcomes.home))
+    """Describe the preliminary result, before the local-only baseline is trained."""
+    federated, personalized = (_percent(share(one)) for one in (outcomes.together, outcomes.home))
     return (
-        f"First answer, on your {len(outcomes.home)} held-out records: the federation's adapter {together} %, trained "
-        f"on at home {home} %. What you would have alone comes next, and what you keep is made of both."
+        f"First result, on your {len(outcomes.home)} test records: global adapter {federated} %, after local "
+        f"fine-tuning {personalized} %. The local-only baseline is trained next; the final adapter combines both."
     )
 
 
 def sentence_so_far(outcomes: Outcomes, part: float) -> str:
-    """While it is trained alone, of which this part is done."""
+    """Describe the provisional result after the fraction `part` of local-only training."""
     federated = outcomes.of(Adapter.HOME if choose(outcomes) is Adapter.ALONE else choose(outcomes))
-    return f"Provisional, after {100 * part:.0f} % of the steps alone: {_beside(outcomes, federated)}."
+    return f"Provisional, after {100 * part:.0f} % of local-only training: {_beside(outcomes, federated)}."
 
 
 def _beside(outcomes: Outcomes, federated: Sequence[float]) -> str:
-    """Alone, with the federation, and their difference."""
+    """Format the local-only score, the federated score and their difference."""
     gained = outcomes.difference(federated, than=outcomes.alone)
-    # The difference of the numbers as they stand there, so that a reader's own subtraction agrees.
-    told = _rounded(share(federated)) - _rounded(share(outcomes.alone))
+    # Subtract the rounded scores, so that the difference matches the numbers shown.
+    points = _rounded(share(federated)) - _rounded(share(outcomes.alone))
     verdict = "" if gained.is_clear else ": too close to tell"
     return (
-        f"alone {_percent(share(outcomes.alone))} %, with the federation {_percent(share(federated))} % "
-        f"({told:+.1f}, give or take {_percent(gained.give_or_take)}{verdict})"
+        f"local-only {_percent(share(outcomes.alone))} %, federated {_percent(share(federated))} % "
+        f"({points:+.1f} +/- {_percent(gained.give_or_take)} at 95 % confidence{verdict})"
     )
 
 

@@ -1,4 +1,4 @@
-"""A site's own adapter when somebody asks for it: made here, or by the worker that has the site's state folder."""
+"""Personalization on request, run in this process or delegated to the worker that holds the state folder."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -13,7 +13,6 @@ from raflora.worker.gpu_sharing.turn import Turns
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.history import held_out, with_test_of
-from raflora.worker.personalization.messages import OWN_CODE
 from raflora.worker.personalization.pipeline import Gain, last_gain, made_of, make_own, told_with
 from raflora.worker.personalization.progress import PersonalizationProgress, standing_in
 from raflora.worker.supervision.supervisor import TrainerProcess
@@ -28,35 +27,40 @@ async def ask_for_own(
     on_standing: Callable[[PersonalizationProgress], None] = lambda _: None,
     data: DataConfig | None = None,
 ) -> Gain:
-    """What the site gained, once `state_dir/home` is there. `on_wait`: the worker that runs there makes it.
+    """Create the personalized adapter in `state_dir/home` and return the site's gain.
 
-    `on_standing` hears several times a second how far it is. `data`: the settings of who asks; where they name other
-    test records than the last answer is of, there is a new one. None: the last answer will do, whatever it is of.
+    `on_wait` is called if a running worker does the work. `on_standing` receives the progress several times a second.
+    `data` is the requester's data settings: if they name other test records than the last result used, the adapters
+    are evaluated again. If `data` is None, the last result is accepted regardless of its test records.
 
-    Raises ConfigError if no round was trained there, TaskFailed, TrainerDied.
+    Raises ConfigError if the site has trained no round, and TaskFailed or TrainerDied if training fails.
     """
     known = history.recall(state_dir)
     if known is None or not known.plans:
-        raise ConfigError(f"state_dir: {state_dir}: knows of no round that was trained here; ask again after one")
+        raise ConfigError(f"state_dir: {state_dir}: no round has been trained here; try again after the first round")
     gain, settings = last_gain(state_dir, known), known.settings
-    told = gain and (gain if data is None else told_with(gain, data, known.spared))
-    if told is not None:
-        return told
-    is_there = is_held(state_dir)
-    can_make_it = settings.home != "auto" if is_there else known.federation.starts_script
-    if known.is_of_own_code and not can_make_it:
-        later = "its worker is at work; ask again when it has ended"
-        raise ConfigError(f"state_dir: {state_dir}: {later if known.federation.starts_script else OWN_CODE}")
-    if is_there and data is not None and held_out(data) != held_out(settings.data):
-        raise ConfigError(
-            f"state_dir: {state_dir}: its worker is at work, with other held-out records than these settings name; ask "
-            "again when it has ended, or start it once more with these settings"
+    cached = gain and (gain if data is None else told_with(gain, data, known.spared))
+    if cached is not None:
+        return cached
+    is_running = is_held(state_dir)
+    can_personalize = settings.home != "auto" if is_running else known.federation.starts_script
+    if known.is_of_own_code and not can_personalize:
+        later = "its worker is still running; try again after it has exited"
+        rerun = (
+            'to personalize with a custom script, set home = "afterwards" and run the script again while the '
+            "coordinator is still running"
         )
-    if is_there and settings.home == "off":
+        raise ConfigError(f"state_dir: {state_dir}: {later if known.federation.starts_script else rerun}")
+    if is_running and data is not None and held_out(data) != held_out(settings.data):
         raise ConfigError(
-            f'state_dir: {state_dir}: its worker is at work with home = "off"; ask again when it has ended'
+            f"state_dir: {state_dir}: its worker is running with different test records than these settings name; try "
+            "again after it has exited, or restart it with these settings"
         )
-    if is_there:
+    if is_running and settings.home == "off":
+        raise ConfigError(
+            f'state_dir: {state_dir}: its worker is running with home = "off"; try again after it has exited'
+        )
+    if is_running:
         on_wait()
         return await _watched(_by_worker(state_dir), state_dir, on_standing)
     with holding(state_dir):
@@ -83,12 +87,12 @@ async def _by_worker(state_dir: Path) -> Gain:
     history.ask(state_dir)
     while history.is_asked(state_dir):
         if not is_held(state_dir):
-            raise ConfigError(f"state_dir: {state_dir}: its worker has ended meanwhile; the same command goes on")
+            raise ConfigError(f"state_dir: {state_dir}: its worker has exited; run the same command again to resume")
         await asyncio.sleep(_LOOK_SECONDS)
     gain = last_gain(state_dir)
-    if gain is None or made_of(state_dir) == before:  # what was said of an older adapter is no answer
+    if gain is None or made_of(state_dir) == before:  # an unchanged result belongs to an older adapter
         raise ConfigError(
-            f"state_dir: {state_dir}: its worker could not do it, as its log says; the same command goes on"
+            f"state_dir: {state_dir}: its worker could not personalize (see its log); run the same command to resume"
         )
     return gain
 
@@ -101,9 +105,9 @@ async def _here(state_dir: Path, known: history.Past, asked: DataConfig | None) 
     limit_seconds, turns = config.policy.max_task_seconds, Turns(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
-        bench = PersonalizationContext(config, trainer, await trainer.load(load), known)
-        gain = await make_own(bench, bench.newest)
-        await trainer.conclude(End(result=bench.newest))  # a script of the site's own goes on to its end
+        context = PersonalizationContext(config, trainer, await trainer.load(load), known)
+        gain = await make_own(context, context.newest)
+        await trainer.conclude(End(result=context.newest))  # lets a custom script run to completion
         return gain
     finally:
         await trainer.stop()

@@ -1,6 +1,6 @@
-"""Makes a site's own adapter: some steps at home, the same work done alone, a choice, a folder and a sentence.
+"""The personalization pipeline: fine-tune locally, train a local-only baseline, then select, export and summarize.
 
-Nothing here speaks to a coordinator, and nothing that is made here leaves the site.
+This module never contacts the coordinator, and nothing that it produces leaves the site.
 """
 
 import asyncio
@@ -30,11 +30,11 @@ from raflora.worker.personalization.training import Making
 from raflora.worker.trainer_protocol import Evaluate
 
 _GAIN = "gain.json"
-_OF = 12  # digits of a digest that name an adapter of the federation
-_NOT_YET = "It is not trained on at home yet: the worker has not finished, or `raflora home` goes on."
+_OF = 12  # length of the digest prefix that identifies a global adapter
+_NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
 _OTHER_RECORDS = (
-    "These are not the records that your settings hold out now, which may have been trained on: for a new answer name "
-    "new ones with data.test."
+    "Your settings now hold out different records, which may have been used in training; for a new result, set "
+    "data.test to new records."
 )
 
 log = structlog.get_logger()
@@ -42,65 +42,65 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Gain:
-    """What a site gained: the shares of its held-out records that each adapter gets right."""
+    """A site's gain: each candidate adapter's mean score on the site's test records."""
 
     sentence: str
     kept: Kept
-    num_records: int = 0  # 0: there are no numbers, and the sentence says why
+    num_records: int = 0  # 0 if there are no scores; `sentence` then gives the reason
     alone: float = 0.0
     together: float = 0.0
     home: float = 0.0
-    give_or_take: float = 0.0  # of the difference between what is kept, or was offered, and alone
-    records: str = ""  # which ones, as `held_out` names them
+    give_or_take: float = 0.0  # 95% confidence half-width of the difference between federated and local-only
+    records: str = ""  # the test split, as `held_out` describes it
 
 
 async def make_own(bench: PersonalizationContext, handed: Evaluate) -> Gain:
-    """Writes `state_dir/home` on top of this adapter of the federation. Raises TaskFailed, TrainerDied and the like.
+    """Personalize this global adapter and write `state_dir/home`. Raises TaskFailed, TrainerDied and similar errors.
 
-    What was made of the very same adapter is not made again, but judged anew where the settings name other records.
+    Candidates trained for the same global adapter are reused, and evaluated again if the test records have changed.
     """
-    folder, ending = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_OF]
-    known = await asyncio.to_thread(_read_gain, folder, ending.name)
-    told = known and told_with(known, bench.config.data, bench.past.spared)
-    if told is not None:
-        return told
-    together = ending / "together.safetensors"
+    folder, run_dir = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_OF]
+    known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
+    cached = known and told_with(known, bench.config.data, bench.past.spared)
+    if cached is not None:
+        return cached
+    together = run_dir / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
-    judge, course = Judge(bench, handed), ProgressReporter(bench.config.state_dir, bench.seconds_per_step)
-    making = Making(bench, handed, ending, judge, course)
+    evaluator, progress = Judge(bench, handed), ProgressReporter(bench.config.state_dir, bench.seconds_per_step)
+    personalization = Making(bench, handed, run_dir, evaluator, progress)
     try:
-        paths = await making.made_before(together) or await _make(making, together, received)
+        paths = await personalization.made_before(together) or await _make(personalization, together, received)
     finally:
-        course.end()
-    gain = replace(_gain(judge.outcomes), records=held_out(bench.config.data))
+        progress.end()
+    gain = replace(_gain(evaluator.outcomes), records=held_out(bench.config.data))
     await asyncio.to_thread(_write, bench, handed, paths, gain)
-    await asyncio.to_thread(_write_gain, folder, ending.name, gain)
-    await asyncio.to_thread(_tidy, ending)
+    await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
+    await asyncio.to_thread(_tidy, run_dir)
     return gain
 
 
-async def _make(making: Making, together: Path, received: Adapter) -> Mapping[Kept, Path]:
-    """All three, and meanwhile a folder with the best that is there."""
-    bench, handed, judge = making.bench, making.handed, making.judge
+async def _make(personalization: Making, together: Path, received: Adapter) -> Mapping[Kept, Path]:
+    """Train all candidates, keeping the best one so far in the output folder."""
+    context, global_adapter, evaluator = personalization.bench, personalization.handed, personalization.judge
     paths = {Kept.TOGETHER: together}
-    (bench.config.state_dir / HOME / _GAIN).unlink(missing_ok=True)  # it is not of what the folder has from now on
-    # At once, for what follows takes as long as the site has trained in the federation, or longer.
-    await asyncio.to_thread(_write, bench, handed, paths, Gain(_NOT_YET, Kept.TOGETHER))
-    first = await making.first(together)
+    (context.config.state_dir / HOME / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
+    # Export the global adapter first, because the rest takes at least as long as the site's federated training.
+    await asyncio.to_thread(_write, context, global_adapter, paths, Gain(_NOT_YET, Kept.TOGETHER))
+    first = await personalization.first(together)
     if first is not None:
         paths[Kept.HOME] = first
-        known_by_now = Gain(first_sentence(judge.outcomes), choose(judge.outcomes))
-        await asyncio.to_thread(_write, bench, handed, paths, known_by_now)
-    paths[Kept.ALONE] = await making.alone()
-    paths[Kept.HOME] = await making.home(paths[Kept.ALONE], received)
+        known_by_now = Gain(first_sentence(evaluator.outcomes), choose(evaluator.outcomes))
+        await asyncio.to_thread(_write, context, global_adapter, paths, known_by_now)
+    paths[Kept.ALONE] = await personalization.alone()
+    paths[Kept.HOME] = await personalization.home(paths[Kept.ALONE], received)
     return paths
 
 
 def told_with(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
-    """The answer for who has these settings; None if they name other test records, on which to judge anew.
+    """Return the stored gain for these data settings, or None if they name other test records to evaluate on.
 
-    A part of the training data is no test, unless no round has trained on it: then it is what was `spared`.
+    A holdout of the training data is a valid test split only if no round trained on it, that is, if it is `spared`.
     """
     asked = held_out(data)
     if gain.records == asked:
@@ -108,12 +108,12 @@ def told_with(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
     return None if data.test or asked == spared else replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
 
 
-def _tidy(ending: Path) -> None:
-    """Keeps the two adapters that were made here, to be judged on other records, and nothing of earlier ones."""
-    earlier = [folder for folder in ending.parent.glob("?" * _OF) if folder != ending]
-    for folder in (ending / "first", *earlier):
+def _tidy(run_dir: Path) -> None:
+    """Delete intermediate files and earlier runs. The two trained candidates stay, for evaluation on other records."""
+    earlier = [folder for folder in run_dir.parent.glob("?" * _OF) if folder != run_dir]
+    for folder in (run_dir / "first", *earlier):
         shutil.rmtree(folder, ignore_errors=True)
-    (ending / "together.safetensors").unlink(missing_ok=True)
+    (run_dir / "together.safetensors").unlink(missing_ok=True)
 
 
 def _gain(outcomes: Outcomes) -> Gain:
@@ -132,30 +132,32 @@ def _gain(outcomes: Outcomes) -> Gain:
     )
 
 
-def _read(bench: PersonalizationContext, handed: Evaluate) -> tuple[Adapter, Remainder]:
-    """What the federation handed out, as this site trains it: the part of its rank, and the frozen rest."""
-    rank = handed.lora_rank
-    spec = core_spec(bench.spec, rank) if handed.trains_core else bench.spec
-    layout = Layout(spec, rank, WireDtype(handed.wire_dtype))
-    adapter = decode(Path(handed.slice_path).read_bytes(), layout, "the federation's adapter")
-    if bench.trains_core and not handed.trains_core:
-        adapter = from_lora(adapter, bench.spec)
-    if handed.remainder is None:
+def _read(context: PersonalizationContext, global_adapter: Evaluate) -> tuple[Adapter, Remainder]:
+    """Read the global adapter in the form that this site trains: its rank slice and the frozen remainder."""
+    rank = global_adapter.lora_rank
+    spec = core_spec(context.spec, rank) if global_adapter.trains_core else context.spec
+    layout = Layout(spec, rank, WireDtype(global_adapter.wire_dtype))
+    adapter = decode(Path(global_adapter.slice_path).read_bytes(), layout, "the federation's adapter")
+    if context.trains_core and not global_adapter.trains_core:
+        adapter = from_lora(adapter, context.spec)
+    if global_adapter.remainder is None:
         return adapter, NO_REMAINDER
-    rest = RemainderLayout(bench.spec, handed.lora_rank, handed.remainder.global_rank)
-    return adapter, decode_remainder(Path(handed.remainder.path).read_bytes(), rest, "the federation's remainder")
+    rest = RemainderLayout(context.spec, global_adapter.lora_rank, global_adapter.remainder.global_rank)
+    return adapter, decode_remainder(
+        Path(global_adapter.remainder.path).read_bytes(), rest, "the federation's remainder"
+    )
 
 
-def _write(bench: PersonalizationContext, handed: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:
-    """The folder with what is kept."""
-    adapter, scaling = bench.adapter_in(paths[gain.kept], handed.lora_rank), handed.scaling
-    if bench.trains_core:
-        adapter, scaling = as_lora(adapter, bench.spec, scaling=scaling), 1.0
+def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:
+    """Export the selected adapter to the output folder."""
+    adapter, scaling = context.adapter_in(paths[gain.kept], global_adapter.lora_rank), global_adapter.scaling
+    if context.trains_core:
+        adapter, scaling = as_lora(adapter, context.spec, scaling=scaling), 1.0
     elif gain.kept is not Kept.ALONE:
-        adapter = whole(adapter, _read(bench, handed)[1], scaling=scaling)
-    where, digest = bench.loaded.base_model or bench.config.model.path, bench.loaded.base_model_digest
+        adapter = whole(adapter, _read(context, global_adapter)[1], scaling=scaling)
+    where, digest = context.loaded.base_model or context.config.model.path, context.loaded.base_model_digest
     made = Made(adapter, scaling, gain.kept, where, digest, gain.sentence)
-    write_home(bench.config.state_dir / HOME, made, bench.past)
+    write_home(context.config.state_dir / HOME, made, context.past)
 
 
 def _write_gain(folder: Path, of: str, gain: Gain) -> None:
@@ -163,14 +165,14 @@ def _write_gain(folder: Path, of: str, gain: Gain) -> None:
 
 
 def last_gain(state_dir: Path, known: Past | None = None) -> Gain | None:
-    """What was said last, of the newest adapter if it is known what this site did; None if nothing was."""
+    """Return the stored gain, or None. If `known` is given, the gain must belong to its newest global adapter."""
     if known is None:
         return _read_gain(state_dir / HOME, "")
     return _read_gain(state_dir / HOME, known.newest.adapter.digest[:_OF]) if known.newest else None
 
 
 def made_of(state_dir: Path) -> str:
-    """The adapter of the federation, and the records, that something was said of last; empty if nothing was."""
+    """Return a key for the global adapter and test records of the stored gain, or "" if there is none."""
     try:
         content = json.loads((state_dir / HOME / _GAIN).read_bytes())
         return f"{content['of']} {content.get('records', '')}"
@@ -179,7 +181,7 @@ def made_of(state_dir: Path) -> str:
 
 
 def _read_gain(folder: Path, of: str) -> Gain | None:
-    """What was said of this adapter of the federation, or of any; None if the site's own was made of another."""
+    """Read the stored gain. Return None if it is missing, or if `of` is set and names another global adapter."""
     try:
         content = json.loads((folder / _GAIN).read_bytes())
         made_of, kept = content.pop("of"), Kept(content.pop("kept"))

@@ -1,4 +1,4 @@
-"""How far a site's own adapter is, in a file of its state folder: who asks reads it, whichever process makes it."""
+"""Personalization progress, kept in a file in the state folder so that another process can display it."""
 
 import json
 import os
@@ -13,76 +13,78 @@ import structlog
 from raflora.worker.personalization.history import WORK
 
 _FILE = "standing.json"
-_WRITE_SECONDS = 0.5  # between two looks of who waits
-_LOG_SECONDS = 60.0  # between two lines in the log of a worker
+_WRITE_SECONDS = 0.5  # minimum interval between file updates; readers poll at the same interval
+_LOG_SECONDS = 60.0  # interval between progress lines in the worker's log
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class PersonalizationProgress:
-    """What is known by now."""
+    """The current phase of personalization and the results so far."""
 
-    doing: str = ""  # the part of the work that is under way
+    doing: str = ""  # name of the current phase
     step: int = 0
-    steps: int = 0  # of that part
-    seconds_left: float = 0.0  # of that part
-    answers: tuple[str, ...] = ()  # provisional ones, the newest last
+    steps: int = 0  # total steps of the phase
+    seconds_left: float = 0.0  # estimated time left in the phase
+    answers: tuple[str, ...] = ()  # provisional results, the newest last
 
 
 class ProgressReporter:
-    """Tells how far it is: in the file, and in the log."""
+    """A reporter that writes personalization progress to the progress file and the log."""
 
     def __init__(self, state_dir: Path, seconds_per_step: float) -> None:
-        """The pace is what was measured before; each part then measures its own."""
+        """`seconds_per_step` is the initial speed estimate; each phase then measures its own speed."""
         self._file = state_dir / WORK / _FILE
-        self._usual = seconds_per_step
+        self._initial_pace = seconds_per_step
         self._now = PersonalizationProgress()
-        self._legs: Sequence[int] = ()
+        self._stage_steps: Sequence[int] = ()
         self._began = (0, 0.0)  # step and time
         self._written = self._logged = 0.0
 
     def begin(self, doing: str, legs: Sequence[int], leg: int = 0) -> None:
-        """A part of the work: the steps of its legs, of which so many lie behind."""
-        self._legs = legs
+        """Start a phase. `legs` holds the steps of each stage, and `leg` is the number of stages already finished."""
+        self._stage_steps = legs
         steps, step = sum(legs), sum(legs[:leg])
         self._began = step, time.monotonic()
-        self._show(replace(self._now, doing=doing, step=step, steps=steps, seconds_left=(steps - step) * self._usual))
+        self._write(
+            replace(self._now, doing=doing, step=step, steps=steps, seconds_left=(steps - step) * self._initial_pace)
+        )
         self._logged = time.monotonic()
         log.info(doing, steps=steps - step, takes_about_seconds=round(self._now.seconds_left))
 
     def at(self, leg: int, steps: int) -> None:
-        """So many legs of that part are done, and so many steps of the next one."""
-        step = min(sum(self._legs[:leg]) + steps, self._now.steps)
+        """Report that `leg` stages of the phase and `steps` steps of the next stage are finished."""
+        step = min(sum(self._stage_steps[:leg]) + steps, self._now.steps)
         began, at = self._began
         now = time.monotonic()
-        pace = (now - at) / (step - began) if step > began else self._usual
+        pace = (now - at) / (step - began) if step > began else self._initial_pace
         if now - self._written < _WRITE_SECONDS and step < self._now.steps:
             return
-        self._show(replace(self._now, step=step, seconds_left=pace * (self._now.steps - step)))
+        self._write(replace(self._now, step=step, seconds_left=pace * (self._now.steps - step)))
         if now - self._logged > _LOG_SECONDS:
             self._logged = now
             log.info(self._now.doing, step=step, of=self._now.steps, seconds_left=round(self._now.seconds_left))
 
     def answer(self, sentence: str) -> None:
-        """What can be said by now."""
-        self._show(replace(self._now, answers=(*self._now.answers, sentence)))
+        """Publish a provisional result."""
+        self._write(replace(self._now, answers=(*self._now.answers, sentence)))
         log.info(sentence)
 
     def end(self) -> None:
-        """There is nothing under way any more."""
+        """Delete the progress file."""
         self._file.unlink(missing_ok=True)
 
-    def _show(self, standing: PersonalizationProgress) -> None:
-        self._now, self._written = standing, time.monotonic()
-        with suppress(OSError):  # nobody's work fails because nobody can look on
+    def _write(self, progress: PersonalizationProgress) -> None:
+        self._now, self._written = progress, time.monotonic()
+        with suppress(OSError):  # a failure to report progress must not fail the training
             part = self._file.with_suffix(".part")
-            part.write_text(json.dumps(asdict(standing)), encoding="utf-8")
+            part.write_text(json.dumps(asdict(progress)), encoding="utf-8")
             os.replace(part, self._file)
 
 
 def standing_in(state_dir: Path) -> PersonalizationProgress:
-    """The newest; an empty one while nothing is under way."""
+    """Read the current progress, which is empty if no personalization is running."""
     try:
         content = json.loads((state_dir / WORK / _FILE).read_bytes())
         return PersonalizationProgress(**{**content, "answers": tuple(content["answers"])})

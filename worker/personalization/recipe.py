@@ -1,28 +1,28 @@
-"""How a site trains for itself: the steps on top of the federation's adapter, and the same work done alone."""
+"""Training plans for local fine-tuning, which follows both the federation and the local-only baseline."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from raflora.common.lora.training_plan import TrainingPlan
 
-ROUNDS_AT_HOME = 2  # the steps at home are as many as the last so many rounds had
-WARM_UP = 0.1  # of the steps at home
+ROUNDS_AT_HOME = 2  # local fine-tuning runs as many steps as this many final rounds had
+WARM_UP = 0.1  # fraction of the fine-tuning steps used for warmup
 
 
 @dataclass(frozen=True)
 class Stage:
-    """A stretch of training with one optimizer."""
+    """A stretch of training that uses one optimizer."""
 
-    plan: TrainingPlan  # with its number of steps
-    decays: bool = False  # the learning rate sinks to nothing
-    round: int = 0  # of the federation, whose plan it repeats
+    plan: TrainingPlan  # includes the number of steps
+    decays: bool = False  # whether the learning rate decays to zero
+    round: int = 0  # the federation round whose plan this stage repeats
 
 
 def leg_at_home(rounds: Sequence[TrainingPlan]) -> Stage:
-    """The last steps, on this site's records alone, after these rounds.
+    """Return the local fine-tuning stage that follows these rounds.
 
-    The coordinator has lowered the rate towards the end, which suits many sites' mean and is too slow for one site: it
-    begins again where the federation began, and sinks to nothing.
+    The coordinator decays the learning rate over the rounds. That suits an average over many sites, but is too slow for
+    one site, so this stage restarts at the federation's highest learning rate and decays it to zero.
     """
     steps = sum(plan.local_steps for plan in rounds[-ROUNDS_AT_HOME:])
     rate = max(plan.learning_rate for plan in rounds)
@@ -31,19 +31,19 @@ def leg_at_home(rounds: Sequence[TrainingPlan]) -> Stage:
 
 
 def rounds_at_home(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
-    """The same for a site's own code, which knows nothing but rounds: the rate sinks from one to the next."""
+    """Return local fine-tuning as rounds for a custom script, with a learning rate that decreases round by round."""
     last = sorted(rounds)[-ROUNDS_AT_HOME:]
     rate = max(plan.learning_rate for plan in rounds.values())
     shares = [1 - (place + 0.5) / len(last) for place in range(len(last))]
     return [
-        # With another seed, so that it sees other examples than it saw in that round.
+        # Change the seed, so that the script sees different examples than in the original round.
         Stage(replace(rounds[number], learning_rate=rate * share, seed=rounds[number].seed ^ 1), round=number)
         for number, share in zip(last, shares, strict=True)
     ]
 
 
 def rest_of(leg: Stage, steps_done: int) -> Stage:
-    """What is left of a stretch that was broken off; a rate that decays goes on from where it was."""
+    """Return the remainder of an interrupted stage. A decaying learning rate resumes from its last value."""
     if not steps_done:
         return leg
     plan, left = leg.plan, leg.plan.local_steps - steps_done

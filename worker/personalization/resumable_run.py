@@ -1,6 +1,6 @@
-"""Trains an adapter for this site alone, leg by leg, and goes on where it was broken off: by a task or by a restart.
+"""Local training in stages that resumes after an interruption by a federation task or a restart.
 
-How far it is stands in the name of its file, so that one rename tells both.
+The checkpoint's file name encodes the progress, so one atomic rename commits both the weights and the position.
 """
 
 import re
@@ -14,101 +14,101 @@ from raflora.worker.personalization.recipe import Stage, rest_of
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import RemainderFile, Train
 
-DTYPE = "float32"  # of what stays here, whatever travels: many small steps must not be rounded away
-OnStep = Callable[[int, int], None]  # legs that are done, and steps of the next one
+DTYPE = "float32"  # for local checkpoints, regardless of the wire dtype, so that small updates are not rounded away
+OnStep = Callable[[int, int], None]  # (finished stages, finished steps of the next stage)
 _NAME = re.compile(r"(\d+)-(\d+)\.safetensors")
 
 
 def no_matter(leg: int, steps: int) -> None:
-    """Nobody waits for it."""
+    """Discard a progress report."""
 
 
 @dataclass(frozen=True)
 class AdapterShape:
-    """What of an adapter its file does not say."""
+    """The properties of an adapter that its file does not record."""
 
     lora_rank: int
     scaling: float
-    remainder: RemainderFile | None = None  # frozen directions above its rank
-    trains_core: bool = False  # it has cores in the place of LoRA factors
+    remainder: RemainderFile | None = None  # frozen directions above the adapter's rank
+    trains_core: bool = False  # whether the adapter has core matrices instead of LoRA factors
 
 
 @dataclass(frozen=True)
 class _Place:
     leg: int
-    steps: int  # of that leg
+    steps: int  # finished steps of that stage
     path: Path
 
 
 class ResumableRun:
-    """One adapter on its way."""
+    """The resumable training run of one adapter."""
 
     def __init__(self, folder: Path, form: AdapterShape, trainer: TrainerProcess) -> None:
-        """`folder` is absolute, and holds nothing else."""
+        """`folder` must be absolute and contain no other files."""
         self._folder = folder
-        self._form = form
+        self._shape = form
         self._trainer = trainer
 
     @property
     def has_begun(self) -> bool:
-        """Whether there is anything to go on from."""
-        return self._place() is not None
+        """Whether there is a checkpoint to resume from."""
+        return self._checkpoint() is not None
 
     @property
     def legs_done(self) -> int:
-        """How many lie behind it."""
-        place = self._place()
-        return place.leg if place else 0
+        """The number of finished stages."""
+        checkpoint = self._checkpoint()
+        return checkpoint.leg if checkpoint else 0
 
     def begin(self, content: bytes) -> None:
-        """From this adapter."""
+        """Start the run from this encoded adapter."""
         write_durably(self._file(0, 0), content)
 
     async def go(self, legs: Sequence[Stage], on_step: OnStep = no_matter) -> Path:
-        """The adapter after these legs, of which the first ones may lie behind it. Raises TaskFailed, TrainerDied."""
-        place = self._place()
-        if place is None:
-            raise RuntimeError("begin() comes first")
-        while place.leg < len(legs):
-            on_step(place.leg, place.steps)
-            place = await self._train(place, rest_of(legs[place.leg], place.steps), on_step)
-        on_step(place.leg, 0)
-        return place.path
+        """Train the unfinished stages and return the adapter's path. Raises TaskFailed or TrainerDied."""
+        checkpoint = self._checkpoint()
+        if checkpoint is None:
+            raise RuntimeError("begin() must be called first")
+        while checkpoint.leg < len(legs):
+            on_step(checkpoint.leg, checkpoint.steps)
+            checkpoint = await self._train(checkpoint, rest_of(legs[checkpoint.leg], checkpoint.steps), on_step)
+        on_step(checkpoint.leg, 0)
+        return checkpoint.path
 
-    async def _train(self, place: _Place, leg: Stage, on_step: OnStep) -> _Place:
+    async def _train(self, checkpoint: _Place, leg: Stage, on_step: OnStep) -> _Place:
         made = self._folder / "made"
-        for left_over in self._folder.glob("made*"):  # by a life that was killed
+        for left_over in self._folder.glob("made*"):  # left by a process that was killed
             left_over.unlink()
         order = Train(
-            slice_path=str(place.path),
+            slice_path=str(checkpoint.path),
             update_path=str(made),
-            lora_rank=self._form.lora_rank,
-            scaling=self._form.scaling,
+            lora_rank=self._shape.lora_rank,
+            scaling=self._shape.scaling,
             wire_dtype=DTYPE,
             plan=leg.plan,
             round=leg.round,
-            remainder=self._form.remainder,
+            remainder=self._shape.remainder,
             decays=leg.decays,
             keeps_steps=True,
-            trains_core=self._form.trains_core,
+            trains_core=self._shape.trains_core,
         )
         is_done = False
         try:
             async with self._trainer.turn("home"):
-                leg_number, before = place.leg, place.steps
-                await self._trainer.train(order, lambda made: on_step(leg_number, before + made.step))
+                stage_number, before = checkpoint.leg, checkpoint.steps
+                await self._trainer.train(order, lambda made: on_step(stage_number, before + made.step))
             is_done = True
         finally:
             if is_done:
-                place = self._move(place, made, _Place(place.leg + 1, 0, made))
-            else:  # a task came, or the end of this worker
+                checkpoint = self._move(checkpoint, made, _Place(checkpoint.leg + 1, 0, made))
+            else:  # interrupted by a federation task or by the worker's shutdown
                 for part in self._folder.glob("made.*"):
                     with suppress(ValueError):
                         steps = int(part.suffix.removeprefix("."))
                         is_whole = steps >= leg.plan.local_steps
-                        after = (place.leg + 1, 0) if is_whole else (place.leg, place.steps + steps)
-                        place = self._move(place, part, _Place(*after, part))
-        return place
+                        after = (checkpoint.leg + 1, 0) if is_whole else (checkpoint.leg, checkpoint.steps + steps)
+                        checkpoint = self._move(checkpoint, part, _Place(*after, part))
+        return checkpoint
 
     def _move(self, before: _Place, made: Path, after: _Place) -> _Place:
         target = self._file(after.leg, after.steps)
@@ -119,8 +119,8 @@ class ResumableRun:
     def _file(self, leg: int, steps: int) -> Path:
         return self._folder / f"{leg}-{steps}.safetensors"
 
-    def _place(self) -> _Place | None:
-        """The farthest: a kill may have left the one before it."""
+    def _checkpoint(self) -> _Place | None:
+        """Return the most advanced checkpoint; a killed process may have left the previous one behind."""
         named = [(_NAME.fullmatch(path.name), path) for path in self._folder.glob("*.safetensors")]
-        places = [_Place(int(found[1]), int(found[2]), path) for found, path in named if found]
-        return max(places, key=lambda place: (place.leg, place.steps), default=None)
+        checkpoints = [_Place(int(found[1]), int(found[2]), path) for found, path in named if found]
+        return max(checkpoints, key=lambda checkpoint: (checkpoint.leg, checkpoint.steps), default=None)

@@ -1,7 +1,7 @@
-"""The agent's part of a site's own adapter: when it is trained, and who is told.
+"""The agent's scheduling of personalization: when it runs, and where its result is reported.
 
-No round waits for it: a task that comes stops it at its next step. No federation fails by it: what goes wrong is told
-in the log.
+Personalization never delays a round: an incoming task stops it at the next step. It never fails a federation either:
+its errors are only logged.
 """
 
 import asyncio
@@ -24,30 +24,30 @@ from raflora.worker.privacy.disclosure import told_metrics
 from raflora.worker.supervision.custom_script import JoinedScript, fetch_result
 from raflora.worker.trainer_protocol import Loaded
 
-_QUIET_SECONDS = 2.0  # without a task, before the GPU is taken to be free
-_FETCH_SECONDS = 300.0  # for the last adapter: a coordinator may end with its federation
+_QUIET_SECONDS = 2.0  # time without a task after which the GPU counts as idle
+_FETCH_SECONDS = 300.0  # timeout for fetching the final adapter; the coordinator may exit when the federation ends
 
 log = structlog.get_logger()
 
 
 class PersonalizationScheduler:
-    """One site's, in one federation."""
+    """The personalization scheduler of one site in one federation."""
 
     def __init__(self, means: WorkerContext) -> None:
-        self._means = means
+        self._worker = means
         self._loaded: Loaded | None = None
         self._terms: JoinTerms | None = None
-        self._fills_gaps = False
-        self._filling: asyncio.Task[None] | None = None
-        config = means.config
+        self._uses_idle_time = False
+        self._idle_task: asyncio.Task[None] | None = None
+        config = self._worker.config
         self.is_wanted = config.home != "off" and not config.evaluator
-        self._is_own_code = bool(config.trainer.script)
-        self._starts_script = self._is_own_code and not isinstance(means.trainer, JoinedScript)
+        self._is_custom_script = bool(config.trainer.script)
+        self._starts_script = self._is_custom_script and not isinstance(self._worker.trainer, JoinedScript)
 
     async def joined(self, terms: JoinTerms, loaded: Loaded) -> None:
-        """From now on it is known what is trained, and written down: somebody may ask later."""
-        order = self._means.trainer.order
-        if self._means.config.evaluator or order is None:
+        """Record the federation that the site has joined, so that personalization can also be requested later."""
+        order = self._worker.trainer.order
+        if self._worker.config.evaluator or order is None:
             return
         federation = history.Federation(
             load=order,
@@ -56,20 +56,20 @@ class PersonalizationScheduler:
             global_rank=terms.global_rank,
             starts_script=self._starts_script,
         )
-        await asyncio.to_thread(history.begin, self._means.config.state_dir, federation)
+        await asyncio.to_thread(history.begin, self._worker.config.state_dir, federation)
         if not self.is_wanted:
             return
         self._loaded, self._terms = loaded, terms
-        wish = self._means.config.home
-        # A group that is stopped keeps nothing of its steps.
-        is_fit = loaded.device != "cpu" and not self._means.config.launch.is_group
-        # A loop of the site's own may take long to notice that a round has come.
-        self._fills_gaps = not self._is_own_code and (wish == "meanwhile" or (wish == "auto" and is_fit))
+        mode = self._worker.config.home
+        # A process group loses its unfinished steps when it is stopped.
+        is_fit = loaded.device != "cpu" and not self._worker.config.launch.is_group
+        # A custom training loop may be slow to notice that a round has started.
+        self._uses_idle_time = not self._is_custom_script and (mode == "meanwhile" or (mode == "auto" and is_fit))
 
     async def meanwhile(self, poll: Coroutine[Any, Any, Polled]) -> Polled:
-        """The poll's answer; until one brings a task, a GPU that has nothing to do trains for this site alone."""
-        if self._filling is None or self._filling.done():
-            self._filling = asyncio.create_task(self._fill())
+        """Await the poll. Until a poll returns a task, the idle GPU trains the local-only baseline."""
+        if self._idle_task is None or self._idle_task.done():
+            self._idle_task = asyncio.create_task(self._use_idle_time())
         is_idle = False
         try:
             polled = await poll
@@ -80,84 +80,85 @@ class PersonalizationScheduler:
                 await self.rest()
 
     async def rest(self) -> None:
-        """Leaves the trainer to others."""
-        if self._filling is not None:
-            self._filling.cancel()
-            await asyncio.gather(self._filling, return_exceptions=True)
+        """Stop background training, which frees the trainer."""
+        if self._idle_task is not None:
+            self._idle_task.cancel()
+            await asyncio.gather(self._idle_task, return_exceptions=True)
 
     async def conclude(self, result: Result | None) -> None:
-        """Makes the site's own adapter on top of the federation's last one, and says what the site gained."""
+        """Personalize the federation's final adapter and report the site's gain."""
         if self._loaded is None or self._terms is None or result is None:
             return
         try:
-            if self._is_own_code and self._means.config.home == "auto":  # it has never been asked for more than rounds
+            # A custom script must opt in to the extra rounds.
+            if self._is_custom_script and self._worker.config.home == "auto":
                 log.info(ASK_LATER if self._starts_script else OWN_CODE)
-                await asyncio.to_thread(history.hand, self._means.config.state_dir, result)
+                await asyncio.to_thread(history.hand, self._worker.config.state_dir, result)
                 return
-            bench = await self._bench(self._loaded)
-            if bench is None:
+            context = await self._context(self._loaded)
+            if context is None:
                 return
             async with asyncio.timeout(_FETCH_SECONDS):
-                handed = await fetch_result(self._means, self._terms, result)
-            await asyncio.to_thread(history.hand, self._means.config.state_dir, result)
-            gain = await make_own(bench, handed)
-            log.info(gain.sentence, kept=gain.kept.value, folder=str(self._means.config.state_dir / HOME))
-            await self._tell(gain)
+                handed = await fetch_result(self._worker, self._terms, result)
+            await asyncio.to_thread(history.hand, self._worker.config.state_dir, result)
+            gain = await make_own(context, handed)
+            log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+            await self._report_gain(gain)
         except TimeoutError:
             log.warning("no adapter of this site's own: the coordinator did not hand out the last one")
         except RafloraError as error:
             log.warning("no adapter of this site's own", why=str(error))
         except Exception:
-            log.exception("no adapter of this site's own")  # the federation's work is done, and must not look failed
+            log.exception("no adapter of this site's own")  # the federation succeeded, so the worker must not fail
         finally:
-            history.answer(self._means.config.state_dir)
+            history.answer(self._worker.config.state_dir)
 
-    async def _tell(self, gain: Gain) -> None:
-        """The coordinator, if this site's policy allows it; once, for it may have ended with its federation."""
-        policy = self._means.config.policy
+    async def _report_gain(self, gain: Gain) -> None:
+        """Report the gain to the coordinator if the policy allows it. Tries once, as the coordinator may be gone."""
+        policy = self._worker.config.policy
         names = ("alone", "together", "home", "give_or_take")
         shares = told_metrics(policy, {name: getattr(gain, name) for name in names})
         if not (policy.may_send_gain and shares and gain.num_records):
             return
-        await record_departure(self._means, Departure("gain", metrics=shares))
+        await record_departure(self._worker, Departure("gain", metrics=shares))
         try:
-            await self._means.client.report_gain(shares, gain.kept.value)
+            await self._worker.client.report_gain(shares, gain.kept.value)
         except RafloraError as error:
             log.info("the coordinator was not told of it", why=str(error))
 
-    async def _fill(self) -> None:
-        """Makes the site's own adapter if somebody asks for it; else brings what is trained alone up to date."""
-        state_dir = self._means.config.state_dir
+    async def _use_idle_time(self) -> None:
+        """Use idle time: personalize if a request is pending, otherwise advance the local-only baseline."""
+        state_dir = self._worker.config.state_dir
         is_asked = history.is_asked(state_dir)
         if self._loaded is None and is_asked:
             log.warning("no adapter of this site's own", why="this worker's settings ask for none")
             history.answer(state_dir)
-        if self._loaded is None or self._is_own_code or not (is_asked or self._fills_gaps):
+        if self._loaded is None or self._is_custom_script or not (is_asked or self._uses_idle_time):
             return
-        await self._means.clock.sleep(0.0 if is_asked else _QUIET_SECONDS)
+        await self._worker.clock.sleep(0.0 if is_asked else _QUIET_SECONDS)
         try:
-            bench = await self._bench(self._loaded)
-            if bench is not None and is_asked:
-                await self._while_free(self._answer(bench))
-            elif bench is not None and bench.past.newest is not None:
-                newest = bench.past.newest
-                alone = bench.train_alone(newest.lora_rank, newest.scaling)
-                await self._while_free(alone, until=lambda: history.is_asked(state_dir))
-        except Exception as error:  # whatever it is, the rounds go on
+            context = await self._context(self._loaded)
+            if context is not None and is_asked:
+                await self._while_free(self._serve_request(context))
+            elif context is not None and context.past.newest is not None:
+                newest = context.past.newest
+                baseline = context.train_alone(newest.lora_rank, newest.scaling)
+                await self._while_free(baseline, until=lambda: history.is_asked(state_dir))
+        except Exception as error:  # no error here may interrupt the federation's rounds
             log.warning("nothing more is trained for this site alone until the federation is over", why=str(error))
-            self._fills_gaps = False
+            self._uses_idle_time = False
             history.answer(state_dir)
 
-    async def _answer(self, bench: PersonalizationContext) -> None:
-        gain = await make_own(bench, bench.newest)
-        log.info(gain.sentence, kept=gain.kept.value, folder=str(self._means.config.state_dir / HOME))
-        history.answer(self._means.config.state_dir)
+    async def _serve_request(self, context: PersonalizationContext) -> None:
+        gain = await make_own(context, context.newest)
+        log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+        history.answer(self._worker.config.state_dir)
 
     async def _while_free(
         self, training: Coroutine[Any, Any, object], until: Callable[[], bool] = lambda: False
     ) -> None:
-        """Trains until that is done, or another federation wants the device, or there is something better to do."""
-        turns, work = self._means.trainer.turns, asyncio.create_task(training)
+        """Run `training` until it finishes, another federation requests the device, or `until` returns True."""
+        turns, work = self._worker.trainer.turns, asyncio.create_task(training)
         try:
             while not work.done() and turns.is_free and not until():
                 await asyncio.wait({work}, timeout=LOOK_SECONDS)
@@ -167,9 +168,9 @@ class PersonalizationScheduler:
             work.cancel()
             await asyncio.gather(work, return_exceptions=True)
 
-    async def _bench(self, loaded: Loaded) -> PersonalizationContext | None:
-        """None if this site has trained nothing."""
-        known = await asyncio.to_thread(history.recall, self._means.config.state_dir)
+    async def _context(self, loaded: Loaded) -> PersonalizationContext | None:
+        """Return the personalization context, or None if this site has trained no round."""
+        known = await asyncio.to_thread(history.recall, self._worker.config.state_dir)
         if known is None or not known.plans:
             return None
-        return PersonalizationContext(self._means.config, self._means.trainer, loaded, known)
+        return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known)

@@ -1,7 +1,7 @@
-"""Which adapter a site keeps: the one trained alone, the federation's, or the federation's trained on at home.
+"""Selection of the adapter that a site keeps: the local-only, the global or the personalized one.
 
-Small held-out parts mislead: always taking the last was better in simulations than taking the highest number. So
-another one needs a difference beyond its uncertainty, measured in pairs, on the same records.
+Small test splits are noisy: in simulations, always keeping the personalized adapter beat keeping the highest score.
+Another candidate therefore wins only if its lead exceeds the confidence interval of a paired comparison.
 """
 
 import math
@@ -9,66 +9,66 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-FEW_RECORDS = 10  # so many held-out records or fewer say nothing
-_QUANTILE = 1.96  # of the normal distribution: the uncertainty holds 19 times of 20
+FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
+_QUANTILE = 1.96  # normal quantile for a 95% confidence interval
 
 
 class Adapter(StrEnum):
-    """The three that a site can keep."""
+    """The three candidate adapters."""
 
-    ALONE = "alone"  # from the untouched base, on this site's records only
-    TOGETHER = "together"  # the federation's
-    HOME = "home"  # the federation's, and some steps on this site's records
+    ALONE = "alone"  # local-only: trained from the base model on this site's records only
+    TOGETHER = "together"  # the federation's global adapter
+    HOME = "home"  # personalized: the global adapter, fine-tuned on this site's records
 
 
 @dataclass(frozen=True)
 class Outcomes:
-    """How right each adapter was on the same held-out records, in the same order: from 0 to 1 a record."""
+    """Each candidate's per-record scores, from 0 to 1, on the same test records in the same order."""
 
-    alone: Sequence[float]  # empty: it was not trained
+    alone: Sequence[float]  # empty if the local-only baseline was not trained
     together: Sequence[float]
     home: Sequence[float]
-    num_classes: int | None = None  # that occur among these records; None: there are no classes
-    is_paired: bool = True  # else only how many are right is known, and not which
-    untold: str = ""  # why there are none
+    num_classes: int | None = None  # number of classes among these records; None if the task has no classes
+    is_paired: bool = True  # False if only the number of correct records is known, not which ones
+    untold: str = ""  # the reason why there are no scores, if any
 
     def of(self, adapter: Adapter) -> Sequence[float]:
-        """Those of one adapter."""
+        """Return the scores of one candidate."""
         return {Adapter.ALONE: self.alone, Adapter.TOGETHER: self.together, Adapter.HOME: self.home}[adapter]
 
     @property
     def tell_something(self) -> bool:
-        """Whether there are enough records, and more than one class to tell apart."""
+        """Whether a comparison is meaningful: there are enough records, and they are not all of one class."""
         return len(self.home) > FEW_RECORDS and self.num_classes != 1
 
     def difference(self, outcomes: Sequence[float], than: Sequence[float]) -> "Difference":
-        """How much better the first are, as certain as it can be known."""
+        """Return the lead of `outcomes` over `than`, using a paired comparison if possible."""
         return (difference if self.is_paired else difference_of_counts)(outcomes, than)
 
 
 @dataclass(frozen=True)
 class Difference:
-    """By how much one adapter is better than another."""
+    """The difference between the mean scores of two adapters."""
 
     mean: float
-    give_or_take: float  # the true one lies within, 19 times of 20
+    give_or_take: float  # half-width of the 95% confidence interval
 
     @property
     def is_clear(self) -> bool:
-        """Whether it is more than its uncertainty."""
+        """Whether the confidence interval excludes zero."""
         return abs(self.mean) > self.give_or_take
 
 
 def share(outcomes: Sequence[float]) -> float:
-    """The mean: of right and wrong answers, the accuracy."""
+    """Return the mean score, which is the accuracy if all scores are 0 or 1."""
     return math.fsum(outcomes) / len(outcomes)
 
 
 def difference(outcomes: Sequence[float], than: Sequence[float]) -> Difference:
-    """How much better the first is, from pairs: what is easy or hard for both adds no uncertainty.
+    """Return the paired difference, in which records that are equally hard for both adapters add no variance.
 
-    Bonett and Price's interval for paired shares: two more records, one in favour of each, so that adapters which
-    agree on all of a few records are not taken for equal.
+    Uses the Bonett-Price interval for paired proportions. It adds two pseudo-records, one in favor of each adapter, so
+    that adapters which agree on a small sample do not get an interval of zero width.
     """
     pairs = [one - other for one, other in zip(outcomes, than, strict=True)]
     largest = max(map(abs, pairs), default=0.0) or 1.0
@@ -79,7 +79,7 @@ def difference(outcomes: Sequence[float], than: Sequence[float]) -> Difference:
 
 
 def difference_of_counts(right: Sequence[float], than: Sequence[float]) -> Difference:
-    """The same where nobody knows which records are right: Agresti and Caffo's interval, which is wider."""
+    """Return the unpaired difference with the wider Agresti-Caffo interval, for when only counts are known."""
     variance = 0.0
     for outcomes in (right, than):
         count = len(outcomes) + 2
@@ -89,7 +89,7 @@ def difference_of_counts(right: Sequence[float], than: Sequence[float]) -> Diffe
 
 
 def choose(outcomes: Outcomes) -> Adapter:
-    """The adapter that was trained on at home, unless another one is clearly better."""
+    """Return the personalized adapter, unless another candidate is significantly better."""
     if not outcomes.tell_something:
         return Adapter.HOME
     others = [adapter for adapter in (Adapter.TOGETHER, Adapter.ALONE) if outcomes.of(adapter)]

@@ -1,7 +1,8 @@
-"""Trains a site's own adapter, and says on the way what is known by then.
+"""Training of the candidate adapters, with provisional results along the way.
 
-The steps at home on top of the federation's adapter are few, so they come first, with a first answer. What the site has
-alone takes as long as the federation did. The steps at home then begin once more, between the two.
+Fine-tuning the global adapter takes few steps, so it runs first and gives a preliminary result. The local-only baseline
+follows and takes as long as the site's training in the federation. Fine-tuning then runs again, starting from a
+combination of the two adapters.
 """
 
 import asyncio
@@ -25,86 +26,89 @@ from raflora.worker.trainer_protocol import Evaluate
 
 @dataclass(frozen=True)
 class Making:
-    """One of them, on top of what the federation handed out."""
+    """One personalization run, based on one global adapter."""
 
     bench: PersonalizationContext
     handed: Evaluate
-    ending: Path  # the folder of this work
+    ending: Path  # this run's working folder
     judge: Judge
     course: ProgressReporter
 
     async def made_before(self, together: Path) -> Mapping[Kept, Path]:
-        """All three, judged without training; empty if one of them is not there any more."""
-        walks, legs = {Kept.ALONE: self._alone, Kept.HOME: self._on_top(HOME)}, self.bench.last_legs
-        if any(walk.legs_done < len(legs) for walk in walks.values()):
+        """Evaluate the three candidates of an earlier run and return their paths, or {} if one is missing."""
+        runs, stages = {Kept.ALONE: self._baseline_run, Kept.HOME: self._fine_tuning_run(HOME)}, self.bench.last_legs
+        if any(run.legs_done < len(stages) for run in runs.values()):
             return {}
-        paths = {Kept.TOGETHER: together, **{kept: await walk.go(legs) for kept, walk in walks.items()}}
+        paths = {Kept.TOGETHER: together, **{kept: await run.go(stages) for kept, run in runs.items()}}
         for kept, path in paths.items():
             await self.judge.see(kept, path)
         return paths
 
     async def first(self, together: Path) -> Path | None:
-        """The federation's adapter after some steps at home; None if the last answer comes as soon, or none."""
+        """Fine-tune the global adapter for a preliminary result.
+
+        Return None if the final result would be ready just as soon, or if no comparison is possible.
+        """
         await self.judge.see(Kept.TOGETHER, together)
         if not self.judge.outcomes.tell_something:
             self.course.answer(gain_sentence(self.judge.outcomes))
             return None
         rounds_alone = self.bench.alone_on_its_way(self.handed.lora_rank, self.handed.scaling).legs_done
-        if self._alone.has_begun or len(self.bench.legs_alone) - rounds_alone <= ROUNDS_AT_HOME:
+        if self._baseline_run.has_begun or len(self.bench.legs_alone) - rounds_alone <= ROUNDS_AT_HOME:
             return None
         self.course.begin("training on at home", self._last_steps)
-        path = await self._trained_on("first", await asyncio.to_thread(together.read_bytes))
+        path = await self._fine_tune("first", await asyncio.to_thread(together.read_bytes))
         await self.judge.see(Kept.HOME, path)
         self.course.answer(first_sentence(self.judge.outcomes))
         return path
 
     async def alone(self) -> Path:
-        """What this site has without the federation."""
-        rank, scaling, legs = self.handed.lora_rank, self.handed.scaling, self.bench.legs_alone
-        alone, done = self._alone, self.bench.alone_on_its_way(rank, scaling).legs_done
-        steps = [*self.bench.steps_in(legs), *self._last_steps]
-        self.course.begin("training alone, to compare", steps, len(legs) if alone.has_begun else done)
-        if not alone.has_begun:
-            for num_rounds in _looks(steps, len(legs)):
+        """Train and evaluate the local-only baseline."""
+        rank, scaling, stages = self.handed.lora_rank, self.handed.scaling, self.bench.legs_alone
+        baseline, done = self._baseline_run, self.bench.alone_on_its_way(rank, scaling).legs_done
+        steps = [*self.bench.steps_in(stages), *self._last_steps]
+        self.course.begin("training alone, to compare", steps, len(stages) if baseline.has_begun else done)
+        if not baseline.has_begun:
+            for num_rounds in _looks(steps, len(stages)):
                 if num_rounds > done and self.judge.outcomes.tell_something:
                     path = await self.bench.train_alone(rank, scaling, num_rounds=num_rounds, on_step=self.course.at)
                     await self.judge.see(Kept.ALONE, path)
                     part = sum(steps[:num_rounds]) / sum(steps)
                     self.course.answer(sentence_so_far(self.judge.outcomes, part))
             path = await self.bench.train_alone(rank, scaling, on_step=self.course.at)
-            await asyncio.to_thread(lambda: alone.begin(path.read_bytes()))
-        path = await alone.go(self.bench.last_legs, lambda leg, step: self.course.at(len(legs) + leg, step))
+            await asyncio.to_thread(lambda: baseline.begin(path.read_bytes()))
+        path = await baseline.go(self.bench.last_legs, lambda stage, step: self.course.at(len(stages) + stage, step))
         await self.judge.see(Kept.ALONE, path)
         return path
 
     async def home(self, alone: Path, received: Adapter) -> Path:
-        """What this site makes of what it has learnt alone and of the federation's adapter."""
+        """Combine the local-only and the global adapter, then fine-tune and evaluate the result."""
         self.course.begin("training on at home, with what was learnt alone", self._last_steps)
-        by_itself = await asyncio.to_thread(self.bench.adapter_in, alone, self.handed.lora_rank)
-        path = await self._trained_on(HOME, encode(from_both(by_itself, received)))
+        local_only = await asyncio.to_thread(self.bench.adapter_in, alone, self.handed.lora_rank)
+        path = await self._fine_tune(HOME, encode(from_both(local_only, received)))
         await self.judge.see(Kept.HOME, path)
         return path
 
-    async def _trained_on(self, name: str, begun: bytes) -> Path:
-        """Some steps on top of it, or what is left of them."""
-        walk = self._on_top(name)
-        if not walk.has_begun:
-            await asyncio.to_thread(walk.begin, begun)
-        return await walk.go(self.bench.last_legs, self.course.at)
+    async def _fine_tune(self, name: str, initial: bytes) -> Path:
+        """Fine-tune the `initial` adapter, or resume the interrupted run with this name."""
+        run = self._fine_tuning_run(name)
+        if not run.has_begun:
+            await asyncio.to_thread(run.begin, initial)
+        return await run.go(self.bench.last_legs, self.course.at)
 
-    def _on_top(self, name: str) -> ResumableRun:
+    def _fine_tuning_run(self, name: str) -> ResumableRun:
         return ResumableRun(
-            self.ending / name, replace(self._form, remainder=self.handed.remainder), self.bench.trainer
+            self.ending / name, replace(self._shape, remainder=self.handed.remainder), self.bench.trainer
         )
 
     @property
-    def _form(self) -> AdapterShape:
+    def _shape(self) -> AdapterShape:
         return self.bench.alone(self.handed.lora_rank, self.handed.scaling)
 
     @property
-    def _alone(self) -> ResumableRun:
-        """Its last steps, once it is where the federation is."""
-        return ResumableRun(self.ending / "alone", self._form, self.bench.trainer)
+    def _baseline_run(self) -> ResumableRun:
+        """The baseline's fine-tuning run, which starts after the baseline has repeated the federation's rounds."""
+        return ResumableRun(self.ending / "alone", self._shape, self.bench.trainer)
 
     @property
     def _last_steps(self) -> Sequence[int]:
@@ -112,6 +116,6 @@ class Making:
 
 
 def _looks(steps: Sequence[int], num_rounds: int) -> Sequence[int]:
-    """After how many rounds a third and two thirds of all steps are made, as near as can be."""
+    """Return the round counts that come closest to one third and two thirds of all steps."""
     parts = {count: sum(steps[:count]) / sum(steps) for count in range(1, num_rounds + 1)}
     return sorted({min(parts, key=lambda count: abs(parts[count] - share)) for share in (1 / 3, 2 / 3)})
