@@ -1,1 +1,1 @@
-"""Many clients in one process: `raflora simulate`, its experiments and reports, and the digits of the demo."""
+"""Federated learning simulation: `raflora simulate`, its experiments and reports, and the demo's digits dataset."""

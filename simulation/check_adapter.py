@@ -1,8 +1,8 @@
-"""Loads an exported folder the way a user would, with stock PEFT, and measures it.
+"""A check that loads an exported adapter with stock PEFT, as a user would, and measures its accuracy.
 
     python -m raflora.simulation.check_adapter FOLDER DATA [--base PATH]
 
-Prints one JSON object. Nothing of the federation takes part: what counts is what PEFT itself makes of the folder.
+Prints one JSON object. No federation code loads the adapter, so the result shows how PEFT itself reads the folder.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-import raflora.simulation.executors.preload  # noqa: F401 - before those that bring transformers and PEFT
+import raflora.simulation.executors.preload  # noqa: F401 - must precede the imports of transformers and PEFT
 from raflora.simulation.data.digits import BASE_FOLDER
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import read_rows
@@ -23,8 +23,8 @@ from raflora.worker.trainer.tasks.kinds import ImageClassification
 
 
 def check_adapter(folder: Path, data: Path, base: Path) -> dict[str, Any]:
-    """The accuracy of base and adapter on a file of images, and the two lines that load them."""
-    from peft import PeftModel  # noqa: PLC0415 - after worker.trainer, which quietens what it imports
+    """Return the accuracy of the base model and of the adapter on a file of images, and the code that loads them."""
+    from peft import PeftModel  # noqa: PLC0415 - after worker.trainer, which silences the libraries it imports
     from transformers import AutoModelForImageClassification  # noqa: PLC0415
 
     model = AutoModelForImageClassification.from_pretrained(base, local_files_only=True, use_safetensors=True)
@@ -53,7 +53,7 @@ def _accuracy(model: torch.nn.Module, batch: Mapping[str, torch.Tensor]) -> floa
 
 
 def main(arguments: list[str]) -> None:
-    """Prints what check_adapter found."""
+    """Print the result of `check_adapter` as JSON."""
     parser = argparse.ArgumentParser(prog="python -m raflora.simulation.check_adapter")
     parser.add_argument("folder", type=Path, help="an exported PEFT folder")
     parser.add_argument("data", type=Path, help="a jsonl, json, csv or parquet file of images")

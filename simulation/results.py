@@ -1,6 +1,6 @@
-"""The results of simulated runs as tidy rows: one observation a row, one kind of row a file.
+"""The results of simulated runs as tidy tables: one observation per row and one row type per file.
 
-Every row begins with the run it belongs to. Nothing here trains or draws.
+Every row starts with the key of its run. This module does not train or plot.
 """
 
 import csv
@@ -13,14 +13,14 @@ from typing import Any, TypeVar, get_type_hints
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 
-ALONE = "alone"  # the method of a run without a federation, and what a client keeps that gained nothing by one
+ALONE = "alone"  # local-only: the method of such a run, and the choice of a client that gained nothing by federating
 
 
 @dataclass(frozen=True, order=True)
 class RunKey:
-    """One federation of an experiment."""
+    """The identifier of one run in an experiment."""
 
-    stage: str  # "same": the experiment's own rate; "tuning": the grid; "best": the arm's own best rate
+    stage: str  # "same": the experiment's learning rate; "tuning": the grid; "best": the arm's tuned learning rate
     arm: str
     learning_rate: float
     decay: str
@@ -29,18 +29,18 @@ class RunKey:
 
 @dataclass(frozen=True)
 class RunRow:
-    """How a run ended."""
+    """The outcome of one run."""
 
     key: RunKey
     method: str
-    status: str  # "finished"; "diverged: ..." if numbers were finite no more; "stopped: ..." if too few answered
-    rounds: int  # published
+    status: str  # "finished"; "diverged: ..." after non-finite values; "stopped: ..." if too few clients responded
+    rounds: int  # published rounds
     smallest_rank: int
     global_rank: int
     download_bytes: int  # to all clients, over all rounds
     upload_bytes: int
-    forecast_factor: float  # of the energy above the smallest rank, per round, under a rank-agnostic average
-    initial_energy_ratio: float  # the theorem's C, of the first round with energy: (1 - rho) / rho
+    forecast_factor: float  # per-round decay of the energy above the smallest rank, under rank-agnostic averaging
+    initial_energy_ratio: float  # the theorem's C = (1 - rho) / rho, from the first round with nonzero energy
     seconds: float
 
 
@@ -78,11 +78,11 @@ class PartitionRow:
 
 @dataclass(frozen=True)
 class AccuracyRow:
-    """One evaluation of the global adapter, cut to a rank."""
+    """One evaluation of the global adapter, truncated to a rank."""
 
     key: RunKey
     round: int
-    split: str  # "validation": the clients' held-out parts together; "test"
+    split: str  # "validation" (all clients' validation splits combined) or "test"
     rank: int
     accuracy: float
     loss: float
@@ -91,19 +91,19 @@ class AccuracyRow:
 
 @dataclass(frozen=True)
 class GainRow:
-    """What one client had in the end: accuracies on its own test records, which nobody trained on."""
+    """One client's final accuracies on its own test split, which is excluded from all training."""
 
     key: RunKey
     client: str
     rank: int
-    num_examples: int  # that it trained on
+    num_examples: int  # training examples
     num_test: int
-    alone: float  # trained by itself from the untouched base, for as many steps
-    together: float  # the federation's adapter as it gets it
-    home: float  # the same after some more steps on its own records
-    together_give_or_take: float  # of together - alone, 19 times of 20
-    home_give_or_take: float  # of home - alone
-    kept: str  # "alone", "together" or "home": what it chose by its validation part
+    alone: float  # local-only training from the original base model, for the same number of steps
+    together: float  # the global adapter as the client receives it
+    home: float  # the personalized adapter: the global adapter after local fine-tuning
+    together_give_or_take: float  # half-width of the 95 % confidence interval of together - alone
+    home_give_or_take: float  # half-width of the 95 % confidence interval of home - alone
+    kept: str  # the adapter selected on the client's validation split: "alone", "together" or "home"
 
 
 Row = RunRow | RoundRow | PartitionRow | AccuracyRow | GainRow
@@ -112,13 +112,13 @@ AnyRow = TypeVar("AnyRow", RunRow, RoundRow, PartitionRow, AccuracyRow, GainRow)
 
 @dataclass(frozen=True)
 class Results:
-    """Everything that was measured: a folder of results, or one run's part of it."""
+    """All rows of a results folder, or of one run."""
 
     runs: tuple[RunRow, ...] = ()
     rounds: tuple[RoundRow, ...] = ()
     partitions: tuple[PartitionRow, ...] = ()
     accuracy: tuple[AccuracyRow, ...] = ()
-    gains: tuple[GainRow, ...] = ()  # only of experiments that measure them
+    gains: tuple[GainRow, ...] = ()  # empty unless the experiment sets home.test
 
     def __add__(self, other: "Results") -> "Results":
         return Results(
@@ -130,15 +130,15 @@ class Results:
         )
 
     def of_stage(self, stage: str) -> "Results":
-        """The rows of one stage."""
-        return self._kept(lambda key: key.stage == stage)
+        """Return the rows of one stage."""
+        return self._filter(lambda key: key.stage == stage)
 
     def of_key(self, key: RunKey) -> "Results":
-        """The rows of one run."""
-        return self._kept(lambda other: other == key)
+        """Return the rows of one run."""
+        return self._filter(lambda other: other == key)
 
     def renamed(self, key: RunKey) -> "Results":
-        """The same rows as another run's."""
+        """Return the same rows under another run's key."""
         return Results(
             tuple(replace(row, key=key) for row in self.runs),
             tuple(replace(row, key=key) for row in self.rounds),
@@ -147,7 +147,7 @@ class Results:
             tuple(replace(row, key=key) for row in self.gains),
         )
 
-    def _kept(self, wanted: Callable[[RunKey], bool]) -> "Results":
+    def _filter(self, wanted: Callable[[RunKey], bool]) -> "Results":
         return Results(
             tuple(row for row in self.runs if wanted(row.key)),
             tuple(row for row in self.rounds if wanted(row.key)),
@@ -157,7 +157,7 @@ class Results:
         )
 
     def tables(self) -> Iterator[tuple[type[Row], tuple[Row, ...]]]:
-        """Each kind of row that an experiment of this kind has; gains only where there are any."""
+        """Yield each row type with its rows; GainRow only if there are any."""
         yield RunRow, self.runs
         yield RoundRow, self.rounds
         yield PartitionRow, self.partitions
@@ -176,20 +176,20 @@ FILE_NAMES: Mapping[type[Row], str] = {
 
 
 def header_of(kind: type[Row]) -> tuple[str, ...]:
-    """The columns of a kind of row: the run's key, then the rest, in the order of the fields."""
+    """Return the column names of a row type: the run's key, then the other fields in order."""
     return tuple(name for name, _ in _columns(kind))
 
 
 def values_of(row: Row) -> tuple[str | int | float, ...]:
-    """One row's values in the order of its header."""
+    """Return a row's values in the order of its header."""
     key = tuple(getattr(row.key, field.name) for field in fields(RunKey))
     return key + tuple(getattr(row, field.name) for field in fields(row)[1:])
 
 
 def write_rows(path: Path, kind: type[Row], rows: Iterable[Row]) -> None:
-    """Writes a CSV file durably; what read_rows returns is equal, to the last bit of every float."""
+    """Write a CSV file durably. `read_rows` restores every value exactly, including floats."""
     text = io.StringIO(newline="")
-    # Strings are quoted whatever they hold, so that a reason with a line break in it stays one field.
+    # Quote every string, so that a reason that contains a line break stays in one field.
     writer = csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
     writer.writerow(header_of(kind))
     writer.writerows(values_of(row) for row in rows)
@@ -197,7 +197,7 @@ def write_rows(path: Path, kind: type[Row], rows: Iterable[Row]) -> None:
 
 
 def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
-    """The rows of a CSV file; none if there is no such file. Raises ConfigError if it holds something else."""
+    """Read the rows of a CSV file; a missing file has none. Raises ConfigError if the file has another format."""
     if not path.is_file():
         return ()
     columns = _columns(kind)
@@ -218,7 +218,7 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
 
 
 def read_results(folder: Path) -> Results:
-    """What the CSV files of a folder hold; a missing file is an empty one."""
+    """Read the CSV files of a folder, treating a missing file as empty."""
     return Results(
         runs=read_rows(folder / FILE_NAMES[RunRow], RunRow),
         rounds=read_rows(folder / FILE_NAMES[RoundRow], RoundRow),
@@ -229,16 +229,16 @@ def read_results(folder: Path) -> Results:
 
 
 def write_results(results: Results, folder: Path) -> None:
-    """Writes runs.csv, rounds.csv, partitions.csv, accuracy.csv and, where they were measured, gains.csv; by run."""
+    """Write runs.csv, rounds.csv, partitions.csv, accuracy.csv and, if measured, gains.csv, sorted by run."""
     for kind, rows in results.tables():
         write_rows(folder / FILE_NAMES[kind], kind, sorted(rows, key=_by_key))
     if not results.gains:
-        (folder / FILE_NAMES[GainRow]).unlink(missing_ok=True)  # of other settings
+        (folder / FILE_NAMES[GainRow]).unlink(missing_ok=True)  # left over from other settings
 
 
 def write_parquet(results: Results, folder: Path) -> None:
-    """The same tables as parquet. Needs pyarrow; raises ModuleNotFoundError without it."""
-    import pyarrow  # noqa: PLC0415 - an extra, and only for who asks
+    """Write the result tables as Parquet files. Raises ModuleNotFoundError if pyarrow is not installed."""
+    import pyarrow  # noqa: PLC0415 - optional dependency
     import pyarrow.parquet  # noqa: PLC0415
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -256,7 +256,7 @@ def _by_key(row: Row) -> RunKey:
 
 
 def _columns(kind: type[Row]) -> tuple[tuple[str, type], ...]:
-    """Names and types (str, int or float) of a flat row."""
+    """Return the column names and types (str, int or float) of a flattened row."""
     types = get_type_hints(RunKey) | get_type_hints(kind)
     names = [field.name for field in (*fields(RunKey), *fields(kind)[1:])]
     return tuple((name, types[name]) for name in names)

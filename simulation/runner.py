@@ -1,19 +1,20 @@
-"""A whole experiment: which runs are still to be done, doing them in several processes, and the merged tables.
+"""The experiment runner, which executes the remaining runs in parallel and writes the combined result tables.
 
-May be interrupted at any time; the same call again goes on. A run that fails is named and costs no other. torch is
-loaded by the processes alone, and only if anything is left to run. Nothing is written into a folder whose runs have
-other settings, and two calls never write into one folder.
+An experiment can be interrupted at any time and resumed with the same call. A failed run is reported and does not
+affect other runs. Only the child processes import torch, and only if there is something left to run. The runner never
+writes to a folder whose runs have other settings, and two calls never write to one folder at the same time.
 """
 
 import json
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import Protocol
+from types import TracebackType
+from typing import Protocol, Self
 
 from raflora.common.errors import ConfigError, RafloraError, StateInUse
 from raflora.common.system.durable import write_durably
@@ -22,61 +23,95 @@ from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
 from raflora.simulation.executors.materials import RunPlace, material_of
 from raflora.simulation.executors.pool import Backend, NodeView
-from raflora.simulation.executors.run_processes import Encoded, Prepare, ProcessExecutor, Ready, RequestFailed
+from raflora.simulation.executors.run_processes import (
+    Encoded,
+    Event,
+    Prepare,
+    ProcessExecutor,
+    Ready,
+    Request,
+    RequestFailed,
+)
 from raflora.simulation.executors.run_threads import ThreadExecutor
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results
 from raflora.simulation.schedule import Choice, RunPlan, best_plans, choices_of, first_plans, twin_of, untuned_plans
 
 EXPERIMENT_FILE = "experiment.json"
-WRITE_SECONDS = 30.0  # between two writings of the merged tables, which grow with every run
+WRITE_SECONDS = 30.0  # minimum interval between writes of the combined tables, which grow with every run
 
 
 class RunsFailed(RafloraError):
-    """Not one run could be carried out."""
+    """Every run of the experiment failed."""
 
     reason = "runs_failed"
 
 
 class Audience(Protocol):
-    """Who is told how far an experiment is."""
+    """A receiver of an experiment's progress reports."""
 
     def planned(self, plans: Sequence[RunPlan], already: int) -> None:
-        """So many more runs are to be done; of them `already` lie there from an earlier time."""
+        """Report newly planned runs, of which `already` were finished by an earlier call."""
         ...
 
     def preparing(self, done: int, total: int) -> None:
-        """Records are encoded; (0, 0) while model and data are only being loaded."""
+        """Report how many records are encoded; (0, 0) while the model and data are still loading."""
         ...
 
     def started(self, plan: RunPlan) -> None:
-        """A process begins with a run."""
+        """Report that a run has started."""
         ...
 
     def moved(self, plan: RunPlan, progress: RunProgress) -> None:
-        """It is so far."""
+        """Report the progress of a run."""
         ...
 
     def finished(self, plan: RunPlan, row: RunRow, accuracy: float) -> None:
-        """It has ended, with this accuracy at the global rank (nan if none was measured)."""
+        """Report that a run has finished, with its accuracy at the global rank (NaN if not measured)."""
         ...
 
     def failed(self, plan: RunPlan, sentence: str) -> None:
-        """It could not be carried out."""
+        """Report that a run has failed."""
         ...
 
     def staffed(self, nodes: Mapping[str, NodeView]) -> None:
-        """Who trains, by machine, where runs share trainers; told again and again."""
+        """Report the trainers on each node. Called repeatedly when runs share a trainer pool."""
         ...
 
     def warned(self, sentence: str) -> None:
-        """Why one of these has gone and what comes of it, or what may soon end everything."""
+        """Report a lost trainer and its consequence, or a problem that may soon stop the experiment."""
+        ...
+
+
+class ExecutorSlot(Protocol):
+    """A process or thread that executes one request at a time."""
+
+    def give(self, order: Request) -> None:
+        """Start the next request. The previous one must have finished."""
+        ...
+
+
+class Executor(Protocol):
+    """A scheduler of runs: ProcessExecutor or ThreadExecutor. Leaving its context stops everything it started."""
+
+    def __enter__(self) -> Self: ...
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None: ...
+
+    def idle(self) -> ExecutorSlot | None:
+        """Return a slot that can take a request, or None if all are busy."""
+        ...
+
+    def news(self) -> Iterator[tuple[Request, Event]]:
+        """Yield pending events, each with its request, after waiting briefly for the first."""
         ...
 
 
 @dataclass(frozen=True)
 class ExperimentOutcome:
-    """Everything that an experiment came to."""
+    """The results, tuning choices and failed runs of an experiment."""
 
     results: Results
     choices: tuple[Choice, ...]
@@ -86,37 +121,39 @@ class ExperimentOutcome:
 def run_experiment(
     experiment: ExperimentConfig, place: RunPlace, jobs: int, audience: Audience, fleet: Backend | None = None
 ) -> ExperimentOutcome:
-    """Carries out all runs that are not done yet, `jobs` at a time; the tables in the folder grow with them.
+    """Execute all unfinished runs, `jobs` at a time, and add their rows to the tables in the results folder.
 
-    With a fleet its trainers do the work, whatever `jobs` is, and the clients of one run are trained by several.
+    With a backend (`fleet`), `jobs` is ignored: the backend's trainers do the work, and several of them train the
+    clients of one run in parallel.
 
-    Raises ConfigError for a folder of another experiment or one that another call writes to, RunsFailed if not a
-    single run could be carried out.
+    Raises ConfigError if the folder belongs to another experiment or is in use by another call, and RunsFailed if
+    every run failed.
     """
     plans = first_plans(experiment)
     with _locked(place.folder):
         unwanted = untuned_plans(experiment) if experiment.tuning.decides_every_rate else ()
         finished = _finished_before(experiment, plans + unwanted, place)
-        plans += tuple(plan for plan in unwanted if plan.key in finished)  # they stay, and spare their twins
+        plans += tuple(plan for plan in unwanted if plan.key in finished)  # kept, so their twins need not run
         _write_experiment(experiment, place.folder)
-        with ProcessExecutor(place, jobs) if fleet is None else ThreadExecutor(place, fleet, audience) as crew:
-            stage = _Work(crew, place, audience, finished)
+        executor: Executor = ProcessExecutor(place, jobs) if fleet is None else ThreadExecutor(place, fleet, audience)
+        with executor:
+            dispatcher = _Work(executor, place, audience, finished)
             try:
-                stage.carry_out(plans)
-                choices = choices_of(experiment, stage.results)
+                dispatcher.execute(plans)
+                choices = choices_of(experiment, dispatcher.results)
                 later = [(plan, twin_of(plan, plans)) for plan in best_plans(experiment, choices)]
-                stage.copy((plan, twin) for plan, twin in later if twin is not None)
-                stage.carry_out([plan for plan, twin in later if twin is None])
+                dispatcher.copy((plan, twin) for plan, twin in later if twin is not None)
+                dispatcher.execute([plan for plan, twin in later if twin is None])
             finally:
-                write_results(stage.results, place.folder)
-    if stage.failures and not stage.results.runs:
-        plan, sentence = stage.failures[0]
-        raise RunsFailed(f"not one run could be carried out; {name_of(plan)}: {sentence}")
-    return ExperimentOutcome(stage.results, choices, tuple(stage.failures))
+                write_results(dispatcher.results, place.folder)
+    if dispatcher.failures and not dispatcher.results.runs:
+        plan, sentence = dispatcher.failures[0]
+        raise RunsFailed(f"every run failed; {name_of(plan)}: {sentence}")
+    return ExperimentOutcome(dispatcher.results, choices, tuple(dispatcher.failures))
 
 
 def read_experiment(folder: Path) -> ExperimentConfig | None:
-    """The settings with which a results folder was last written; None if it is none, or another version's."""
+    """Return the settings last used for a results folder, or None if they are missing or of another version."""
     try:
         return ExperimentConfig.model_validate_json((folder / EXPERIMENT_FILE).read_bytes())
     except (OSError, ValueError):
@@ -124,45 +161,45 @@ def read_experiment(folder: Path) -> ExperimentConfig | None:
 
 
 def read_outcome(folder: Path) -> tuple[ExperimentConfig, ExperimentOutcome]:
-    """What an earlier run left in a results folder. Raises ConfigError if it is none."""
+    """Read the settings and results in a results folder. Raises ConfigError if it is not a results folder."""
     try:
         experiment = ExperimentConfig.model_validate_json((folder / EXPERIMENT_FILE).read_bytes())
     except FileNotFoundError:
         raise ConfigError(f"{folder}: no results of `raflora simulate` ({EXPERIMENT_FILE} is missing)") from None
     except ValueError as error:
-        raise ConfigError(f"{folder / EXPERIMENT_FILE}: not what this version of raflora writes: {error}") from None
+        raise ConfigError(f"{folder / EXPERIMENT_FILE}: not valid for this version of raflora: {error}") from None
     results = read_results(folder)
     return experiment, ExperimentOutcome(results, choices_of(experiment, results), ())
 
 
 def missing_runs(experiment: ExperimentConfig, outcome: ExperimentOutcome) -> tuple[RunPlan, ...]:
-    """What has no row yet, whether it failed or its turn has not come."""
-    there = {run.key for run in outcome.results.runs}
+    """Return the runs that have no row yet, because they failed or have not been run."""
+    done = {run.key for run in outcome.results.runs}
     plans = (*first_plans(experiment), *best_plans(experiment, outcome.choices))
-    return tuple(plan for plan in plans if plan.key not in there)
+    return tuple(plan for plan in plans if plan.key not in done)
 
 
 def name_of(plan: RunPlan) -> str:
-    """A run in words: "raflora, seed 0", "raflora, seed 100, rate 0.01 constant (tuning)"."""
+    """Return a run's label, such as "raflora, seed 0" or "raflora, seed 100, lr 0.01 constant (tuning)"."""
     key = plan.key
-    at = "" if key.stage == "same" else f", rate {key.learning_rate:g} {key.decay} ({key.stage})"
+    at = "" if key.stage == "same" else f", lr {key.learning_rate:g} {key.decay} ({key.stage})"
     return f"{key.arm}, seed {key.seed}{at}"
 
 
 @dataclass
 class _Work:
-    """The runs of an experiment as they are done."""
+    """Dispatcher of an experiment's runs, which collects their results and failures."""
 
-    crew: ProcessExecutor | ThreadExecutor
+    executor: Executor
     place: RunPlace
     audience: Audience
     finished: Mapping[RunKey, Results]  # by an earlier call
     results: Results = field(default_factory=Results)
     failures: list[tuple[RunPlan, str]] = field(default_factory=list)
-    written: float = field(default_factory=time.monotonic)  # when the tables were
+    written: float = field(default_factory=time.monotonic)  # when the tables were last written
 
-    def carry_out(self, plans: Sequence[RunPlan]) -> None:
-        """Reads what is finished, and has the crew do the rest."""
+    def execute(self, plans: Sequence[RunPlan]) -> None:
+        """Collect the results of finished runs and execute the others."""
         if not plans:
             return
         waiting: deque[RunPlan] = deque()
@@ -174,53 +211,53 @@ class _Work:
                 self.results += found
         self.audience.planned(plans, len(plans) - len(waiting))
         for group in _by_material(waiting):
-            if self._prepared(group):
-                self._played(deque(group))
+            if self._prepare(group):
+                self._run_all(deque(group))
 
     def copy(self, twins: Iterable[tuple[RunPlan, RunPlan]]) -> None:
-        """Shows the rows of runs that were done already under the stage "best", too."""
+        """Copy the rows of each finished twin to its run in stage "best"."""
         for plan, twin in twins:
             self.results += self.results.of_key(twin.key).renamed(plan.key)
 
-    def _prepared(self, plans: Sequence[RunPlan]) -> bool:
-        """One process makes model and data ready, so that the others find everything there."""
-        member = self.crew.idle()
-        assert member is not None, "nobody is busy between two groups"  # noqa: S101
+    def _prepare(self, plans: Sequence[RunPlan]) -> bool:
+        """Prepare the model and data in one process, so that the others find them cached. Return whether it worked."""
+        slot = self.executor.idle()
+        assert slot is not None, "every slot is idle between two groups"  # noqa: S101
         self.audience.preparing(0, 0)
-        member.give(Prepare(plans[0].experiment))
+        slot.give(Prepare(plans[0].experiment))
         while True:
-            for _, news in self.crew.news():
-                match news:
+            for _, event in self.executor.news():
+                match event:
                     case Encoded():
-                        self.audience.preparing(news.done, news.total)
+                        self.audience.preparing(event.done, event.total)
                     case Ready():
                         return True
                     case RequestFailed():
                         for plan in plans:
-                            self.failures.append((plan, news.sentence))
-                        self.audience.failed(plans[0], news.sentence)
+                            self.failures.append((plan, event.sentence))
+                        self.audience.failed(plans[0], event.sentence)
                         return False
 
-    def _played(self, waiting: deque[RunPlan]) -> None:
-        playing = 0
-        while waiting or playing:
-            while waiting and (member := self.crew.idle()) is not None:
+    def _run_all(self, waiting: deque[RunPlan]) -> None:
+        running = 0
+        while waiting or running:
+            while waiting and (slot := self.executor.idle()) is not None:
                 plan = waiting.popleft()
-                member.give(plan)
+                slot.give(plan)
                 self.audience.started(plan)
-                playing += 1
-            for order, news in self.crew.news():
-                assert isinstance(order, RunPlan), "what had to be prepared is"  # noqa: S101
-                match news:
+                running += 1
+            for request, event in self.executor.news():
+                assert isinstance(request, RunPlan), "preparation has already finished"  # noqa: S101
+                match event:
                     case RunProgress():
-                        self.audience.moved(order, news)
+                        self.audience.moved(request, event)
                     case RunRow():
-                        playing -= 1
-                        self._add(order, news)
+                        running -= 1
+                        self._add(request, event)
                     case RequestFailed():
-                        playing -= 1
-                        self.failures.append((order, news.sentence))
-                        self.audience.failed(order, news.sentence)
+                        running -= 1
+                        self.failures.append((request, event.sentence))
+                        self.audience.failed(request, event.sentence)
 
     def _add(self, plan: RunPlan, row: RunRow) -> None:
         self.results += read_results(self.place.of_run(plan))
@@ -231,8 +268,8 @@ class _Work:
 
 
 def final_accuracy(results: Results, row: RunRow) -> float:
-    """A run's accuracy after its last round at its global rank, on the split of its stage; nan if it has none."""
-    if row.method == ALONE:  # the mean of its clients
+    """Return a run's final accuracy at its global rank, on the split of its stage; NaN if it has none."""
+    if row.method == ALONE:  # local-only: the mean over the clients
         rows = results.of_key(row.key).accuracy
         return fmean([each.accuracy for each in rows], [each.num_examples for each in rows]) if rows else math.nan
     at = (row.key, row.rounds, row.global_rank)
@@ -240,25 +277,25 @@ def final_accuracy(results: Results, row: RunRow) -> float:
 
 
 def _finished(plan: RunPlan, folder: Path) -> Results | None:
-    """The rows of a run that an earlier call finished. Raises ConfigError if it, or a begun one, had other settings."""
+    """Return the rows of a run that an earlier call finished. Raises ConfigError if it began with other settings."""
     if not (folder / SETTINGS_FILE).exists():
         return None
     try:
         settings = json.loads((folder / SETTINGS_FILE).read_bytes())
         population = settings["population"]
     except (OSError, ValueError, KeyError, TypeError):
-        raise ConfigError(f"{folder}: not what raflora wrote; delete it, or name another --out") from None
-    # How the data was divided is not known before it has been read; everything else must be as it was.
+        raise ConfigError(f"{folder}: not written by raflora; delete it, or choose another --out") from None
+    # The partition is unknown until the data has been read; all other settings must match.
     wanted = settings_of(plan, ()) | {"population": population}
     if not (folder / FINISHED_FILE).exists() and settings != json.loads(json.dumps(wanted)):
-        raise ConfigError(f"{folder}: holds a begun run with other settings; delete it, or name another --out")
+        raise ConfigError(f"{folder}: holds an unfinished run with other settings; delete it, or choose another --out")
     return finished_results(folder, wanted)
 
 
 def _finished_before(
     experiment: ExperimentConfig, plans: Sequence[RunPlan], place: RunPlace
 ) -> Mapping[RunKey, Results]:
-    """What earlier calls have finished, read before anything is written. Raises ConfigError for other settings."""
+    """Read the runs that earlier calls finished, before anything is written. Raises ConfigError if settings differ."""
     found: dict[RunKey, Results] = {}
 
     def read(some: Sequence[RunPlan]) -> None:
@@ -271,24 +308,24 @@ def _finished_before(
         read(best_plans(experiment, choices_of(experiment, sum(found.values(), Results()))))
     except ConfigError as error:
         raise ConfigError(
-            f"{error}. The folder of all results is {place.folder}: name another (simulate --out, compare --results), "
-            "give the experiment another name (--set name=...), or delete it"
+            f"{error}. The results folder is {place.folder}: choose another (simulate --out, compare --results), "
+            "rename the experiment (--set name=...), or delete the folder"
         ) from None
     return found
 
 
 def _locked(folder: Path) -> StateLock:
-    folder.mkdir(parents=True, exist_ok=True)  # results are for others to read; a coordinator's folder would not be
+    folder.mkdir(parents=True, exist_ok=True)  # readable by others, unlike a coordinator's state folder
     try:
         return lock_state_folder(folder)
     except StateInUse:
         raise ConfigError(
-            f"another `raflora simulate` writes to {folder}; wait for it, or name another --out"
+            f"another `raflora simulate` is writing to {folder}; wait for it, or choose another --out"
         ) from None
 
 
 def _by_material(plans: Iterable[RunPlan]) -> Iterable[list[RunPlan]]:
-    """Runs on the same model and data together, so that a process seldom has to load anew."""
+    """Group the runs by model and data, so that a process rarely has to reload them."""
     groups: dict[str, list[RunPlan]] = {}
     for plan in plans:
         groups.setdefault(material_of(plan.experiment), []).append(plan)

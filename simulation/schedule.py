@@ -1,8 +1,9 @@
-"""Which runs an experiment consists of. Pure: settings and rows in, plans out; nothing here trains.
+"""The runs of an experiment, planned from its settings and its results so far. Pure.
 
-Stage "same": every arm with every seed at the experiment's own rate and schedule. With a [tuning] section every arm
-first runs the same grid on seeds of its own (stage "tuning"); what does best on the clients' validation parts is the
-arm's choice, and every arm runs with every seed at its choice (stage "best"). Test examples never choose.
+Stage "same" runs every arm with every seed at the experiment's learning rate and schedule. With a [tuning] section,
+every arm first runs the same grid on separate seeds (stage "tuning"). The grid point that does best on the clients'
+validation splits is the arm's choice, and every arm then runs with every seed at its choice (stage "best"). Test
+examples never influence a choice.
 """
 
 import math
@@ -22,29 +23,29 @@ FINISHED = "finished"
 
 @dataclass(frozen=True)
 class RunPlan:
-    """One federation that is to be run."""
+    """The plan of one simulated federation."""
 
     key: RunKey
     arm: Arm
-    experiment: ExperimentConfig  # as this arm sees it, with the rate and schedule of the key
+    experiment: ExperimentConfig  # with the arm's overrides and the key's learning rate and schedule
 
 
 @dataclass(frozen=True)
 class Choice:
-    """The rate and schedule at which an arm did best on the validation parts."""
+    """The learning rate and schedule with which an arm did best on the validation splits."""
 
     arm: str
     learning_rate: float
     decay: str
     validation_accuracy: float  # mean over the tuning seeds
-    at_the_edge: bool  # of the grid: a wider one might have found better
+    at_the_edge: bool  # the learning rate is the grid's lowest or highest, so a wider grid might do better
 
 
 def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
-    """What can run without knowing any result: the stages "same" and "tuning". Seeds turn slowest.
+    """Return the runs that depend on no result: the stages "same" and "tuning", each ordered by seed first.
 
-    Raises ConfigError for seeds or rates that would be run twice, for tuning on a seed that is reported, and for an
-    arm that cannot be run.
+    Raises ConfigError for duplicate seeds or learning rates, for a tuning seed that is also a reported seed, and for
+    an arm that cannot be run.
     """
     check_seeds(experiment)
     check_arms(experiment)
@@ -60,12 +61,12 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
 
 
 def untuned_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
-    """The stage "same", whether it is wanted or not."""
+    """Return the runs of stage "same", regardless of `tuning.also_untuned`."""
     return tuple(_same(experiment, arm, seed) for seed in experiment.seeds for arm in experiment.arms)
 
 
 def check_seeds(experiment: ExperimentConfig) -> None:
-    """Raises ConfigError for a seed, rate or schedule that is named twice: the same run is no second observation."""
+    """Raise ConfigError for a duplicate seed, learning rate or schedule, or a seed used for tuning and reporting."""
     tuning = experiment.tuning
     named: tuple[tuple[str, Sequence[object]], ...] = (
         ("seeds", experiment.seeds),
@@ -74,18 +75,18 @@ def check_seeds(experiment: ExperimentConfig) -> None:
         ("tuning.decays", tuning.decays),
     )
     for key, values in named:
-        twice = [value for index, value in enumerate(values) if value in values[:index]]
-        if twice:
-            raise ConfigError(f"{key}: {twice[0]} is named twice, and the same run again shows nothing new")
+        duplicates = [value for index, value in enumerate(values) if value in values[:index]]
+        if duplicates:
+            raise ConfigError(f"{key}: {duplicates[0]} is listed twice, which would only repeat the same run")
     both = sorted(set(experiment.seeds) & set(tuning.seeds)) if tuning.learning_rates else []
     if both:
         raise ConfigError(
-            f"seed {both[0]} is both in seeds and in tuning.seeds: what is reported must not have been tuned on"
+            f"seed {both[0]} is both in seeds and in tuning.seeds: reported seeds must not be used for tuning"
         )
 
 
 def check_arms(experiment: ExperimentConfig) -> None:
-    """Raises ConfigError for an arm whose method or settings do not exist, or that has nothing to be tuned on."""
+    """Raise ConfigError for an arm with an unknown method, invalid settings, or no validation split to tune on."""
     for arm in experiment.arms:
         _check_alone(arm, experiment)
         try:
@@ -96,26 +97,26 @@ def check_arms(experiment: ExperimentConfig) -> None:
         except ConfigError as error:
             raise ConfigError(f"arm {arm.name!r}: {error}") from None
         if arm.max_change and arm.prune_share:
-            raise ConfigError(f"arm {arm.name!r}: max_change and prune_share: what a client prunes would be clipped")
+            raise ConfigError(f"arm {arm.name!r}: max_change and prune_share: a client's pruning would be clipped")
         settings = experiment.for_arm(arm)
         if arm.options.prune_penalty > 0.0 and settings.privacy.epsilon:
-            raise ConfigError(f"arm {arm.name!r}: prune_penalty and privacy.epsilon: private training prunes nothing")
+            raise ConfigError(f"arm {arm.name!r}: prune_penalty and privacy.epsilon: DP-SGD does not support pruning")
         if settings.model.script and settings.privacy.epsilon:
             raise ConfigError(
-                f"arm {arm.name!r}: model.script and privacy.epsilon: a script trains with noise only where a "
-                "site's policy.privacy asks for it; leave one of them out"
+                f"arm {arm.name!r}: model.script and privacy.epsilon: a custom script uses DP-SGD only when a "
+                "site's policy.privacy requires it; leave one of them out"
             )
         if settings.home.test and settings.model.script:
             raise ConfigError(
-                f"arm {arm.name!r}: model.script and home.test: what clients gained is counted record by record, which "
-                "only built-in tasks do; leave one of them out"
+                f"arm {arm.name!r}: model.script and home.test: comparing personalization needs per-example results, "
+                "which only built-in tasks provide; leave one of them out"
             )
         if experiment.tuning.learning_rates and settings.data.validation == 0.0:
-            raise ConfigError("tuning is judged on the clients' validation parts: set data.validation above 0")
+            raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
 
 def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[Choice, ...]:
-    """Each arm's choice; an arm is missing while runs of its grid are, for a choice among fewer is no even tuning."""
+    """Return each arm's choice. An arm with an incomplete grid is omitted, because its tuning would be unfair."""
     scores = _scores(results)
     grid: list[tuple[float, str]] = [
         (rate, decay) for decay in experiment.tuning.decays for rate in experiment.tuning.learning_rates
@@ -129,7 +130,7 @@ def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[Choice, 
 
 
 def best_plans(experiment: ExperimentConfig, choices: Iterable[Choice]) -> tuple[RunPlan, ...]:
-    """The stage "best", also those runs that equal one of "same"; see `twin_of`."""
+    """Return the runs of stage "best", including those that duplicate a run of stage "same" (see `twin_of`)."""
     arms = {arm.name: arm for arm in experiment.arms}
     return tuple(
         _plan(experiment, arms[each.arm], RunKey(BEST, each.arm, each.learning_rate, each.decay, seed))
@@ -139,21 +140,23 @@ def best_plans(experiment: ExperimentConfig, choices: Iterable[Choice]) -> tuple
 
 
 def twin_of(plan: RunPlan, plans: Iterable[RunPlan]) -> RunPlan | None:
-    """The run of stage "same" among the plans that a "best" one would only repeat."""
+    """Return the run of stage "same" that this run of stage "best" would duplicate, if there is one."""
     same = replace(plan.key, stage=SAME)
     return next((other for other in plans if plan.key.stage == BEST and other.key == same), None)
 
 
 def _check_alone(arm: Arm, experiment: ExperimentConfig) -> None:
     if arm.method == ALONE:
-        raise ConfigError(f"arm {arm.name!r}: {ALONE!r} is no method of merging; write alone = true in its place")
+        raise ConfigError(f"arm {arm.name!r}: {ALONE!r} is not an aggregation method; write alone = true instead")
     if not arm.alone:
         return
-    if merging := sorted(arm.model_dump(exclude={"name", "alone", "rank", "set"}, exclude_defaults=True)):
-        raise ConfigError(f"arm {arm.name!r}: clients that are alone merge nothing; leave {', '.join(merging)} out")
+    if aggregation_keys := sorted(arm.model_dump(exclude={"name", "alone", "rank", "set"}, exclude_defaults=True)):
+        raise ConfigError(
+            f"arm {arm.name!r}: a local-only arm does not aggregate; leave {', '.join(aggregation_keys)} out"
+        )
     if experiment.for_arm(arm).model.script:
         raise ConfigError(
-            f"arm {arm.name!r}: model.script and alone: a script trains in rounds only; leave one of them out"
+            f"arm {arm.name!r}: model.script and alone: a script can only train in rounds; leave one of them out"
         )
 
 
@@ -163,21 +166,21 @@ def _same(experiment: ExperimentConfig, arm: Arm, seed: int) -> RunPlan:
 
 
 def _plan(experiment: ExperimentConfig, arm: Arm, key: RunKey) -> RunPlan:
-    seen = experiment.for_arm(arm)
-    training = seen.training.model_copy(update={"learning_rate": key.learning_rate, "decay": key.decay})
-    rounds = seen.rounds
+    settings = experiment.for_arm(arm)
+    training = settings.training.model_copy(update={"learning_rate": key.learning_rate, "decay": key.decay})
+    rounds = settings.rounds
     if key.stage == TUNING and 0 < experiment.tuning.num_rounds < rounds.num_rounds:
         rounds = rounds.model_copy(update={"num_rounds": experiment.tuning.num_rounds})
-    return RunPlan(key, arm, seen.model_copy(update={"training": training, "rounds": rounds}))
+    return RunPlan(key, arm, settings.model_copy(update={"training": training, "rounds": rounds}))
 
 
 Score = float  # validation accuracy; minus infinity for a run that did not finish
-_Judged = tuple[Score, float]  # and the loss
+_Judged = tuple[Score, float]  # validation accuracy and loss
 _LOST = -math.inf, math.inf
 
 
 def _scores(results: Results) -> Mapping[RunKey, _Judged]:
-    """Of every tuning run, after its last round at the global rank."""
+    """Return the accuracy and loss of every tuning run after its last round, at the global rank."""
     last: dict[RunKey, _Judged] = {}
     runs = {run.key: run for run in results.runs if run.key.stage == TUNING}
     for row in results.accuracy:
@@ -190,7 +193,7 @@ def _scores(results: Results) -> Mapping[RunKey, _Judged]:
 def _seed_scores(
     scores: Mapping[RunKey, _Judged], arm: str, at: tuple[float, str], seeds: Sequence[int]
 ) -> tuple[_Judged, ...]:
-    """One score a seed; empty if one is missing."""
+    """Return one score per seed, or an empty tuple if any is missing."""
     keys = [RunKey(TUNING, arm, *at, seed) for seed in seeds]
     return tuple(scores[key] for key in keys) if all(key in scores for key in keys) else ()
 
@@ -198,7 +201,7 @@ def _seed_scores(
 def _choice(arm: str, found: Mapping[tuple[float, str], tuple[_Judged, ...]], *, by: str) -> Choice:
     accuracies = {at: fmean(accuracy for accuracy, _ in scores) for at, scores in found.items()}
     merits = {at: -fmean(loss for _, loss in scores) for at, scores in found.items()} if by == "loss" else accuracies
-    # The smaller rate wins a tie, and also where everything diverged.
+    # The smaller learning rate wins a tie, including when every run diverged.
     at = max(merits, key=lambda each: (merits[each], -each[0]))
     rates = sorted({rate for rate, _ in found})
     at_the_edge = len(rates) > 1 and at[0] in (rates[0], rates[-1])

@@ -1,4 +1,4 @@
-"""Random numbers by name: the same name and seed give the same numbers on every machine."""
+"""Named random streams: the same name and seed give the same numbers on every machine."""
 
 import hashlib
 from typing import Any
@@ -7,6 +7,6 @@ import numpy as np
 
 
 def seeded_generator(name: str, seed: int) -> Any:
-    """A named stream of random numbers: what one stream draws never changes another."""
+    """Return the generator of a named stream. Drawing from one stream never affects another."""
     stream = hashlib.sha256(f"{seed}/{name}".encode()).digest()
     return np.random.Generator(np.random.PCG64(int.from_bytes(stream[:16], "big")))

@@ -1,7 +1,7 @@
-"""A researcher's own training script as the local work of a simulation: one process that plays every client in turn.
+"""Local training of simulated clients by a custom training script: one process trains every client in turn.
 
-It is started as `raflora worker` starts a site's script, and gets the same orders; besides, each says which rows of the
-experiment's training data the client holds. Nothing here imports torch.
+The script is started as `raflora worker` starts a site's script and receives the same requests. Each training request
+also lists the rows of the experiment's training data that the client holds. This module does not import torch.
 """
 
 import asyncio
@@ -32,17 +32,17 @@ from raflora.worker.supervision.process import TaskFailed
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import End, Evaluate, Load, ModelOrder, RemainderFile, Train
 
-_DTYPE = WireDtype.FLOAT32  # numbers go to the script and back as they are
+_DTYPE = WireDtype.FLOAT32  # values reach the script and come back without rounding
 _TASK_SECONDS = 86_400.0
 
 Result = TypeVar("Result")
 
 
 class OwnWork:
-    """See LocalWork."""
+    """A LocalWork that delegates to a custom training script."""
 
     def __init__(self, script: Sequence[str], order: ModelOrder) -> None:
-        """Starts the script and waits until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
+        """Start the script and wait until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
         self._files = tempfile.TemporaryDirectory(prefix="raflora-")
         self._runner = asyncio.Runner()
         settings = ScriptConfig(script=script[0], arguments=tuple(script[1:]))
@@ -57,7 +57,7 @@ class OwnWork:
         )
 
     def close(self) -> None:
-        """Lets the script end."""
+        """Let the script finish, then remove the temporary files."""
         atexit.unregister(self.close)
         self._run(self._trainer.conclude(End()))
         self._run(self._trainer.stop())
@@ -69,7 +69,7 @@ class OwnWork:
         update = Path(self._files.name, "update")
         rank = task.adapter.rank
         order = Train(
-            slice_path=self._written("slice", encode(task.adapter, _DTYPE)),
+            slice_path=self._write("slice", encode(task.adapter, _DTYPE)),
             update_path=str(update),
             lora_rank=rank,
             scaling=task.scaling,
@@ -81,19 +81,19 @@ class OwnWork:
             examples=tuple(task.client.train.tolist()),
         )
         done = self._run(self._trainer.train(order, lambda _: None))
-        trained = decode(update.read_bytes(), Layout(self._sent_of(task), rank, _DTYPE), task.client.client_id)
+        trained = decode(update.read_bytes(), Layout(self._update_spec(task), rank, _DTYPE), task.client.client_id)
         return LocalUpdate(trained, done.metrics.get("train_loss", 0.0), done.metrics, done.seconds)
 
     def evaluate(
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> LocalEvaluation:
-        """See LocalWork. Raises ConfigError if the script cannot tell what an experiment compares."""
+        """See LocalWork. Raises ConfigError if the script cannot provide the metrics that an experiment compares."""
         if examples.split != "test":
             raise ConfigError(
-                "model.script: rates are tuned on parts that only built-in tasks know; leave [tuning] out"
+                "model.script: tuning needs validation splits, which only built-in tasks support; leave [tuning] out"
             )
         order = Evaluate(
-            slice_path=self._written("slice", encode(adapter, _DTYPE)),
+            slice_path=self._write("slice", encode(adapter, _DTYPE)),
             lora_rank=adapter.rank,
             scaling=scaling,
             wire_dtype=_DTYPE.value,
@@ -104,18 +104,18 @@ class OwnWork:
         missing = sorted({"accuracy", "eval_loss"} - found.metrics.keys())
         if missing:
             raise ConfigError(
-                f"model.script: its evaluation measures no {' and no '.join(missing)}, which are compared"
+                f"model.script: its evaluation reports no {' and no '.join(missing)}, which the comparison needs"
             )
         return LocalEvaluation(found.metrics["accuracy"], found.metrics["eval_loss"], found.num_examples)
 
     def judge(self, *_: Any, **__: Any) -> Judged:
-        """See LocalWork. Raises ConfigError: a script tells of its test data as a whole."""
-        raise ConfigError("model.script: only built-in tasks tell record by record what is right; leave [home] out")
+        """Raise ConfigError, because a script reports metrics only for its whole test data."""
+        raise ConfigError("model.script: only built-in tasks report per-example results; leave [home] out")
 
     def put_base(self, change: BaseChange) -> None:
-        """See LocalWork."""
+        """Raise ConfigError if there is a change, because the script owns the base model."""
         if change:
-            raise ConfigError("model.script: this method changes the base model, which the script has for itself")
+            raise ConfigError("model.script: this method changes the base model, which only the script can access")
 
     def _run(self, work: Coroutine[Any, Any, Result]) -> Result:
         try:
@@ -125,19 +125,19 @@ class OwnWork:
                 raise WorkDiverged(str(error)) from None
             raise
 
-    def _sent_of(self, task: LocalTask) -> AdapterSpec:
-        """What the update of this task has inside."""
+    def _update_spec(self, task: LocalTask) -> AdapterSpec:
+        """Return the spec of the tensors in this task's update."""
         if not task.adapter.modules:
             return core_spec(self.spec, task.adapter.rank)
         return taught_spec(self.spec, task.core_beside) if task.core_beside else self.spec
 
-    def _written(self, name: str, content: bytes) -> str:
+    def _write(self, name: str, content: bytes) -> str:
         path = Path(self._files.name, name)
         path.write_bytes(content)
         return str(path)
 
     def _remainder(self, remainder: Remainder, rank: int) -> RemainderFile | None:
-        """The same file that a client would be sent."""
+        """Write the remainder file that a real client would download; return None if there is no remainder."""
         if not remainder:
             return None
         modules = {}
@@ -148,4 +148,4 @@ class OwnWork:
         tensors = {tensor.name: np.zeros(tensor.shape, np.float32) for tensor in self.spec.tensors}
         whole = Adapter(modules, tensors)
         content = b"".join(coarsened(whole).remainder(rank))
-        return RemainderFile(self._written("remainder", content), whole.rank)
+        return RemainderFile(self._write("remainder", content), whole.rank)

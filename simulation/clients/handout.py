@@ -1,4 +1,4 @@
-"""A global adapter as the clients of a simulation receive it: the bytes that a coordinator hands out, read again."""
+"""The global adapter as simulated clients receive it: encoded as by a coordinator, then decoded again."""
 
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -11,22 +11,22 @@ from raflora.coordinator.manifest import Manifest
 
 @dataclass(frozen=True)
 class Received:
-    """A global adapter as a client of one rank reads it from the files that a coordinator hands out."""
+    """The global adapter as a client of one rank decodes it from a coordinator's files."""
 
-    adapter: Adapter  # its slice
-    digest: str  # of the slice's file
+    adapter: Adapter  # the client's rank slice
+    digest: str  # the digest of the slice's file
     remainder: Remainder = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Handout:
-    """An effective global adapter on its way to the clients."""
+    """An effective global adapter, ready to be sliced for clients of any rank."""
 
     manifest: Manifest
     adapter: Adapter
 
     def for_rank(self, rank: int) -> Received:
-        """What a client of this rank gets. Raises NotFinite if the wire's dtype cannot hold it."""
+        """Return what a client of this rank receives. Raises NotFinite if the wire dtype cannot represent it."""
         manifest = self.manifest
         content = encode(manifest.slice_of(self.adapter, rank), manifest.adapter.wire_dtype)
         own = decode(content, manifest.layout(rank), f"the slice of rank {rank}")
@@ -45,5 +45,5 @@ Slice = Received
 
 
 def slice_of(manifest: Manifest, adapter: Adapter, rank: int) -> Received:
-    """What a client of this rank gets of an adapter that is handed out once."""
+    """Return what a client of this rank receives, for an adapter that is distributed only once."""
     return Handout(manifest, adapter).for_rank(rank)

@@ -1,7 +1,7 @@
-"""What a simulated federation asks of whoever trains and evaluates for all of its clients, one after the other.
+"""The interface through which a simulated federation trains and evaluates its clients.
 
-The state machine, the slices and the aggregation do not know what stands behind it: torch_work.py is the real one.
-Nothing here imports torch.
+The state machine, slicing and aggregation do not depend on the implementation; the main one is in torch_work.py. This
+module does not import torch.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -22,33 +22,33 @@ from raflora.worker.trainer_protocol import Privacy
 
 Given = TypeVar("Given")
 Result = TypeVar("Result")
-BaseChange = Mapping[str, NDArray[np.float64]]  # by module: what is added to the frozen weight, [out, in]
+BaseChange = Mapping[str, NDArray[np.float64]]  # by module: the delta added to the frozen weight, [out, in]
 
 
 class WorkDiverged(RafloraError):
-    """Training or evaluating came to a number that is not finite; a smaller learning rate may help."""
+    """Training or evaluation produced a non-finite value; a smaller learning rate may help."""
 
     reason = "diverged"
 
 
 @dataclass(frozen=True)
 class LocalTask:
-    """One client's part of a round."""
+    """One client's training task in a round."""
 
     client: SimulatedClient
-    adapter: Adapter  # the slice that it was handed
+    adapter: Adapter  # the client's rank slice
     scaling: float
     plan: TrainingPlan
-    method: MethodOptions  # for what a method asks of the training itself
-    remainder: Remainder = field(default_factory=dict)  # the frozen directions above it, where it was handed them
-    core_beside: int = 0  # the rank of the core that is trained beside the slice; 0: none is
+    method: MethodOptions  # for methods that affect local training
+    remainder: Remainder = field(default_factory=dict)  # the frozen directions above the slice, if downloaded
+    core_beside: int = 0  # the rank of the core matrix trained alongside the slice; 0: no core matrix
     privacy: Privacy | None = None  # None: without differential privacy
-    decays: bool = False  # the learning rate sinks to nothing within the task, as in steps at home
+    decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
 
 
 @dataclass(frozen=True)
 class LocalUpdate:
-    """What a client sends back."""
+    """The result of a client's local training."""
 
     adapter: Adapter
     train_loss: float
@@ -58,71 +58,71 @@ class LocalUpdate:
 
 @dataclass(frozen=True)
 class EvaluationSet:
-    """Examples that nobody trains on."""
+    """A set of held-out examples."""
 
     split: Literal["validation", "test"]
-    indices: Indices | None = None  # of the training data (validation); None: the whole test set
+    indices: Indices | None = None  # into the training data, for validation; None: the whole test set
 
 
 @dataclass(frozen=True)
 class LocalEvaluation:
-    """How an adapter does on an evaluation set."""
+    """An adapter's metrics on an evaluation set."""
 
-    accuracy: float  # or what stands for it: F1 of entities, exact match of a language model
+    accuracy: float  # or its substitute: entity-level F1 for NER, exact match for language models
     loss: float
     num_examples: int
 
 
 @dataclass(frozen=True)
 class Judged:
-    """How an adapter does on one example after the other."""
+    """An adapter's per-example scores."""
 
     outcomes: NDArray[np.float64]  # from 0 to 1, in the order of the examples
-    num_classes: int | None  # that occur among them; None: there are no classes
+    num_classes: int | None  # the number of classes among the examples; None if the task has no classes
 
 
 class LocalWork(Protocol):
-    """One frozen base model that trains any client's adapter. Not to be used from two threads."""
+    """A frozen base model on which any client's adapter can be trained. Not thread-safe."""
 
     @property
     def spec(self) -> AdapterSpec:
-        """What is adapted."""
+        """The adapted modules and their shapes."""
         ...
 
     @property
     def base_model_digest(self) -> str:
-        """Which weights."""
+        """The digest of the base model's weights."""
         ...
 
     def train(self, task: LocalTask) -> LocalUpdate:
-        """Trains the client's slice on its examples; the same task gives the same bytes. Raises WorkDiverged."""
+        """Train the client's slice on its examples; the same task gives the same bytes. Raises WorkDiverged."""
         ...
 
     def evaluate(
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> LocalEvaluation:
-        """Evaluates an adapter. Raises WorkDiverged."""
+        """Evaluate an adapter. Raises WorkDiverged."""
         ...
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> Judged:
-        """How right an adapter is on each of these examples of the training data. Raises WorkDiverged."""
+        """Score an adapter on each of these examples of the training data. Raises WorkDiverged."""
         ...
 
     def put_base(self, change: BaseChange) -> None:
-        """Makes the frozen weights the original ones plus this; without any change exactly the original ones."""
+        """Set the frozen weights to the original weights plus `change`. An empty change restores them exactly."""
         ...
 
 
 @runtime_checkable
 class WorksAhead(LocalWork, Protocol):
-    """One that can train several clients at a time."""
+    """A LocalWork that can train several clients in parallel."""
 
     def expect(self, tasks: Sequence[LocalTask]) -> None:
-        """These will be asked for with `train`, in this order, unless the round is given up."""
+        """Announce the tasks that will be passed to `train`, in this order, unless the round is aborted."""
         ...
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
-        """What map does; those who train have nothing else to do while a round is merged."""
+        """Map a function in parallel, using the trainers, which are idle while a round is aggregated."""
         ...

@@ -1,6 +1,6 @@
-"""The real local work: one frozen model, adapters swapped in, and the very Trainer that a worker runs.
+"""Local training with PyTorch: one frozen model with swappable adapters, and the same Trainer that a worker runs.
 
-Kept loaded over all rounds and runs; nothing here draws, aggregates or writes a file.
+The model stays loaded across rounds and runs. This module does not sample clients, aggregate or write files.
 """
 
 import gc
@@ -45,14 +45,14 @@ class Examples:
 
 
 class TorchWork:
-    """See LocalWork."""
+    """A LocalWork that trains in this process, with the worker's training code."""
 
     def __init__(self, model: AdaptedModel, examples: Examples) -> None:
         self._model = model
         self._examples = examples
         self._last = LastTrainer()
         self._has_trained = False
-        self._original: dict[str, torch.Tensor] = {}  # of the weights that a method has changed
+        self._original: dict[str, torch.Tensor] = {}  # the original values of weights that a method has changed
 
     @property
     def spec(self) -> AdapterSpec:
@@ -84,7 +84,7 @@ class TorchWork:
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
-            _leave_to_stay()  # the Trainer
+            _leave_to_stay()  # the Trainer exists now and is long-lived too
         update = read_update(self._model, core_beside=task.core_beside)
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds)
 
@@ -96,7 +96,7 @@ class TorchWork:
         if examples.indices is not None:
             chosen = _Selection(chosen, examples.indices.tolist())
         write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
-        outcome = self._evaluated(chosen)
+        outcome = self._evaluate(chosen)
         score = next(outcome.metrics[name] for name in (*SCORES, WHOLE_ANSWERS) if name in outcome.metrics)
         return LocalEvaluation(score, outcome.metrics["eval_loss"], len(chosen))
 
@@ -109,7 +109,7 @@ class TorchWork:
         seen: list[EvalPrediction] = []
         write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
         chosen = _Selection(self._examples.train, examples.tolist())
-        self._evaluated(chosen, look=seen.append)
+        self._evaluate(chosen, look=seen.append)
         task = self._model.task
         return Judged(np.asarray(task.outcomes(seen[0]), np.float64), task.num_classes(seen[0]))
 
@@ -120,16 +120,16 @@ class TorchWork:
             original = self._original.setdefault(name, weight.detach().clone())
             with torch.no_grad():
                 if name in change:
-                    # One rounding of the whole sum: what many rounds add up to does not drift.
+                    # Round the whole sum once, so that rounding errors do not accumulate over the rounds.
                     added = torch.from_numpy(change[name]).to(weight.device)
                     weight.copy_(original.to(torch.float64) + added)
                 else:
                     weight.copy_(original)
 
-    def _evaluated(
+    def _evaluate(
         self, examples: Sequence[Example], look: Callable[[EvalPrediction], None] = lambda _: None
     ) -> WorkOutcome:
-        """The live adapter on these; `look` is shown the predictions."""
+        """Evaluate the loaded adapter on these examples and pass the predictions to `look`."""
         collator = self._examples.collator
         try:
             return evaluate(self._model, examples, collator=collator, memory_batch=None, report=_unheard, look=look)
@@ -143,7 +143,7 @@ class TorchWork:
 
 
 class _Selection(Sequence[Example]):
-    """Some of the examples, without a copy."""
+    """A view of a subset of the examples."""
 
     def __init__(self, examples: Sequence[Example], indices: Sequence[int]) -> None:
         self._examples = examples
@@ -157,9 +157,9 @@ class _Selection(Sequence[Example]):
 
 
 def load_work(prepared: PreparedExperiment, *, lora_rank: int) -> TorchWork:
-    """Loads the base model, in the state in which every run begins. Raises ModelError or InvalidRequest."""
+    """Load the base model in the state in which every run starts. Raises ModelError or InvalidRequest."""
     _forget_lomo()
-    # The seed is that of PEFT's own first factors, which every slice replaces.
+    # The seed affects only PEFT's initial factors, which every slice replaces.
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0))
     examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
     work = TorchWork(model, examples)
@@ -168,12 +168,12 @@ def load_work(prepared: PreparedExperiment, *, lora_rank: int) -> TorchWork:
 
 
 def _forget_lomo() -> None:
-    """An optimizer that nobody here has: accelerate would look for it in all folders, twice a step."""
-    sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None says that there is none
+    """Mark the unused LOMO optimizer as missing; accelerate would otherwise search sys.path for it twice per step."""
+    sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None marks the module as missing
 
 
 def _leave_to_stay() -> None:
-    """The Trainer collects garbage for every client; what stays for ever need not be looked at each time."""
+    """Exclude long-lived objects from garbage collection, which the Trainer runs for every client."""
     gc.collect()
     gc.freeze()
 
@@ -181,7 +181,7 @@ def _leave_to_stay() -> None:
 def _training_of(task: LocalTask, last: LastTrainer) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
         return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last)
-    # A run can be repeated; a site's own noise never can.
+    # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
 
 
@@ -191,4 +191,4 @@ def _pruning_of(task: LocalTask) -> Pruning | None:
 
 
 def _unheard(*_: object) -> None:
-    """Nobody waits for a step of a simulated client."""
+    """Discard a simulated client's progress report."""

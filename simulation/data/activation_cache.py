@@ -1,4 +1,4 @@
-"""An experiment's frozen layers, run once for each record: what they gave lies in a cache folder for all processes."""
+"""An on-disk cache of the frozen layers' activations, computed once per record and shared by all processes."""
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
@@ -17,28 +17,28 @@ from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer_protocol import ModelOrder
 
 CollatorFor = Callable[[AdaptedModel], Collator]
-_FORMAT = "raflora kept 1"  # goes into the digest: another way to compute means another cache file
+_FORMAT = "raflora kept 1"  # part of the digest, so that a new computation gets a new cache file
 
 
 @dataclass(frozen=True)
 class Source:
-    """What is needed to run the frozen layers, and what tells them from others."""
+    """The inputs needed to run the frozen layers and to compute their cache key."""
 
     model: ModelConfig
     order: ModelOrder
     collator_for: CollatorFor
-    contents: str  # of model and examples
+    contents: str  # identifies the model and the examples
 
 
 def keep(source: Source, examples: Sequence[Example], cache_dir: Path, told: Told) -> Features:
-    """What the layers below the first with LoRA give for every example. Raises ModelError."""
+    """Return each example's activations below the first LoRA layer, cached if possible. Raises ModelError."""
     words = "\n".join([_FORMAT, *source.order.target_modules, source.contents])
     files = FeatureFiles(cache_dir, hashlib.sha256(words.encode()).hexdigest(), of_tokens=True)
     return files.read() or files.write(_computed(source, examples), told)
 
 
 def recalling(collator_for: CollatorFor, features: Features) -> CollatorFor:
-    """Makes the model go on from what was kept."""
+    """Return a collator factory that makes the model start from the cached activations."""
     return lambda model: Recalling(model, collator_for(model), features)
 
 

@@ -1,6 +1,7 @@
-"""Which examples and which base model results were computed with, as digests: a results folder keeps to them.
+"""Digests of the examples and the base model, which tie a results folder to the inputs it was computed from.
 
-Settings name files; what a file holds may change under the same name. Nothing here reads data or imports torch.
+Settings only name files, and a file's content can change under the same name. This module does not read data or import
+torch.
 """
 
 import hashlib
@@ -21,15 +22,15 @@ _SETTINGS = {"train_examples": "data.train", "test_examples": "data.test", "base
 
 @dataclass(frozen=True)
 class Contents:
-    """SHA-256 of what an experiment is made of."""
+    """The SHA-256 digests of an experiment's data and base model."""
 
     train_examples: str
     test_examples: str
-    base_model: str  # of the weight files that the settings name
+    base_model: str  # the digest of the weight files that the settings refer to
 
 
 def digest_of_examples(examples: Iterable[Mapping[str, Any]]) -> str:
-    """Of all values in their order, whatever they are: texts, numbers, arrays, tensors on the CPU."""
+    """Return the digest of all values in order. Values may be strings, numbers, arrays or CPU tensors."""
     total = hashlib.sha256()
     for example in examples:
         for name in sorted(example):
@@ -39,7 +40,7 @@ def digest_of_examples(examples: Iterable[Mapping[str, Any]]) -> str:
 
 
 def claim_contents(file: Path, contents: Contents) -> None:
-    """Writes down what the results beside this file are computed with. Raises ConfigError if it was something else."""
+    """Record the digests for a results folder. Raises ConfigError if it was computed from other inputs."""
     wanted = asdict(contents)
     if not file.is_file():
         write_durably(file, json.dumps(wanted, indent=2).encode())
@@ -47,19 +48,19 @@ def claim_contents(file: Path, contents: Contents) -> None:
     try:
         found = dict(json.loads(file.read_bytes()))
     except (ValueError, TypeError):
-        raise ConfigError(f"{file}: not what raflora wrote; name another folder for the results") from None
+        raise ConfigError(f"{file}: not written by raflora; choose another results folder") from None
     for name, digest in wanted.items():
         if found.get(name) != digest:
             raise ConfigError(
-                f"{_SETTINGS[name]}: not what earlier runs in this results folder were computed with ({file} holds its "
-                "digest); name another folder for the results, or delete the old one"
+                f"{_SETTINGS[name]}: differs from what earlier runs in this results folder used ({file} holds its "
+                "digest); choose another results folder, or delete the old one"
             )
 
 
 def _bytes_of(value: Any) -> bytes:
     if isinstance(value, str):
         return value.encode()
-    if isinstance(value, int | list):  # lists of tokens may differ in length, which no array can
+    if isinstance(value, int | list):  # token lists may be ragged, which an array cannot represent
         return repr(value).encode()
     array = np.asarray(value)
     return f"{array.dtype.str} {array.shape} ".encode() + array.tobytes()

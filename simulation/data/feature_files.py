@@ -1,6 +1,7 @@
-"""What frozen layers computed of many records, in a cache folder: written once, then mapped from the disk.
+"""Cache files for the features that frozen layers compute: written once, then memory-mapped.
 
-A file is there only when it is whole, under a digest of all that it depends on. Nothing here computes features.
+A file appears only when it is complete, and is named by a digest of everything it depends on. This module does not
+compute features.
 """
 
 import os
@@ -15,21 +16,21 @@ from numpy.typing import NDArray
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import is_disk_full
 
-Told = Callable[[int, int], None]  # records computed, of how many
+Told = Callable[[int, int], None]  # receives the number of records encoded and the total
 
 
 @dataclass(frozen=True)
 class Features:
-    """What was computed of each record, mapped from the disk."""
+    """The memory-mapped features of each record."""
 
-    values: NDArray[np.float32]  # [records, hidden], or the tokens of all records one after the other [tokens, hidden]
+    values: NDArray[np.float32]  # [records, hidden], or all records' tokens concatenated: [tokens, hidden]
     offsets: NDArray[np.int64] | None  # [records + 1], where each record's tokens begin and end
 
     def __len__(self) -> int:
         return len(self.values) if self.offsets is None else len(self.offsets) - 1
 
     def __getitem__(self, number: int) -> NDArray[np.float32]:
-        """One record's: [hidden] or [tokens, hidden]."""
+        """Return one record's features: [hidden] or [tokens, hidden]."""
         place = number if self.offsets is None else slice(self.offsets[number], self.offsets[number + 1])
         found: NDArray[np.float32] = self.values[place]
         return found
@@ -39,33 +40,33 @@ class Features:
 class Computation:
     """Features that are about to be computed."""
 
-    lengths: Sequence[int]  # tokens of each record
+    lengths: Sequence[int]  # the number of tokens in each record
     width: int
-    batches: Iterable[tuple[Sequence[int], NDArray[np.float32]]]  # the records' numbers, and what was computed of each
+    batches: Iterable[tuple[Sequence[int], NDArray[np.float32]]]  # record indices and their features
 
 
 @dataclass(frozen=True)
 class FeatureFiles:
-    """Where the features of some records lie, or will."""
+    """The cache files for the features of a set of records."""
 
     folder: Path
     name: str
     of_tokens: bool
 
     def read(self) -> Features | None:
-        """None if they were not computed yet."""
+        """Return the cached features, or None if they have not been computed yet."""
         if not self._values.is_file():
             return None
-        # As plain arrays over the same mapping: a memmap's own indexing costs microseconds each time.
+        # Use plain arrays over the same mapping, because indexing a memmap costs microseconds per access.
         return Features(
             np.asarray(np.load(self._values, mmap_mode="r", allow_pickle=False)),
             np.load(self._offsets, allow_pickle=False) if self.of_tokens else None,
         )
 
     def write(self, computation: Computation, told: Told) -> Features:
-        """Computes them; the values' file comes last, so a file that is there can be used.
+        """Compute and cache the features. The values file is moved into place last, so it marks a complete entry.
 
-        Raises ConfigError if the disk has no room for them.
+        Raises ConfigError if the disk is full.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         count = len(computation.lengths)
@@ -93,16 +94,16 @@ class FeatureFiles:
         return found
 
     def _reserve(self, file: Path) -> None:
-        """Takes all the room at once: a disk that is full when a mapped page is written to ends the process."""
+        """Preallocate the file, because writing to a mapped page on a full disk kills the process."""
         size = file.stat().st_size
         try:
             with file.open("r+b") as opened:
                 os.posix_fallocate(opened.fileno(), 0, size)
-        except OSError as error:  # a file system may also have no such call
+        except OSError as error:  # the file system may not support preallocation
             if is_disk_full(error):
                 raise ConfigError(
-                    f"{self.folder}: its disk has no room for {size / 1e6:,.0f} MB that frozen layers compute; make "
-                    "some, or name another folder with --cache"
+                    f"{self.folder}: not enough disk space for {size / 1e6:,.0f} MB of cached activations; free some "
+                    "space, or choose another folder with --cache"
                 ) from None
 
     @property

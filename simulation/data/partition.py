@@ -1,4 +1,4 @@
-"""Unequal data: which examples each client holds. Pure and seeded: the same arguments give the same parts."""
+"""IID and non-IID partitions of a dataset among clients. Pure and seeded: equal arguments give equal partitions."""
 
 from collections.abc import Mapping, Sequence
 
@@ -14,10 +14,10 @@ Indices = NDArray[np.int64]
 def dirichlet_partition(
     labels: Sequence[int], num_clients: int, *, alpha: float, seed: int, at_least: int = 1
 ) -> list[Indices]:
-    """Splits the examples among clients: each label's shares are drawn from Dirichlet(alpha).
+    """Partition the examples among clients, drawing each label's proportions from Dirichlet(alpha).
 
-    Every example goes to exactly one client and every client gets `at_least` so many; a small alpha means that
-    clients see few labels, a large one that all see the same mixture. Indices are sorted.
+    Every example goes to exactly one client, and every client gets at least `at_least` examples. With a small alpha
+    each client sees few labels; with a large alpha all clients see the same distribution. Indices are sorted.
     Raises InvalidRequest if there are too few examples.
     """
     kinds = np.asarray(labels)
@@ -25,7 +25,7 @@ def dirichlet_partition(
         raise InvalidRequest(
             f"partition: {kinds.size} examples, {num_clients} clients with at least {at_least} each, alpha {alpha}"
         )
-    # The seed itself, not a stream of it: published divisions of the demo's digits were drawn so.
+    # Use the seed directly, not a named stream: the published partitions of the demo's digits depend on it.
     generator = np.random.Generator(np.random.PCG64(seed))
     parts: list[list[int]] = [[] for _ in range(num_clients)]
     for kind in np.unique(kinds):
@@ -39,7 +39,7 @@ def dirichlet_partition(
 
 
 def iid_partition(num_examples: int, num_clients: int, *, seed: int) -> list[Indices]:
-    """Splits the examples among clients at random, as evenly as can be. Indices are sorted. Raises InvalidRequest."""
+    """Partition the examples at random, as evenly as possible. Indices are sorted. Raises InvalidRequest."""
     if not 1 <= num_clients <= num_examples:
         raise InvalidRequest(f"partition: {num_examples} examples cannot be divided among {num_clients} clients")
     order = seeded_generator("iid", seed).permutation(num_examples)
@@ -49,10 +49,10 @@ def iid_partition(num_examples: int, num_clients: int, *, seed: int) -> list[Ind
 def shard_partition(
     labels: Sequence[int], num_clients: int, *, shards_per_client: int, seed: int, at_least: int = 1
 ) -> list[Indices]:
-    """Sorts the examples by label, cuts them into equal runs and deals every client so many of them at random.
+    """Sort the examples by label, split them into equal shards, and give each client `shards_per_client` at random.
 
-    Every example goes to exactly one client; who would have fewer than `at_least` takes from who has most. Indices
-    are sorted. Raises InvalidRequest if there are too few examples.
+    Every example goes to exactly one client. A client with fewer than `at_least` examples takes some from the largest
+    client. Indices are sorted. Raises InvalidRequest if there are too few examples.
     """
     kinds, num_shards = np.asarray(labels), num_clients * shards_per_client
     if num_shards < 1 or kinds.size < max(num_shards, num_clients * at_least):
@@ -61,7 +61,7 @@ def shard_partition(
             f"{at_least} examples each"
         )
     generator = seeded_generator("shards", seed)
-    shuffled = generator.permutation(kinds.size)  # or the file's order would say which examples share a shard
+    shuffled = generator.permutation(kinds.size)  # otherwise the file order would decide which examples share a shard
     shards = np.array_split(shuffled[np.argsort(kinds[shuffled], kind="stable")], num_shards)
     dealt = generator.permutation(num_shards).reshape(num_clients, shards_per_client)
     parts = [[int(index) for shard in own for index in shards[shard]] for own in dealt]
@@ -70,11 +70,11 @@ def shard_partition(
 
 
 def natural_partition(groups: Sequence[str], num_clients: int, *, seed: int, at_least: int = 1) -> list[Indices]:
-    """Divides the clients evenly among the groups that the data itself has; inside a group at random, evenly.
+    """Divide the clients evenly among the data's own groups, and each group's examples randomly among its clients.
 
-    `groups` names each example's group. What does not come out even goes to the largest groups; with more groups than
-    clients each client gets several whole groups. Indices are sorted. Raises InvalidRequest, naming the group, if a
-    client would get fewer than `at_least`: taking from another group would blur what the data is divided by.
+    `groups` holds each example's group. Leftover clients go to the largest groups. With more groups than clients, each
+    client gets several whole groups. Indices are sorted. Raises InvalidRequest, naming the group, if a client would get
+    fewer than `at_least` examples, because taking examples from another group would blur the partition.
     """
     members = {name: np.flatnonzero(np.asarray(groups, dtype=str) == name) for name in sorted(set(groups))}
     generator = seeded_generator("natural", seed)
@@ -91,7 +91,7 @@ def natural_partition(groups: Sequence[str], num_clients: int, *, seed: int, at_
     for name, part in named:
         if part.size < at_least:
             raise InvalidRequest(
-                f"partition: group {name!r} gives a client {part.size} examples, at least {at_least} are wanted; "
+                f"partition: group {name!r} gives a client {part.size} examples, but at least {at_least} are required; "
                 "lower min_examples or the number of clients"
             )
         parts.append(np.sort(part.astype(np.int64)))
@@ -99,23 +99,23 @@ def natural_partition(groups: Sequence[str], num_clients: int, *, seed: int, at_
 
 
 def skewed_sample(labels: Sequence[int], name: str, *, count: int, alpha: float, seed: int) -> Indices:
-    """One client's examples, from its name alone: its label mixture is drawn from Dirichlet(alpha).
+    """Sample one client's examples, seeded by its name, with a label distribution drawn from Dirichlet(alpha).
 
-    For clients that do not know how many others there are; two of them may hold the same example. Sorted, no
-    repeats; fewer than `count` only if there are fewer examples.
+    This is for clients that do not know how many others there are, so two clients may hold the same example. Indices
+    are sorted and unique. There are fewer than `count` only if the dataset is smaller.
     """
     kinds = np.asarray(labels)
     generator = seeded_generator(name, seed)
     present, positions = np.unique(kinds, return_inverse=True)
     mixture = generator.dirichlet(np.full(present.size, alpha))
-    # A little of everything, so that no weight is zero and any count can be drawn without repeats.
+    # Add a small constant, so that no weight is zero and any count can be drawn without replacement.
     weights = (mixture + 1e-6)[positions] / np.bincount(positions)[positions]
     chosen = generator.choice(kinds.size, size=min(count, kinds.size), replace=False, p=weights / weights.sum())
     return np.sort(chosen.astype(np.int64))
 
 
 def _shared_out(members: Mapping[str, Indices], num_clients: int) -> dict[str, int]:
-    """How many clients each group has."""
+    """Return the number of clients in each group."""
     if not members or num_clients < 1:
         raise InvalidRequest(f"partition: {len(members)} groups cannot be divided among {num_clients} clients")
     each, left = divmod(num_clients, len(members))
@@ -124,7 +124,7 @@ def _shared_out(members: Mapping[str, Indices], num_clients: int) -> dict[str, i
 
 
 def _fill_up(parts: list[list[int]], at_least: int) -> None:
-    """Moves examples from the largest part to those that have too few."""
+    """Move examples from the largest part to the parts that have too few."""
     for part in parts:
         while len(part) < at_least:
             part.append(max(parts, key=len).pop())

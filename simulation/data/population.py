@@ -1,6 +1,6 @@
-"""Who takes part in a simulated federation: every client's examples and LoRA rank. Pure and seeded.
+"""The clients of a simulated federation, each with its examples and LoRA rank. Pure and seeded.
 
-The same labels, settings and seed give the same population on every machine; nothing here reads data or trains.
+The same labels, settings and seed give the same population on every machine. This module does not read data or train.
 """
 
 from collections.abc import Sequence
@@ -24,17 +24,17 @@ from raflora.simulation.seeds import seeded_generator
 
 @dataclass(frozen=True, eq=False)
 class SimulatedClient:
-    """One client: what it can afford and what it holds. Indices are sorted and point into the training data."""
+    """One client's rank and data splits. The indices are sorted and point into the training data."""
 
     client_id: str
     rank: int
     train: Indices
-    validation: Indices  # held out of its training; what tuning is judged on
-    test: Indices = field(default_factory=lambda: np.empty(0, np.int64))  # likewise; what it gained is measured on it
+    validation: Indices  # held out of training; used for tuning
+    test: Indices = field(default_factory=lambda: np.empty(0, np.int64))  # held out; used to evaluate personalization
 
     @property
     def num_examples(self) -> int:
-        """What it trains on, and what its update weighs."""
+        """The number of training examples, which is also the weight of the client's update."""
         return int(self.train.size)
 
 
@@ -47,10 +47,10 @@ def make_population(
     test: float = 0.0,
     seed: int,
 ) -> tuple[SimulatedClient, ...]:
-    """Divides the training data among clients with ranks, ordered by client id.
+    """Partition the training data, assign ranks, and return the clients ordered by id.
 
-    `groups` names each example's group, for the natural partition. Raises InvalidRequest if the data cannot be
-    divided so.
+    `groups` holds each example's group, for the natural partition. Raises InvalidRequest if the data cannot be
+    partitioned as configured.
     """
     parts = _parts(labels, groups, clients, seed)
     ranks = _ranks([part.size for part in parts], clients, seed)
@@ -65,7 +65,7 @@ def make_population(
 
 
 def rank_counts(ranks: Sequence[int], weights: Sequence[float], count: int) -> tuple[int, ...]:
-    """How many of `count` clients have each rank: exact shares, what is left to the largest remainders."""
+    """Return how many of `count` clients have each rank, rounded by the largest remainder method."""
     shares = [Fraction(weight) for weight in weights] or [Fraction(1)] * len(ranks)
     quotas = [count * share / sum(shares) for share in shares]
     counts = [int(quota) for quota in quotas]
@@ -105,14 +105,14 @@ def _ranks(num_examples: Sequence[int], clients: ClientsSection, seed: int) -> l
     if clients.rank_order == "random":
         return [held[index] for index in seeded_generator("ranks", seed).permutation(len(held))]
     ranks = [0] * len(held)
-    poorest_first = sorted(range(len(held)), key=lambda client: (num_examples[client], client))
-    for client, rank in zip(poorest_first, sorted(held), strict=True):
+    smallest_first = sorted(range(len(held)), key=lambda client: (num_examples[client], client))
+    for client, rank in zip(smallest_first, sorted(held), strict=True):
         ranks[client] = rank
     return ranks
 
 
 def _hold_out(part: Indices, share: float, name: str, seed: int) -> tuple[Indices, Indices]:
-    """What a client trains on, and what it holds out: one example at least if any, and never all."""
+    """Split into training and held-out examples. A nonzero share holds out at least one example, but never all."""
     held = 0 if share == 0.0 else min(max(1, round(share * part.size)), part.size - 1)
     order = seeded_generator(name, seed).permutation(part)
     return np.sort(order[held:]), np.sort(order[:held])

@@ -1,7 +1,7 @@
-"""What an experiment trains on, made ready: the base model's folder, the examples, and how batches are made of them.
+"""Preparation of an experiment's base model folder, examples and collator.
 
-Examples go through the same preparation as a worker's own data; with a class-name head the frozen part of the
-encoder has run over every text before. Nothing here trains, divides data or draws anything.
+Examples get the same preprocessing as a worker's data. With a class-name head, the frozen part of the encoder is run
+over every text in advance. This module does not train, partition data or sample.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -44,7 +44,7 @@ _AS_AT_A_SITE = (
 
 
 class FeatureExamples(Sequence[Example]):
-    """Features with labels; each example is made when it is asked for, so that the features stay on the disk."""
+    """Features with labels. Each example is built on access, so that the features stay on disk."""
 
     def __init__(self, features: Features, labels: NDArray[np.int64]) -> None:
         self._features = features
@@ -60,7 +60,7 @@ class FeatureExamples(Sequence[Example]):
     def __getitem__(self, index: slice) -> list[Example]: ...
 
     def __getitem__(self, index: int | slice) -> Example | list[Example]:
-        """What the collator takes."""
+        """Return an example, or a list of examples, in the collator's format."""
         if isinstance(index, slice):
             return [self[number] for number in range(*index.indices(len(self)))]
         number = range(len(self))[index]
@@ -69,16 +69,16 @@ class FeatureExamples(Sequence[Example]):
 
 @dataclass(frozen=True)
 class Files:
-    """Where an experiment's files lie."""
+    """The folders that preparation reads and writes."""
 
-    experiment_folder: Path  # that of the experiment's own file
-    cache_dir: Path  # of features; experiments may share it
-    base_folder: Path  # of the base model that a class-name head makes, and of the digests of what was read
+    experiment_folder: Path  # contains the experiment file
+    cache_dir: Path  # cached features; may be shared between experiments
+    base_folder: Path  # the base model generated for a class-name head, and the digests of the inputs
 
 
 @dataclass(frozen=True)
 class PreparedExperiment:
-    """Everything about model and data that does not depend on a seed or a method."""
+    """The prepared model and data, which depend on neither the seed nor the method."""
 
     model_config: ModelConfig
     task: str
@@ -91,10 +91,10 @@ class PreparedExperiment:
     test_examples: Sequence[Example]
     test_labels: NDArray[np.int64]
     contents: Contents
-    collator_for: Callable[[AdaptedModel], Collator]  # of the model that `load_model` made of config and order
+    collator_for: Callable[[AdaptedModel], Collator]  # takes the model that `load_model` returns
 
     def order(self, *, lora_rank: int, seed: int) -> ModelOrder:
-        """The other half of what `load_model` takes."""
+        """Return the second argument of `load_model`; the first is `model_config`."""
         return ModelOrder(
             task=self.task,
             labels=self.labels,
@@ -106,10 +106,10 @@ class PreparedExperiment:
 
 
 def prepare(experiment: ExperimentConfig, files: Files, progress: Told) -> PreparedExperiment:
-    """Reads and prepares all examples; with a class-name head also writes the base model.
+    """Read and preprocess all examples. With a class-name head, also write the base model.
 
-    `progress` is told of records that are encoded, which happens once: the cache keeps what was computed.
-    Raises ConfigError, also if earlier results here are of other data or another base model; ModelError or DataError.
+    `progress` receives the number of encoded records; they are encoded once and then cached. Raises ModelError,
+    DataError or ConfigError, the last also if earlier results in the folder used other data or another base model.
     """
     _check(experiment)
     place = DataPlace(experiment.data, files.experiment_folder)
@@ -125,7 +125,7 @@ def prepare(experiment: ExperimentConfig, files: Files, progress: Told) -> Prepa
 
 
 def _check(experiment: ExperimentConfig) -> None:
-    """Raises ConfigError for settings that do not go together."""
+    """Raise ConfigError for incompatible settings."""
     model, data = experiment.model, experiment.data
     if model.class_name_head and model.task != TEXT_TASK:
         raise ConfigError(f"model.class_name_head is for task {TEXT_TASK!r}, not {model.task!r}")
@@ -136,7 +136,7 @@ def _check(experiment: ExperimentConfig) -> None:
 
 
 def _source(model: ModelSection, experiment_folder: Path) -> ModelConfig:
-    """Where the model that the settings name comes from."""
+    """Resolve the location of the configured base model."""
     inside = experiment_folder / Path(model.path).expanduser()
     if model.path == MINILM:
         path = minilm_folder()
@@ -152,7 +152,7 @@ def _with_class_name_head(
 ) -> PreparedExperiment:
     train, test = corpora
     trained_layers, folder = experiment.model.trained_layers, resolve_folder(source)
-    # The texts, not what is made of them: that may be gigabytes, and follows from the texts and the encoder.
+    # Hash the texts, not their features, which may take gigabytes and are determined by the texts and the encoder.
     train_texts, test_texts = (_labelled_texts(corpus, experiment.data.text_column) for corpus in corpora)
     contents = _claimed(files, train, (train_texts, test_texts), folder)
     encoder = load_encoder(
@@ -165,8 +165,8 @@ def _with_class_name_head(
 
     def examples(corpus: Corpus, already: int) -> FeatureExamples:
         texts = corpus.texts(experiment.data.text_column)
-        told: Told = lambda done, _: progress(already + done, len(train) + len(test))  # noqa: E731
-        return FeatureExamples(features_of(encoder, texts, files.cache_dir, told), corpus.labels)
+        on_progress: Told = lambda done, _: progress(already + done, len(train) + len(test))  # noqa: E731
+        return FeatureExamples(features_of(encoder, texts, files.cache_dir, on_progress), corpus.labels)
 
     return PreparedExperiment(
         model_config=ModelConfig(path=str(files.base_folder), device=source.device, offline=True),
@@ -187,12 +187,12 @@ def _with_class_name_head(
 def _plain(
     experiment: ExperimentConfig, source: ModelConfig, corpora: tuple[Corpus, Corpus], files: Files
 ) -> PreparedExperiment:
-    """A whole model of transformers: what a worker with these rows would have."""
+    """Prepare a full transformers model, as a worker with these rows would."""
     train, test = corpora
     task = task_named(experiment.model.task)
     folder = resolve_folder(source)
     config = _data_config(experiment.data)
-    # Only its shape is asked when rows are prepared; the weights are loaded by who trains them.
+    # Preprocessing needs only the model's architecture; the trainers load the weights.
     shape = _model_shape(folder, task)
     targets = experiment.model.target_modules
     if experiment.model.trained_layers:
@@ -217,7 +217,7 @@ def _plain(
 
 
 def _with_kept_layers(plain: PreparedExperiment, files: Files, progress: Told) -> PreparedExperiment:
-    """The same model, whose layers below the trained ones run once for every record."""
+    """Return the same experiment with cached activations for the layers below the trained ones."""
     shape = (resolve_folder(plain.model_config) / "config.json").read_text(encoding="utf-8")
     source = Source(
         plain.model_config,
@@ -244,7 +244,7 @@ def _labelled_texts(corpus: Corpus, column: str) -> list[Mapping[str, Any]]:
 def _claimed(
     files: Files, train: Corpus, examples: tuple[Iterable[Mapping[str, Any]], Iterable[Mapping[str, Any]]], model: Path
 ) -> Contents:
-    """The contents, held against those of earlier runs in this results folder."""
+    """Compute the input digests and check them against those of earlier runs in this results folder."""
     about: Mapping[str, Any] = {"classes": list(train.class_names), "groups": list(train.groups or ())}
     contents = Contents(
         train_examples=digest_of_examples(chain([about], examples[0])),
@@ -264,7 +264,7 @@ def _data_config(data: DataSection) -> DataConfig:
 
 
 def _model_shape(folder: Path, task: TaskType) -> Any:
-    """The model without its weights."""
+    """Build the model on the meta device, without weights."""
     try:
         config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         with torch.device("meta"):

@@ -1,6 +1,6 @@
-"""Makes the base model of the built-in example: `python -m raflora.simulation.data.pretrain_digits [FOLDER]`.
+"""Pretraining of the demo's base model: `python -m raflora.simulation.data.pretrain_digits [FOLDER]`.
 
-A small ViT, trained on 500 upright digits. The result is committed in digits_base/, so nobody needs to run this.
+The model is a small ViT, trained on 500 upright digits. It is committed in digits_base/, so running this is optional.
 """
 
 import sys
@@ -18,7 +18,7 @@ SEED = 0
 
 
 def pretrain(digits: Digits) -> ViTForImageClassification:
-    """A ViT of 69 thousand parameters that knows these digits."""
+    """Train a ViT with 69 thousand parameters on these digits."""
     torch.manual_seed(SEED)
     model = ViTForImageClassification(
         ViTConfig(
@@ -50,31 +50,31 @@ def pretrain(digits: Digits) -> ViTForImageClassification:
 
 
 def accuracy(model: ViTForImageClassification, digits: Digits) -> float:
-    """The share of digits that the model names rightly."""
+    """Return the fraction of digits that the model classifies correctly."""
     with torch.inference_mode():
         named = model(pixel_values=as_pixels(digits)).logits.argmax(-1)
     return float((named == torch.from_numpy(digits.labels)).float().mean())
 
 
 def as_pixels(digits: Digits) -> torch.Tensor:
-    """What the model takes: [count, 1, 8, 8], as the image processor of the folder makes it."""
+    """Return the model input, [count, 1, 8, 8], normalized as by the saved image processor."""
     return (torch.from_numpy(digits.images).float() / 255 - 0.5).div(0.5).unsqueeze(1)
 
 
 def main(folder: Path = BASE_FOLDER) -> None:
-    """Trains, reports and saves."""
+    """Train the model, save it and print its accuracy."""
     torch.set_num_threads(1)  # the same bytes on every machine of the same kind
     task = digits_task()
     model = pretrain(task.pretrain)
     upright = accuracy(model, task.pretrain)
     sideways = accuracy(model, task.test)
     model.save_pretrained(folder)
-    (folder / "model.safetensors").chmod(0o644)  # safetensors writes for its owner alone; a container is another
+    (folder / "model.safetensors").chmod(0o644)  # safetensors writes owner-only files; a container runs as another user
     # No resizing: the images have the model's size.
     ViTImageProcessorPil(
         do_resize=False, image_mean=[0.5], image_std=[0.5], size={"height": 8, "width": 8}
     ).save_pretrained(folder)
-    print(f"{folder}: {upright:.1%} on its own digits, {sideways:.1%} on sideways ones")
+    print(f"{folder}: {upright:.1%} on its training digits, {sideways:.1%} on rotated ones")
 
 
 if __name__ == "__main__":

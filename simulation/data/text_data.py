@@ -1,7 +1,8 @@
-"""An experiment's examples: rows with what clients are divided by, a label or a group.
+"""Reading of an experiment's examples, with the labels or groups by which they are partitioned.
 
-Read as a worker reads its site's data, by worker/trainer/tasks/data.py; nothing here is tokenized, and nothing is
-divided among clients. The parts that are taken of large files are the same for every seed of an experiment.
+Data is read as a worker reads it (worker/trainer/tasks/data.py). Images may also come from a zip file with one folder
+per split and one subfolder per class, such as `train/cat/0001.jpg`. Subsamples of large files are the same for every
+seed. This module does not tokenize or partition.
 """
 
 import json
@@ -29,35 +30,35 @@ from raflora.worker.trainer.tasks.language.conversations import response_in
 
 DIGITS = "digits"
 ENTITIES = "token-classification"
-_PART_SEED = 77  # of the one choice of max_train and max_test
+_PART_SEED = 77  # for the fixed subsamples of max_train and max_test
 
 
 @dataclass(frozen=True)
 class Corpus:
-    """The rows of a file, or the part of them that is used."""
+    """The rows of a dataset, or the subsample that is used."""
 
     rows: tuple[Row, ...]
-    labels: NDArray[np.int64]  # [rows], the classes' numbers; where there are no classes, the groups'
-    groups: tuple[str, ...] | None  # of each row, for clients that are divided by groups
-    class_names: tuple[str, ...]  # of entities the tags
+    labels: NDArray[np.int64]  # [rows], class indices; group indices for tasks without classes
+    groups: tuple[str, ...] | None  # each row's group, for partitioning by group
+    class_names: tuple[str, ...]  # the tags, for named-entity recognition
 
     def __len__(self) -> int:
         return len(self.rows)
 
     def texts(self, column: str) -> list[str]:
-        """A column of texts. Raises DataError for the first that is none."""
+        """Return a text column. Raises DataError for the first value that is not a text."""
         return [row.text(column) for row in self.rows]
 
 
 @dataclass(frozen=True)
 class DataPlace:
-    """Where an experiment's files may lie."""
+    """The search path for an experiment's data files."""
 
     data: DataSection
     experiment_folder: Path
 
     def find(self, name: Path, setting: str) -> Path:
-        """The file of that name. Raises ConfigError that tells where it was looked for."""
+        """Return the path of a data file. Raises ConfigError, listing the folders searched, if it does not exist."""
         name = name.expanduser()
         own, environment = self.data.folder, data_folder()
         if own is not None:
@@ -68,14 +69,14 @@ class DataPlace:
             if (folder / name).is_file():
                 return folder / name
         raise ConfigError(
-            f"{setting} {str(name)!r}: there is no such file. A relative path begins in data.folder "
-            f"({own or 'not set'}), or else in the folder that the environment's {DATA_VARIABLE} names "
-            f"({environment or 'not set'}), or else in the experiment's own folder ({self.experiment_folder})"
+            f"{setting} {str(name)!r}: there is no such file. A relative path is resolved against data.folder "
+            f"({own or 'not set'}), or else the environment variable {DATA_VARIABLE} "
+            f"({environment or 'not set'}), or else the experiment's folder ({self.experiment_folder})"
         )
 
 
 def read_train(place: DataPlace, clients: ClientsSection, *, offline: bool, task: str = "") -> Corpus:
-    """What is divided among the clients. Raises ConfigError or DataError."""
+    """Read the training data. Raises ConfigError or DataError."""
     if task in WITHOUT_CLASSES:
         return _unclassified(place, clients, task, offline=offline)
     rows, names = _rows_and_names(place, "train", offline, clients.group_column)
@@ -84,7 +85,7 @@ def read_train(place: DataPlace, clients: ClientsSection, *, offline: bool, task
 
 
 def read_test(place: DataPlace, *, offline: bool, task: str = "") -> Corpus:
-    """What is evaluated on. Raises ConfigError or DataError."""
+    """Read the test data. Raises ConfigError or DataError."""
     if task in WITHOUT_CLASSES:
         rows = _part(_short(_read(place, "test", offline, set()), place.data), place.data.max_test)
         return Corpus(rows, np.zeros(len(rows), dtype=np.int64), None, ())
@@ -93,7 +94,7 @@ def read_test(place: DataPlace, *, offline: bool, task: str = "") -> Corpus:
 
 
 def _unclassified(place: DataPlace, clients: ClientsSection, task: str, *, offline: bool) -> Corpus:
-    """Records without a class: their group stands for it where clients are divided."""
+    """Read training records that have no class. Their group replaces the label for partitioning."""
     column, spans = clients.group_column, place.data.spans_column
     rows = _part(_short(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train)
     groups = tuple(str(row[column]) if column else "" for row in rows)
@@ -107,10 +108,10 @@ def _unclassified(place: DataPlace, clients: ClientsSection, task: str, *, offli
 def _rows_and_names(
     place: DataPlace, part: str, offline: bool, group_column: str = ""
 ) -> tuple[Sequence[Row], tuple[str, ...]]:
-    """All rows of the training ("train") or test data ("test"), and the classes' names."""
+    """Return all rows of a split ("train" or "test") and the class names."""
     data, source = place.data, place.data.train if part == "train" else place.data.test
     if (data.train == DIGITS) != (data.test == DIGITS):
-        raise ConfigError(f"data.train {data.train!r} and data.test {data.test!r}: {DIGITS!r} is both or none of them")
+        raise ConfigError(f"data.train {data.train!r} and data.test {data.test!r}: both or neither must be {DIGITS!r}")
     if source == DIGITS:
         task = digits.digits_task()
         return _digit_rows(task.sites if part == "train" else task.test, data), digits.LABELS
@@ -120,7 +121,7 @@ def _rows_and_names(
 
 
 def _read(place: DataPlace, part: str, offline: bool, asked: Set[str]) -> Sequence[Row]:
-    """All rows that stand."""
+    """Return all usable rows of a split."""
     source = place.data.train if part == "train" else place.data.test
     if kind_of(source) in FILE_KINDS:
         path = place.find(Path(source), f"data.{part}")
@@ -131,6 +132,23 @@ def _read(place: DataPlace, part: str, offline: bool, asked: Set[str]) -> Sequen
     if Path(source).suffix == ".zip":
         return pictures_in(place.find(Path(source), f"data.{part}"), part, place.data)
     return standing(read_source(source, None, part, offline=offline, asked=asked), asked)
+
+
+def pictures_in(path: Path, part: str, data: DataSection) -> list[Row]:
+    """Read a split's images from a zip file, sorted by name. Raises ConfigError if there are none."""
+    rows = []
+    try:
+        with ZipFile(path) as file:
+            for name in sorted(file.namelist()):
+                folders = name.split("/")
+                if len(folders) == 3 and folders[0] == part and folders[2]:
+                    values = {data.image_column: file.read(name), data.label_column: ClassName(folders[1])}
+                    rows.append(Row(f"{path}, {name}", path.parent, values))
+    except (BadZipFile, OSError) as error:
+        raise ConfigError(f"data.{part}: {path} cannot be read: {error}") from None
+    if not rows:
+        raise ConfigError(f"data.{part}: {path} has no images named {part}/CLASS/NAME")
+    return rows
 
 
 def _digit_rows(found: digits.Digits, data: DataSection) -> list[Row]:
@@ -186,9 +204,9 @@ def _corpus(rows: tuple[Row, ...], names: tuple[str, ...], label_column: str) ->
 
 
 def _groups(corpus: Corpus, place: DataPlace, clients: ClientsSection) -> tuple[str, ...] | None:
-    """The group of each row, if the settings name any: also for an arm that divides its clients otherwise.
+    """Return each row's group if the settings define groups, even for an arm with another partition.
 
-    Arms that differ only in how they divide the same data share what is read here.
+    Arms that differ only in their partition share the data that is read here.
     """
     if clients.groups_file is None:
         if not clients.group_column:
@@ -202,7 +220,7 @@ def _groups(corpus: Corpus, place: DataPlace, clients: ClientsSection) -> tuple[
 
 
 def _group_of_label(path: Path, known: Labels) -> dict[int, str]:
-    """By the class's number. A name that is none of the data's is nobody's: one file may serve several data sets."""
+    """Return the groups by class index. Unknown labels are ignored, so that one file can serve several datasets."""
     groups = _json_in(path, "clients.groups_file")
     if not isinstance(groups, dict) or not all(isinstance(labels, list) for labels in groups.values()):
         raise ConfigError(f"clients.groups_file: {path} holds no JSON object of group names to lists of labels")
@@ -215,20 +233,3 @@ def _group_of_label(path: Path, known: Labels) -> dict[int, str]:
                     f"clients.groups_file: {path} has the label {label!r} in {group_of[number]!r} and {group!r}"
                 )
     return group_of
-
-
-def pictures_in(path: Path, part: str, data: DataSection) -> list[Row]:
-    """The part's pictures in the order of their names. Raises ConfigError if there are none."""
-    rows = []
-    try:
-        with ZipFile(path) as file:
-            for name in sorted(file.namelist()):
-                folders = name.split("/")
-                if len(folders) == 3 and folders[0] == part and folders[2]:
-                    values = {data.image_column: file.read(name), data.label_column: ClassName(folders[1])}
-                    rows.append(Row(f"{path}, {name}", path.parent, values))
-    except (BadZipFile, OSError) as error:
-        raise ConfigError(f"data.{part}: {path} cannot be read: {error}") from None
-    if not rows:
-        raise ConfigError(f"data.{part}: {path} has no pictures called {part}/CLASS/NAME")
-    return rows

@@ -1,4 +1,4 @@
-"""Methods that change the base model: what their changes add up to, weigh on the wire, and look like as a spectrum."""
+"""Support for methods that change the base model: the accumulated change, its download size and its spectrum."""
 
 from collections.abc import Mapping, Sequence
 
@@ -16,47 +16,47 @@ from raflora.simulation.clients.local_work import BaseChange
 
 
 def accumulated(base: BaseChange, changes: Mapping[str, Factors]) -> BaseChange:
-    """The sum of all changes so far, dense, in float64. Raises NotFinite if a frozen weight could not hold it."""
+    """Add a round's changes to the dense float64 total. Raises NotFinite if the result does not fit in float32."""
     total = dict(base)
     for name, factors in changes.items():
-        # One BLAS thread, as in the aggregation: bits can depend on their number.
+        # One BLAS thread, as in the aggregation: floating-point results can depend on the number of threads.
         with np.errstate(over="ignore", invalid="ignore"), threadpool_limits(limits=1):
             product = factors.lora_B.astype(np.float64) @ factors.lora_A.astype(np.float64)
             added = total[name] + product if name in total else product
             is_held = bool(np.isfinite(added.astype(np.float32)).all())
         if not is_held:
-            raise NotFinite(f"{name}: the change of the base model is beyond float32")
+            raise NotFinite(f"{name}: the change to the base model exceeds the range of float32")
         total[name] = added
     return total
 
 
 def base_content(base: BaseChange) -> bytes:
-    """As a file: safetensors in float64, so that a resumed run adds on to the same numbers."""
+    """Serialize the change as float64 safetensors, so that a resumed run continues from identical values."""
     return save({name: np.ascontiguousarray(base[name]) for name in sorted(base)})
 
 
 def base_of(content: bytes) -> BaseChange:
-    """The inverse."""
+    """Deserialize the output of `base_content`."""
     return load(content)
 
 
 def change_bytes(changes: Mapping[str, Factors]) -> int:
-    """What a client downloads to follow a round's change of the base: the factors in float32."""
-    # One file a module: each may have a rank of its own.
+    """Return the download size of one round's change to the base model, as float32 factors."""
+    # One file per module, because each may have a different rank.
     return sum(len(encode(Adapter({name: factors}, {}))) for name, factors in changes.items())
 
 
 def weight_bytes(base: BaseChange) -> int:
-    """What a client downloads that takes the changed weights whole: in float32."""
+    """Return the download size of the changed weights themselves, in float32."""
     return sum(4 * change.size for change in base.values())
 
 
 def report_on_model(
     base: BaseChange, adapter: Adapter, updates: Sequence[EffectiveUpdate], levels: Sequence[int]
 ) -> RoundReport:
-    """The report on everything that was learned: the accumulated change of the base plus the global adapter.
+    """Return the report on everything learned: the accumulated base model change plus the global adapter.
 
-    Its spectrum is longer than the global rank: what a method has put into the base has no rank limit.
+    The spectrum is longer than the global rank, because the change to the base model has no rank limit.
     """
     with threadpool_limits(limits=1):
         spectra = [_spectrum_of(base.get(name), factors) for name, factors in adapter.modules.items()]

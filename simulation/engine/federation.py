@@ -1,8 +1,9 @@
 """A simulated federation: the service's state machine, manifest, slices and aggregation, driven by one loop.
 
-Requests, digests, wire rounding, seeds and cohorts are those of the service, so what is published is, byte for byte,
-what a coordinator and its workers would publish. Time is simulated: it moves only where a deadline is waited for.
-Nothing here reads a clock to decide anything, or touches a file.
+Requests, digests, wire rounding, seeds and cohorts are those of the service, so the published adapters are
+byte-identical to what a coordinator and its workers would publish. Each client's DP-SGD parameters come from the
+worker's privacy accounting. Time is simulated and advances only while waiting for a deadline. This module bases no
+decision on a clock and accesses no files.
 """
 
 import json
@@ -59,41 +60,41 @@ from raflora.simulation.seeds import seeded_generator
 from raflora.worker.privacy.accounting import noise_for
 from raflora.worker.trainer_protocol import Privacy
 
-MAX_WAITS = 3  # looks at one attempt: a deadline, its extension, the end; more would be a loop of ours
-MAX_REASON_CHARS = 500  # of a failure, in the journal
-DIVERGENCES = (WorkDiverged, NotFinite, OutOfBounds)  # training has driven numbers out of all bounds
+MAX_WAITS = 3  # checks per attempt: the deadline, its extension, the end; more would indicate an endless loop
+MAX_REASON_CHARS = 500  # the maximum length of a failure reason in the journal
+DIVERGENCES = (WorkDiverged, NotFinite, OutOfBounds)  # errors that mean training has diverged
 
 
 @dataclass(frozen=True)
 class Setup:
-    """What a simulated federation consists of; never changes."""
+    """The immutable configuration of a simulated federation."""
 
     manifest: Manifest
     population: Sequence[SimulatedClient]
     work: LocalWork
-    dropout: float = 0.0  # the chance that an invited client never answers
-    privacy: PrivacySection | None = None  # of every client
+    dropout: float = 0.0  # the probability that an invited client never responds
+    privacy: PrivacySection | None = None  # applies to every client
 
 
 @dataclass(frozen=True)
 class Standing:
-    """Where a federation stands between two rounds: all that a resumption needs."""
+    """A federation's state between two rounds, with everything needed to resume it."""
 
     state: State
     now: float  # federation seconds
-    adapter: Adapter  # the global one, effective
+    adapter: Adapter  # the effective global adapter
     base: BaseChange = field(default_factory=dict)  # accumulated over all rounds; empty for most methods
-    downloads: BaseDownloads = field(default_factory=BaseDownloads)  # of what changed in the base
+    downloads: BaseDownloads = field(default_factory=BaseDownloads)  # downloads of base model changes
 
     @property
     def is_over(self) -> bool:
-        """Whether no further round will be published: all are, or the federation paused itself."""
+        """Whether no further round will be published, because the federation has finished or paused itself."""
         return self.state.phase is Phase.FINISHED or self.state.is_paused
 
 
 @dataclass(frozen=True)
 class Advance:
-    """What brought a federation from one standing to the next."""
+    """A federation's new checkpoint and the events that led to it."""
 
     standing: Standing
     events: tuple[tuple[float, Event], ...]  # federation time, event
@@ -101,7 +102,7 @@ class Advance:
 
 @dataclass(frozen=True)
 class Candidate:
-    """A merged round that is about to be published."""
+    """An aggregated round that is about to be published."""
 
     number: int
     adapter: Adapter
@@ -110,49 +111,49 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Evaluations:
-    """What was measured of a candidate, as plain JSON: it goes into the round's record."""
+    """A candidate's evaluation results, as plain JSON for the round's record."""
 
-    accuracy: tuple[Mapping[str, Any], ...] = ()  # one an evaluation that came to finite numbers
-    diverged_ranks: tuple[int, ...] = ()  # at which an evaluation did not
+    accuracy: tuple[Mapping[str, Any], ...] = ()  # one entry per evaluation with finite results
+    diverged_ranks: tuple[int, ...] = ()  # the ranks whose evaluation was not finite
 
 
 @dataclass(frozen=True)
 class Watching:
-    """Who looks on: neither changes what is published."""
+    """Evaluation and progress callbacks. Neither affects the published adapter."""
 
     measure: Callable[[Candidate], Evaluations] = lambda _: Evaluations()
-    trained: Callable[[OpenRound, int], None] = lambda *_: None  # the round, and how many of it are done
+    trained: Callable[[OpenRound, int], None] = lambda *_: None  # receives the round and the number of clients done
 
 
 def found(setup: Setup) -> Advance:
-    """Founds the federation and lets everybody join before the first round opens."""
+    """Initialize the federation and let every client join before the first round opens."""
     manifest = setup.manifest
     adapter = manifest.first_adapter()
-    stretch = _Stretch(setup, Standing(State(), 0.0, adapter))
-    stretch.ask(Found(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
-    stretch.ask(Pause())  # or the first round would invite those who joined first
+    driver = _Stretch(setup, Standing(State(), 0.0, adapter))
+    driver.ask(Found(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
+    driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:
         profile = Profile(max_rank=client.rank, num_examples=client.num_examples)
-        stretch.ask(Join(client.client_id, client.client_id, profile))
-    stretch.ask(Resume())
-    return stretch.advance()
+        driver.ask(Join(client.client_id, client.client_id, profile))
+    driver.ask(Resume())
+    return driver.advance()
 
 
 def publish_next(setup: Setup, standing: Standing, watching: Watching = Watching()) -> Advance:
-    """Goes on until one more round is published, or the federation pauses itself because it cannot."""
-    stretch = _Stretch(setup, standing)
-    while not stretch.standing.is_over and stretch.standing.state.round == standing.state.round:
-        stretch.attempt(watching)
-    return stretch.advance()
+    """Run until one more round is published, or until the federation pauses itself because it cannot publish."""
+    driver = _Stretch(setup, standing)
+    while not driver.standing.is_over and driver.standing.state.round == standing.state.round:
+        driver.attempt(watching)
+    return driver.advance()
 
 
 def has_diverged(reason: str) -> bool:
-    """Whether the reason for which a round was given up names numbers out of bounds, not only absent clients."""
+    """Return whether a round was aborted because of divergence, and not only because of absent clients."""
     return any(f"{kind.reason}: " in reason for kind in DIVERGENCES)
 
 
 class _Stretch:
-    """One stretch of a federation's way: asks, and keeps what came of it."""
+    """A driver that sends requests to the state machine and collects the resulting state and events."""
 
     def __init__(self, setup: Setup, standing: Standing) -> None:
         self.standing = standing
@@ -166,7 +167,7 @@ class _Stretch:
         return Advance(self.standing, tuple(self._events))
 
     def ask(self, request: Request) -> Outcome:
-        """One step. Raises the typed error of a refused request."""
+        """Apply one request. Raises the corresponding error if the request is rejected."""
         now = self.standing.now
         before = self.standing
         transition = step(before.state, request, now)
@@ -177,39 +178,39 @@ class _Stretch:
         self._events += [(now, event) for event in transition.events]
         return transition.outcome
 
-    def attempt(self, watching: Watching) -> None:
-        """One attempt of the open round, up to its publication or its end without one."""
+    def attempt(self, callbacks: Watching) -> None:
+        """Run one attempt of the open round, until it is published or aborted."""
         opened = self.standing.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
-        updates, shrunk = self._train(opened, watching)
+        updates, shrunk = self._train(opened, callbacks)
         self._wait_for_the_end(opened)
         for command in pending(self.standing.state):
-            self._carry_out(command, updates, shrunk, watching)
+            self._aggregate(command, updates, shrunk, callbacks)
 
     # ------------------------------------------------------------ the clients' part
 
-    def _train(self, opened: OpenRound, watching: Watching) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
-        """The round's updates by client, and the ranks that clients have pruned themselves to."""
+    def _train(self, opened: OpenRound, callbacks: Watching) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
+        """Train the round's clients. Return their updates, and the new ranks of the clients that pruned."""
         setup, standing = self._setup, self.standing
         updates: dict[str, EffectiveUpdate] = {}
         shrunk: dict[str, int] = {}
         setup.work.put_base(standing.base)
-        # By rank, so that the model is re-ranked as seldom as possible; the order changes no bytes.
+        # Sort by rank, so that the model changes rank as rarely as possible. The order does not affect the result.
         order = sorted(opened.assignments, key=lambda each: (each.rank, each.client_id))
         tasks = self._tasks(opened, order)
         if isinstance(setup.work, WorksAhead):
             setup.work.expect([task for task, _ in tasks.values()])
         for done, assignment in enumerate(order):
             if done:
-                watching.trained(opened, done)
+                callbacks.trained(opened, done)
             if not self._is_open(opened):
-                break  # too many have failed: what the others would send is no longer wanted
+                break  # too many clients have failed, so the remaining updates are no longer needed
             if assignment.client_id not in tasks:
                 continue
             task, digest = tasks[assignment.client_id]
             token = self._claim(opened, assignment, digest)
             try:
-                update, rank = self._work_on(task)
+                update, rank = self._train_client(task)
                 updates[assignment.client_id] = self._submit(opened, task, update, (token, digest))
             except DIVERGENCES as error:
                 self.ask(Fail(assignment.client_id, token, _told(error)))
@@ -217,11 +218,11 @@ class _Stretch:
             self._upload_bytes += upload_bytes(setup.manifest, rank)
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
-        watching.trained(opened, len(opened.assignments))
+        callbacks.trained(opened, len(opened.assignments))
         return updates, shrunk
 
     def _tasks(self, opened: OpenRound, order: Sequence[Assignment]) -> dict[str, tuple[LocalTask, str]]:
-        """What each client trains that does not drop out, with the digest of its slice."""
+        """Return the task and slice digest of each client that does not drop out."""
         setup = self._setup
         manifest, clients = setup.manifest, {client.client_id: client for client in setup.population}
         handout, handed_out = Handout(manifest, self.standing.adapter), dict[int, Received]()
@@ -253,8 +254,8 @@ class _Stretch:
         self.ask(Claim(client_id, opened.kind, opened.number, opened.attempt, digest))
         return self.standing.state.last_lease_token
 
-    def _work_on(self, task: LocalTask) -> tuple[LocalUpdate, int]:
-        """What the client trained, and the rank at which it goes on."""
+    def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
+        """Train one client. Return its update and its rank after pruning."""
         trained, share = self._setup.work.train(task), task.method.prune_share
         if share == 0.0:
             return trained, trained.adapter.rank
@@ -287,25 +288,25 @@ class _Stretch:
         return now_open is not None and (now_open.number, now_open.attempt) == (opened.number, opened.attempt)
 
     def _wait_for_the_end(self, opened: OpenRound) -> None:
-        """Lets time pass to the round's deadlines, until it is closed or given up."""
+        """Advance time to the round's deadlines until the round is closed or aborted."""
         for _ in range(MAX_WAITS):
             deadline = next_deadline(self.standing.state)
             if deadline is None or not self._is_open(opened):
                 return
             self.standing = replace(self.standing, now=max(self.standing.now, deadline))
             self.ask(Tick())
-        raise AssertionError(f"round {opened.number} is neither closed nor given up after {MAX_WAITS} deadlines")
+        raise AssertionError(f"round {opened.number} is neither closed nor aborted after {MAX_WAITS} deadlines")
 
     # ------------------------------------------------------------ the coordinator's part
 
-    def _carry_out(
+    def _aggregate(
         self,
         command: Aggregate,
         updates: Mapping[str, EffectiveUpdate],
         shrunk: Mapping[str, int],
-        watching: Watching,
+        callbacks: Watching,
     ) -> None:
-        """Merges and publishes, or aborts the round with the reason."""
+        """Aggregate and publish the round, or abort it with the reason."""
         setup, state = self._setup, self.standing.state
         started = time.perf_counter()
         inputs = [updates[contribution.client_id] for contribution in command.inputs]
@@ -323,11 +324,11 @@ class _Stretch:
             self.ask(AbortRound(command.number, f"the aggregation failed: {_told(error)}"))
             return
         seconds = time.perf_counter() - started
-        evaluations = watching.measure(Candidate(command.number, merged.adapter, base))
+        evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
         record = {
             "report": report.to_json(),
             "aggregation_seconds": seconds,
-            "simulation": asdict(self._measured(change_bytes(merged.base_changes), base)),
+            "simulation": asdict(self._simulation_record(change_bytes(merged.base_changes), base)),
             **asdict(evaluations),
         }
         for client_id, rank in sorted(shrunk.items()):
@@ -335,7 +336,7 @@ class _Stretch:
         self.standing = replace(self.standing, adapter=merged.adapter, base=base)
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
 
-    def _measured(self, newest_change_bytes: int, base: BaseChange) -> "SimulatedRecord":
+    def _simulation_record(self, newest_change_bytes: int, base: BaseChange) -> "SimulatedRecord":
         return SimulatedRecord(
             download_bytes=self._download_bytes,
             upload_bytes=self._upload_bytes,
@@ -347,13 +348,13 @@ class _Stretch:
 
 @dataclass(frozen=True)
 class SimulatedRecord:
-    """What a simulation writes into a round's record beside the report."""
+    """The simulation's measurements, stored in a round's record next to the report."""
 
-    download_bytes: int  # all attempts of the round, to all who fetched their task
+    download_bytes: int  # over all attempts of the round and all clients that fetched their task
     upload_bytes: int
-    newest_change_bytes: int  # of the change of the base that this round brought
-    base_digest: str  # of the accumulated change of the base; empty if there is none
-    seconds: float  # of this machine; for people
+    newest_change_bytes: int  # the size of this round's change to the base model
+    base_digest: str  # the digest of the accumulated base model change; empty if there is none
+    seconds: float  # wall-clock time on this machine; informational only
 
 
 def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:
@@ -364,7 +365,7 @@ def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:
 
 
 def _cut(adapter: Adapter, rank: int) -> Adapter:
-    """The adapter with nothing in the directions from `rank` on."""
+    """Return the adapter with all directions from index `rank` on set to zero."""
 
     def cut(factors: Factors) -> Factors:
         lora_A, lora_B = factors.lora_A.copy(), factors.lora_B.copy()
@@ -375,7 +376,7 @@ def _cut(adapter: Adapter, rank: int) -> Adapter:
 
 
 def _told(error: Exception) -> str:
-    """As `has_diverged` reads it."""
+    """Format an error as a failure reason that `has_diverged` can recognize."""
     reason = error.reason if isinstance(error, RafloraError) else type(error).__name__
     return f"{reason}: {error}"[:MAX_REASON_CHARS]
 
@@ -383,7 +384,7 @@ def _told(error: Exception) -> str:
 def privacy_of(
     section: PrivacySection | None, plan: TrainingPlan, num_examples: int, num_rounds: int
 ) -> Privacy | None:
-    """How a client trains every one of so many rounds; None without a budget."""
+    """Return a client's DP-SGD parameters for each of `num_rounds` rounds, or None without a privacy budget."""
     if section is None or not section.epsilon:
         return None
     per_epoch = -(-num_examples // plan.batch_size)

@@ -1,7 +1,7 @@
-"""The arm without a federation: each client trains by itself, for as many steps as it would on average take part with.
+"""The local-only baseline: each client trains on its own data, for as many steps as it would average in a federation.
 
-Each is measured on the test data of all, as the other arms are, and tuned on its own validation part. Nothing is merged
-or sent, and nothing is kept before the end.
+Each client is evaluated on the shared test data, like the other arms, and tuned on its own validation split. Nothing is
+aggregated or transferred, and nothing is saved until the run ends.
 """
 
 import math
@@ -19,11 +19,11 @@ from raflora.simulation.results import ALONE, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 from raflora.worker.personalization.recipe import WARM_UP
 
-AT_ONCE = 64  # clients whose adapters may wait in memory for their evaluation
+AT_ONCE = 64  # the maximum number of trained adapters that wait in memory for evaluation
 
 
 def results_alone(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Results:
-    """The run's rows: at each rank the mean of the clients that have it. `told` hears how many are done."""
+    """Run the baseline and return its rows, averaged over the clients of each rank. `told` gets the number done."""
     started, rounds = time.perf_counter(), setup.manifest.rounds.num_rounds
     ranks = [client.rank for client in setup.population]
     try:
@@ -48,36 +48,38 @@ def results_alone(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Re
     return Results(runs=(row,), accuracy=tuple(_mean(row, rank, each) for rank, each in measured.items()))
 
 
-def _measured(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Mapping[int, Sequence[LocalEvaluation]]:
-    """By rank; in tuning all count under the largest, where a rate is judged. Raises WorkDiverged."""
+def _measured(
+    run: RunPlan, setup: Setup, on_progress: Callable[[int], None]
+) -> Mapping[int, Sequence[LocalEvaluation]]:
+    """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises WorkDiverged."""
     work, is_tuning = setup.work, run.key.stage == TUNING
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
-    untouched = Handout(setup.manifest, setup.manifest.first_adapter())
+    initial = Handout(setup.manifest, setup.manifest.first_adapter())
     measured: dict[int, list[LocalEvaluation]] = {}
     work.put_base({})
     for first in range(0, len(clients), AT_ONCE):
-        tasks = [_task(run, untouched, client) for client in clients[first : first + AT_ONCE]]
+        tasks = [_task(run, initial, client) for client in clients[first : first + AT_ONCE]]
         if isinstance(work, WorksAhead):
             work.expect(tasks)
         for done, task in enumerate(tasks, start=first + 1):
             client, trained = task.client, work.train(task).adapter
-            if client.validation.size or not is_tuning:  # who has a single record holds none out
+            if client.validation.size or not is_tuning:  # a client with a single record has no validation split
                 examples = EvaluationSet("validation", client.validation) if is_tuning else EvaluationSet("test")
                 found = work.evaluate(trained, examples, scaling=task.scaling)
                 measured.setdefault(clients[-1].rank if is_tuning else client.rank, []).append(found)
-            told(done)
+            on_progress(done)
     return measured
 
 
-def _task(run: RunPlan, untouched: Handout, client: SimulatedClient) -> LocalTask:
-    """All its steps with one optimizer, which nothing interrupts."""
-    manifest, clients = untouched.manifest, run.experiment.clients
+def _task(run: RunPlan, initial: Handout, client: SimulatedClient) -> LocalTask:
+    """Return a single task with all of the client's steps, so that the optimizer is never reset."""
+    manifest, clients = initial.manifest, run.experiment.clients
     of_all_rounds = manifest.steps(client.num_examples) * manifest.rounds.num_rounds
     steps = math.ceil(of_all_rounds * clients.per_round / clients.count)
     plan = manifest.plan(1, client.client_id)
     return LocalTask(
         client=client,
-        adapter=untouched.for_rank(client.rank).adapter,
+        adapter=initial.for_rank(client.rank).adapter,
         scaling=manifest.scaling(client.rank),
         plan=replace(plan, local_steps=steps, local_epochs=0.0, warmup_steps=round(WARM_UP * steps)),
         method=manifest.aggregation.options,
@@ -94,5 +96,5 @@ def _mean(run: RunRow, rank: int, measured: Sequence[LocalEvaluation]) -> Accura
         rank=rank,
         accuracy=fmean([each.accuracy for each in measured], sizes),
         loss=fmean([each.loss for each in measured], sizes),
-        num_examples=sum(sizes),  # each as often as it was answered
+        num_examples=sum(sizes),  # an example counts once per client evaluated on it
     )

@@ -1,7 +1,7 @@
-"""What each client of a finished federation gained: alone, with the federation's adapter, and after steps at home.
+"""Per-client comparison of the local-only, global and personalized adapters after a federation has finished.
 
-With the worker's own recipe and choice, so that a site decides as its simulation does. Nothing here reaches the
-federation, which is over.
+The training recipe and the model selection are the worker's, so a real site decides as its simulation does. Nothing
+here affects the federation.
 """
 
 import math
@@ -24,28 +24,28 @@ from raflora.worker.personalization.selection import Outcomes, choose, differenc
 
 @dataclass(frozen=True)
 class Over:
-    """A federation at its end."""
+    """A finished federation."""
 
     setup: Setup
     standing: Standing
 
 
 def gains_of(key: RunKey, over: Over, told: Callable[[int], None] = lambda _: None) -> tuple[GainRow, ...]:
-    """One row a client; `told` hears how many are done. Raises NotFinite if the adapter cannot be handed out."""
+    """Return one row per client; `told` gets the number done. Raises NotFinite if the adapter cannot be encoded."""
     setup, standing = over.setup, over.standing
-    # By rank, so that the model is re-ranked as seldom as possible.
+    # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     setup.work.put_base({})
     first = Handout(setup.manifest, setup.manifest.first_adapter())
-    by_themselves = []
+    local_only = []
     for done, client in enumerate(clients, start=1):
         alone = _alone(over, client, first.for_rank(client.rank))
-        by_themselves.append((alone, None if alone is None else _judged(over, client, alone)))
+        local_only.append((alone, None if alone is None else _judged(over, client, alone)))
         told(done)
     setup.work.put_base(standing.base)
     last = Handout(setup.manifest, standing.adapter)
     rows = []
-    for client, (alone, judged) in zip(clients, by_themselves, strict=True):
+    for client, (alone, judged) in zip(clients, local_only, strict=True):
         received = last.for_rank(client.rank)
         home = _at_home(over, client, received, alone)
         rows.append(_row(key, client, judged, _judged(over, client, received), _judged(over, client, home)))
@@ -53,37 +53,37 @@ def gains_of(key: RunKey, over: Over, told: Callable[[int], None] = lambda _: No
     return tuple(sorted(rows, key=lambda row: row.client))
 
 
-def _alone(over: Over, client: SimulatedClient, untouched: Received) -> Received | None:
-    """What it makes by itself with as many steps, at a rate that sinks to nothing; None if it diverges."""
-    rounds = _rounds(over, client)
+def _alone(finished: Over, client: SimulatedClient, initial: Received) -> Received | None:
+    """Train the local-only adapter for the same number of steps, decaying the learning rate; None if it diverges."""
+    rounds = _rounds(finished, client)
     if not rounds:
-        return untouched
+        return initial
     last = leg_at_home(rounds)
     steps = last.plan.local_steps + sum(plan.local_steps for plan in rounds)
     try:
-        return _trained(over, client, untouched, replace(last, plan=replace(last.plan, local_steps=steps)))
+        return _trained(finished, client, initial, replace(last, plan=replace(last.plan, local_steps=steps)))
     except WorkDiverged:
         return None
 
 
-def _at_home(over: Over, client: SimulatedClient, received: Received, alone: Received | None) -> Received:
-    """After some steps on its own records; if they diverge they are thrown away."""
-    rounds = _rounds(over, client)
+def _at_home(finished: Over, client: SimulatedClient, received: Received, alone: Received | None) -> Received:
+    """Fine-tune on the client's own records and return the result, or the received adapter if training diverges."""
+    rounds = _rounds(finished, client)
     start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
     try:
-        return _trained(over, client, start, leg_at_home(rounds)) if rounds else received
+        return _trained(finished, client, start, leg_at_home(rounds)) if rounds else received
     except WorkDiverged:
         return received
 
 
-def _rounds(over: Over, client: SimulatedClient) -> list[TrainingPlan]:
-    """What the client trained in the federation: so many steps at these rates."""
+def _rounds(finished: Over, client: SimulatedClient) -> list[TrainingPlan]:
+    """Return the client's training plan, with its steps and learning rate, for each round it contributed to."""
     numbers = [
         record.number
-        for record in over.standing.state.history
+        for record in finished.standing.state.history
         if any(each.client_id == client.client_id for each in record.contributions)
     ]
-    plans = [over.setup.manifest.plan(number, client.client_id) for number in numbers]
+    plans = [finished.setup.manifest.plan(number, client.client_id) for number in numbers]
     return [replace(plan, local_steps=_steps(plan, client), local_epochs=0.0) for plan in plans]
 
 
@@ -96,48 +96,48 @@ def _steps(plan: TrainingPlan, client: SimulatedClient) -> int:
     )
 
 
-def _trained(over: Over, client: SimulatedClient, begun: Received, leg: Stage) -> Received:
-    """What it has after this training. Raises WorkDiverged."""
-    manifest = over.setup.manifest
+def _trained(finished: Over, client: SimulatedClient, start: Received, stage: Stage) -> Received:
+    """Train the adapter for one stage and return the result. Raises WorkDiverged."""
+    manifest = finished.setup.manifest
     task = LocalTask(
         client=client,
-        adapter=begun.adapter,
+        adapter=start.adapter,
         scaling=manifest.scaling(client.rank),
-        plan=leg.plan,
-        method=replace(manifest.aggregation.options, prune_penalty=0.0),  # nobody waits for a smaller rank
-        remainder=begun.remainder,
-        decays=leg.decays,
+        plan=stage.plan,
+        method=replace(manifest.aggregation.options, prune_penalty=0.0),  # pruning is useless after the last round
+        remainder=start.remainder,
+        decays=stage.decays,
     )
-    return replace(begun, adapter=over.setup.work.train(task).adapter)
+    return replace(start, adapter=finished.setup.work.train(task).adapter)
 
 
-def _judged(over: Over, client: SimulatedClient, has: Received) -> Judged:
-    """On its validation part and then its test part; what comes to no number is wrong."""
-    held_out, scaling = np.concatenate([client.validation, client.test]), over.setup.manifest.scaling(client.rank)
+def _judged(finished: Over, client: SimulatedClient, received: Received) -> Judged:
+    """Score the client's validation split, then its test split. If evaluation diverges, every example scores 0."""
+    held_out, scaling = np.concatenate([client.validation, client.test]), finished.setup.manifest.scaling(client.rank)
     try:
-        return over.setup.work.judge(has.adapter, held_out, scaling=scaling, remainder=has.remainder)
+        return finished.setup.work.judge(received.adapter, held_out, scaling=scaling, remainder=received.remainder)
     except WorkDiverged:
         return Judged(np.zeros(held_out.size), None)
 
 
 def _row(key: RunKey, client: SimulatedClient, alone: Judged | None, together: Judged, home: Judged) -> GainRow:
     split = client.validation.size
-    by_itself = np.empty(0) if alone is None else alone.outcomes
-    answers = (by_itself, together.outcomes, home.outcomes)
-    chosen_by = Outcomes(*(each[:split].tolist() for each in answers))
-    told = Outcomes(*(each[split:].tolist() for each in answers))
+    local_outcomes = np.empty(0) if alone is None else alone.outcomes
+    answers = (local_outcomes, together.outcomes, home.outcomes)
+    on_validation = Outcomes(*(each[:split].tolist() for each in answers))
+    on_test = Outcomes(*(each[split:].tolist() for each in answers))
     return GainRow(
         key=key,
         client=client.client_id,
         rank=client.rank,
         num_examples=client.num_examples,
         num_test=int(client.test.size),
-        alone=_accuracy(told.alone),
-        together=_accuracy(told.together),
-        home=_accuracy(told.home),
-        together_give_or_take=_give_or_take(told.together, told.alone),
-        home_give_or_take=_give_or_take(told.home, told.alone),
-        kept=choose(replace(chosen_by, num_classes=home.num_classes)).value,
+        alone=_accuracy(on_test.alone),
+        together=_accuracy(on_test.together),
+        home=_accuracy(on_test.home),
+        together_give_or_take=_give_or_take(on_test.together, on_test.alone),
+        home_give_or_take=_give_or_take(on_test.home, on_test.alone),
+        kept=choose(replace(on_validation, num_classes=home.num_classes)).value,
     )
 
 

@@ -1,4 +1,4 @@
-"""One run on the real model: what `raflora simulate` does again and again."""
+"""Execution of one run on the real model, the unit of work of `raflora simulate`."""
 
 from pathlib import Path
 
@@ -20,16 +20,16 @@ def play(
     on_progress: OnProgress = lambda _: None,
     work: LocalWork | None = None,
 ) -> RunRow:
-    """Plays one run to its end, or reads it if it is finished; its rows lie in the folder afterwards.
+    """Execute a run to completion, or read it if it has finished. Afterward, the folder holds its rows.
 
-    `work` is a model that an earlier run of the same `prepared` has loaded (`load_work`), to be used again. Raises
-    what `play_on` raises, and ModelError.
+    `work` is a model to reuse, which an earlier run with the same `prepared` loaded with `load_work`. Raises ModelError
+    and the errors of `execute_run`.
     """
     return play_on(run, material_from(run, prepared, work), folder, on_progress)
 
 
 def material_from(run: RunPlan, prepared: PreparedExperiment, work: LocalWork | None = None) -> Material:
-    """What all runs on this data and model are made of."""
+    """Return the resources that all runs on this model and data share."""
     return Material(
         model=base_model_of(run.experiment, prepared),
         target_modules=prepared.target_modules,
@@ -42,15 +42,15 @@ def material_from(run: RunPlan, prepared: PreparedExperiment, work: LocalWork | 
 
 
 def base_model_of(experiment: ExperimentConfig, prepared: PreparedExperiment) -> BaseModelConfig:
-    """As a coordinator's settings name it."""
-    # The manifest's task is one of those that a coordinator knows, and these are they.
+    """Return the base model settings as a coordinator would have them."""
+    # The prepared task is always one of those that a coordinator accepts in a manifest.
     return BaseModelConfig.model_validate(
         {"base_model": experiment.model.path, "task": prepared.task, "labels": prepared.labels}
     )
 
 
 def work_of(experiment: ExperimentConfig, prepared: PreparedExperiment, *, lora_rank: int) -> LocalWork:
-    """Who trains for all clients: the worker's own training, or the experiment's script. Raises as both do."""
+    """Return the LocalWork for all clients: the worker's built-in training, or the experiment's custom script."""
     if experiment.model.script:
         return OwnWork(experiment.model.script, prepared.order(lora_rank=lora_rank, seed=0))
     return load_work(prepared, lora_rank=lora_rank)

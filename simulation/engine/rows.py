@@ -1,4 +1,4 @@
-"""The rows of a run, from its journal's state alone. Pure."""
+"""The result rows of a run, derived only from the state in its journal. Pure."""
 
 import json
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ DIVERGED, STOPPED = "diverged", "stopped"
 
 
 def results_of(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedClient], state: State) -> Results:
-    """What a run measured, published round by published round."""
+    """Return a run's measurements for every published round."""
     bodies = [(record, json.loads(record.report_json)) for record in state.history]
     key = run.key
     return Results(
@@ -52,7 +52,7 @@ def _run_row(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedCli
 
 
 def _status(state: State, bodies: Sequence[dict[str, Any]]) -> str:
-    """How a run ended. Numbers that are not finite any more are told from clients that did not answer."""
+    """Return a run's final status, distinguishing divergence from clients that did not respond."""
     if state.phase is not Phase.FINISHED:
         return f"{DIVERGED if has_diverged(state.pause_reason) else STOPPED}: {state.pause_reason}"
     if ranks := bodies[-1]["diverged_ranks"]:

@@ -1,7 +1,7 @@
-"""One run from its plan to its rows: founds or resumes its federation, evaluates, writes everything down.
+"""One run, from its plan to its result rows: initializing or resuming its federation, evaluating and saving.
 
-Evaluations are made before a round is published and stand in its record, so a run's rows follow from its journal
-alone, whether it was interrupted or not. Nothing here imports torch: `play` in play.py brings the real model.
+Evaluations happen before a round is published and are stored in its record, so a run's rows can be derived from its
+journal, even after an interruption. This module does not import torch; play.py supplies the real model.
 """
 
 import hashlib
@@ -51,7 +51,7 @@ SETTINGS_FORMAT = 2
 
 @dataclass(frozen=True)
 class Material:
-    """What runs are made of: it depends neither on a seed nor on a method."""
+    """The model and data of a run, which depend on neither the seed nor the method."""
 
     model: BaseModelConfig
     target_modules: tuple[str, ...]
@@ -59,28 +59,29 @@ class Material:
     train_labels: Sequence[int]
     train_groups: Sequence[str] | None
     contents: Contents
-    work: Callable[[int], LocalWork]  # loads the base model, for ranks up to this one
+    work: Callable[[int], LocalWork]  # loads the base model for ranks up to the given one
 
 
 @dataclass(frozen=True)
 class RunProgress:
-    """How far a run is; told after every client and after every round."""
+    """The progress of a run, reported after every client and every round."""
 
-    round: int  # published
+    round: int  # published rounds
     num_rounds: int
-    clients_done: int  # of the open round
+    clients_done: int  # in the open round
     clients: int
-    accuracy: float  # of the last evaluation at the global rank; nan before the first, and if it diverged
+    accuracy: float  # from the last evaluation at the global rank; NaN before the first, or if it diverged
 
 
 OnProgress = Callable[[RunProgress], None]
 
 
 def play_on(run: RunPlan, material: Material, folder: Path, on_progress: OnProgress = lambda _: None) -> RunRow:
-    """Plays a run to its end, from where its folder says that it stands; a finished one is only read.
+    """Execute a run to completion, resuming from its folder. A finished run is only read.
 
-    Raises ConfigError if the folder is of a run with other settings or data, InvalidRequest if the data cannot be
-    divided as the experiment says, StateInUse if another process plays this run, CorruptStore for a damaged folder.
+    Raises ConfigError if the folder holds a run with other settings or data, InvalidRequest if the data cannot be
+    partitioned as configured, StateInUse if another process is executing the run, and CorruptStore if the folder is
+    damaged.
     """
     _check(run)
     clients, validation = run.experiment.clients, run.experiment.data.validation
@@ -101,18 +102,18 @@ def play_on(run: RunPlan, material: Material, folder: Path, on_progress: OnProgr
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy)
     with RunStore(folder, manifest.federation, settings) as store:
-        onlooker = _Onlooker(run, setup, on_progress)
+        observer = _Onlooker(run, setup, on_progress)
         if run.arm.alone:
-            onlooker.trained_alone(0)
-            results = results_alone(run, setup, onlooker.trained_alone)
+            observer.trained_locally(0)
+            results = results_alone(run, setup, observer.trained_locally)
         else:
-            results = _results_together(run, onlooker, store)
+            results = _results_together(run, observer, store)
         store.finish(results)
     return results.runs[0]
 
 
 def coordinator_config(run: RunPlan, material: Material, population: Sequence[SimulatedClient]) -> CoordinatorConfig:
-    """The settings with which a coordinator would run this federation. Raises ConfigError."""
+    """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
     experiment, arm = run.experiment, run.arm
     rounds, per_round = experiment.rounds, experiment.clients.per_round
     return CoordinatorConfig(
@@ -130,7 +131,7 @@ def coordinator_config(run: RunPlan, material: Material, population: Sequence[Si
             min_clients=per_round,
             fraction=per_round / len(population),
             quorum=rounds.quorum,
-            evaluate_every=0,  # evaluated here, on what no client has
+            evaluate_every=0,  # the simulation evaluates centrally, on data that no client holds
             max_failures=1,  # the same work on the same slice would diverge again
             max_clients=max(len(population), 1),
             seed=run.key.seed,
@@ -145,9 +146,9 @@ def coordinator_config(run: RunPlan, material: Material, population: Sequence[Si
 def settings_of(
     run: RunPlan, population: Sequence[SimulatedClient], contents: Contents | None = None
 ) -> dict[str, Any]:
-    """Whatever decides what a run computes, as plain JSON; where the data lies and what else is compared does not.
+    """Return everything that determines a run's results, as plain JSON. The data folder and other arms are excluded.
 
-    What stands under "population" is known only to who has read the data.
+    The value under "population" is known only after the data has been read.
     """
     experiment = run.experiment
     divided = hashlib.sha256()
@@ -173,7 +174,7 @@ def settings_of(
 
 
 def _model_settings(model: ModelSection) -> dict[str, Any]:
-    """With what the script of an experiment says, if there is one: another script computes other results."""
+    """Return the model settings, including the digest of a custom script, because the script affects the results."""
     settings = model.model_dump(mode="json", exclude={"script"})
     if not model.script:
         return settings
@@ -185,20 +186,20 @@ def _model_settings(model: ModelSection) -> dict[str, Any]:
 
 def _check(run: RunPlan) -> None:
     if run.key.stage == TUNING and run.experiment.data.validation == 0.0:
-        raise ConfigError("tuning is judged on the clients' validation parts: set data.validation above 0")
+        raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
 
-def _results_together(run: RunPlan, onlooker: "_Onlooker", store: RunStore) -> Results:
-    setup, standing = onlooker.setup, _played(onlooker, store)
+def _results_together(run: RunPlan, observer: "_Onlooker", store: RunStore) -> Results:
+    setup, standing = observer.setup, _played(observer, store)
     results = results_of(run, setup.manifest, setup.population, standing.state)
     if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
-        return replace(results, gains=gains_of(run.key, Over(setup, standing), onlooker.came_home))
+        return replace(results, gains=gains_of(run.key, Over(setup, standing), observer.personalized))
     return results
 
 
-def _played(onlooker: "_Onlooker", store: RunStore) -> Standing:
-    """The run's last standing; every round is durable before the next one begins."""
-    setup = onlooker.setup
+def _played(observer: "_Onlooker", store: RunStore) -> Standing:
+    """Run the remaining rounds and return the last checkpoint. Each round is durable before the next one starts."""
+    setup = observer.setup
     standing = store.standing(setup.manifest)
     if standing is None:
         try:
@@ -206,8 +207,8 @@ def _played(onlooker: "_Onlooker", store: RunStore) -> Standing:
         except WrongRank as error:
             raise ConfigError(f"clients.ranks: {error}") from None
     while not standing.is_over:
-        standing = _committed(store, publish_next(setup, standing, onlooker.watching))
-        onlooker.published(standing)
+        standing = _committed(store, publish_next(setup, standing, observer.watching))
+        observer.published(standing)
     return standing
 
 
@@ -217,11 +218,11 @@ def _committed(store: RunStore, advance: Advance) -> Standing:
 
 
 class _Onlooker:
-    """Evaluates what a run is about to publish, and tells how far it is."""
+    """The observer of a run, which evaluates each round before it is published and reports progress."""
 
     def __init__(self, run: RunPlan, setup: Setup, on_progress: OnProgress) -> None:
         self.setup = setup
-        self.watching = Watching(self._evaluated, self._trained)
+        self.watching = Watching(self._evaluate, self._trained)
         self._run = run
         self._on_progress = on_progress
         self._accuracy = math.nan
@@ -229,28 +230,28 @@ class _Onlooker:
     def published(self, standing: Standing) -> None:
         opened = standing.state.open
         invited = len(opened.assignments) if opened is not None else 0
-        self._tell(standing.state.round, 0, invited)
+        self._report(standing.state.round, 0, invited)
 
-    def came_home(self, clients: int) -> None:
-        """So many clients know what they gained, or were trained alone: a sign of life."""
+    def personalized(self, clients: int) -> None:
+        """Report how many clients have finished local-only training or personalization, as a heartbeat."""
         num_rounds = self.setup.manifest.rounds.num_rounds
-        self._tell(num_rounds, clients, len(self.setup.population))
+        self._report(num_rounds, clients, len(self.setup.population))
 
-    def trained_alone(self, clients: int) -> None:
-        """So many clients of a run without rounds are done, which is told as that share of the rounds."""
-        everybody = len(self.setup.population)
-        number, rest = divmod(clients * self.setup.manifest.rounds.num_rounds, everybody)
-        self._tell(number, rest, everybody)
+    def trained_locally(self, clients: int) -> None:
+        """Report how many clients of a local-only run are done, as the equivalent fraction of the rounds."""
+        num_clients = len(self.setup.population)
+        number, rest = divmod(clients * self.setup.manifest.rounds.num_rounds, num_clients)
+        self._report(number, rest, num_clients)
 
     def _trained(self, opened: OpenRound, done: int) -> None:
-        self._tell(opened.number - 1, done, len(opened.assignments))
+        self._report(opened.number - 1, done, len(opened.assignments))
 
-    def _tell(self, number: int, done: int, invited: int) -> None:
+    def _report(self, number: int, done: int, invited: int) -> None:
         num_rounds = self.setup.manifest.rounds.num_rounds
         self._on_progress(RunProgress(number, num_rounds, done, invited, self._accuracy))
 
-    def _evaluated(self, candidate: Candidate) -> Evaluations:
-        """The evaluations that are due with this round."""
+    def _evaluate(self, candidate: Candidate) -> Evaluations:
+        """Run the evaluations that are due in this round."""
         examples, ranks = self._due(candidate.number)
         if not ranks:
             return Evaluations()
@@ -260,8 +261,8 @@ class _Onlooker:
         for rank in ranks:
             try:
                 got = handout.for_rank(rank)
-                beside = {"remainder": got.remainder} if got.remainder else {}  # that not every LocalWork knows
-                measured[rank] = work.evaluate(got.adapter, examples, scaling=manifest.scaling(rank), **beside)
+                extra = {"remainder": got.remainder} if got.remainder else {}  # not every LocalWork accepts it
+                measured[rank] = work.evaluate(got.adapter, examples, scaling=manifest.scaling(rank), **extra)
             except (WorkDiverged, NotFinite):
                 diverged.append(rank)
         at_global_rank = measured.get(manifest.adapter.global_rank)
@@ -272,7 +273,7 @@ class _Onlooker:
         )
 
     def _due(self, number: int) -> tuple[EvaluationSet, tuple[int, ...]]:
-        """What is evaluated after a round, and at which ranks."""
+        """Return the examples and the ranks to evaluate after a round."""
         manifest, population = self.setup.manifest, self.setup.population
         global_rank, is_last = manifest.adapter.global_rank, number == manifest.rounds.num_rounds
         if self._run.key.stage == TUNING:

@@ -1,13 +1,13 @@
-"""One simulated run on disk: its settings, journal, newest adapter and, at its end, its rows.
+"""The on-disk state of one simulated run: its settings, journal, latest adapter and final result rows.
 
-    RUN/settings.json     what the run is; a folder of another run is refused
-    RUN/journal.sqlite    every event, one commit a round; the rows follow from it alone
-    RUN/blobs/            the newest global adapter, and what the method has added to the base model
-    RUN/*.csv             the rows, once the run is over
-    RUN/finished          written last: the digests of the rows' files
-    RUN/coordinator.lock  held by the process that plays the run
+    RUN/settings.json     the run's settings; a folder with other settings is rejected
+    RUN/journal.sqlite    every event, with one commit per round; the rows can be derived from it
+    RUN/blobs/            the latest global adapter, and the method's accumulated change to the base model
+    RUN/*.csv             the result rows, once the run has finished
+    RUN/finished          written last: the digests of the CSV files
+    RUN/coordinator.lock  held by the process that executes the run
 
-A killed process loses at most the round that it was in. Nothing here trains or decides.
+A killed process loses at most its current round. This module only stores and loads.
 """
 
 import json
@@ -35,17 +35,17 @@ from raflora.simulation.results import FILE_NAMES, Results, read_results, write_
 
 SETTINGS_FILE = "settings.json"
 FINISHED_FILE = "finished"
-_SHOWN_CHARS = 80  # of a setting in a message
+_SHOWN_CHARS = 80  # the maximum length of a setting's value in a message
 
 
 class RunStore:
-    """A run's folder. Use it as a context: it holds the journal open."""
+    """A run's folder. Use it as a context manager, because it holds the journal open."""
 
     def __init__(self, folder: Path, federation: str, settings: Mapping[str, Any]) -> None:
-        """`settings` are plain JSON: whatever decides what the run computes.
+        """Open the folder. `settings` is plain JSON with everything that determines the run's results.
 
-        Raises ConfigError if the folder is of a run with other settings, StateInUse if another process plays it,
-        CorruptStore if it is damaged.
+        Raises ConfigError if the folder holds a run with other settings, StateInUse if another process is executing
+        the run, and CorruptStore if the folder is damaged.
         """
         self._folder = folder
         self._federation = federation
@@ -70,9 +70,9 @@ class RunStore:
         self._opened.close()
 
     def standing(self, manifest: Manifest) -> Standing | None:
-        """Where the run stands after its last committed round; None if it has not begun.
+        """Return the checkpoint after the last committed round, or None if the run has not started.
 
-        Raises ConfigError if it was begun with another base model or other layers, CorruptStore for damage.
+        Raises ConfigError if the run started with another base model or other layers, and CorruptStore for damage.
         """
         with _advising(self._folder):
             return self._standing(manifest)
@@ -88,8 +88,8 @@ class RunStore:
             return None
         if state.manifest_digest != manifest.digest:
             raise ConfigError(
-                f"{self._folder}: this run was begun with another base model, other adapted layers or another version "
-                "of raflora; name another folder for the results, or delete this one"
+                f"{self._folder}: this run was started with another base model, other adapted layers or another "
+                "version of raflora; choose another results folder, or delete this one"
             )
         layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
         content = self._blobs.verify(state.adapter_digest).read_bytes()
@@ -103,7 +103,7 @@ class RunStore:
         )
 
     def commit(self, advance: Advance) -> None:
-        """Makes a round durable: the blobs first, then all its events in one transaction."""
+        """Make a round durable: write the blobs first, then all its events in one transaction."""
         standing = advance.standing
         keep = {self._blobs.put(encode(standing.adapter))}
         if standing.base:
@@ -118,7 +118,7 @@ class RunStore:
             self._blobs.delete(digest)
 
     def finish(self, results: Results) -> None:
-        """Writes the rows, then the mark that they are complete."""
+        """Write the result rows, then the marker file that declares them complete."""
         write_results(results, self._folder)
         write_durably(self._folder / FINISHED_FILE, json.dumps(_digests_of_rows(self._folder), indent=2).encode())
 
@@ -127,9 +127,9 @@ class RunStore:
 
 
 def finished_results(folder: Path, settings: Mapping[str, Any]) -> Results | None:
-    """The rows of a run that is over, or None if there is more to do. Raises ConfigError for another run's folder.
+    """Return the rows of a finished run, or None if it is unfinished. Raises ConfigError for another run's folder.
 
-    Rows that are not those that were written count as not finished: the journal brings them back.
+    A run whose rows were modified counts as unfinished, so that they are restored from the journal.
     """
     try:
         finished = json.loads((folder / FINISHED_FILE).read_bytes())
@@ -141,11 +141,11 @@ def finished_results(folder: Path, settings: Mapping[str, Any]) -> Results | Non
     try:
         return read_results(folder)
     except ConfigError:
-        return None  # rows as another version of raflora writes them
+        return None  # the rows are in the format of another version of raflora
 
 
 def _digests_of_rows(folder: Path) -> dict[str, str]:
-    """By file name; a missing file has none."""
+    """Return the digests of the result files that exist, by file name."""
     paths = [folder / name for name in FILE_NAMES.values()]
     return {path.name: digest_of(path.read_bytes()) for path in paths if path.is_file()}
 
@@ -155,17 +155,17 @@ def _locked(folder: Path) -> StateLock:
         return lock_state_folder(folder)
     except StateInUse:
         raise StateInUse(
-            f"{folder}: another process plays this run; wait for it, or name another folder for the results"
+            f"{folder}: another process is executing this run; wait for it, or choose another results folder"
         ) from None
 
 
 @contextmanager
 def _advising(folder: Path) -> Iterator[None]:
-    """What a researcher does about damage: nothing that a run has computed cannot be computed again."""
+    """Add advice to storage errors: delete the folder, because everything in it can be recomputed."""
     try:
         yield
     except (CorruptStore, UnknownBlob) as error:
-        raise CorruptStore(f"{error}; this run cannot go on: delete {folder} and run again") from error
+        raise CorruptStore(f"{error}; this run cannot be resumed: delete {folder} and run again") from error
 
 
 def _claim(file: Path, settings: Mapping[str, Any]) -> None:
@@ -176,17 +176,17 @@ def _claim(file: Path, settings: Mapping[str, Any]) -> None:
     try:
         found = json.loads(file.read_bytes())
     except ValueError:
-        raise ConfigError(f"{file}: not what raflora wrote; delete {file.parent}, or name another folder") from None
+        raise ConfigError(f"{file}: not written by raflora; delete {file.parent}, or choose another folder") from None
     if found != wanted:
         key, before, now = _difference(found, wanted)
         raise ConfigError(
             f"{file.parent}: holds a run with other settings: {key} was {before}, now it is {now}; "
-            "name another folder for the results, or delete this one"
+            "choose another results folder, or delete this one"
         )
 
 
 def _difference(found: Any, wanted: Any, key: str = "") -> tuple[str, str, str]:
-    """The first setting in which two runs differ."""
+    """Return the first setting in which two runs differ, with both values."""
     if isinstance(found, dict) and isinstance(wanted, dict):
         for name in sorted(found.keys() | wanted.keys()):
             before, now = found.get(name), wanted.get(name)

@@ -1,4 +1,4 @@
-"""What travels between a coordinator and its clients, as far as the method needs it. Pure."""
+"""The communication cost between a coordinator and its clients, counting only what the method needs. Pure."""
 
 import json
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from raflora.simulation.engine.base_change import weight_bytes
 
 
 def traffic_bytes(manifest: Manifest, rank: int) -> int:
-    """A slice's or update's bytes; without lora_A where it is frozen, for then the federation's seed gives it."""
+    """Return the size of a slice or update. A frozen lora_A is not counted, because the seed determines it."""
     layout = manifest.layout(rank)
     if not manifest.freezes_lora_A:
         return layout.size_bytes
@@ -22,31 +22,31 @@ def traffic_bytes(manifest: Manifest, rank: int) -> int:
 
 
 def download_bytes(manifest: Manifest, rank: int) -> int:
-    """All that a client of this rank downloads of an adapter."""
+    """Return the number of bytes of an adapter that a client of this rank downloads."""
     return traffic_bytes(manifest, rank) + manifest.remainder_bytes(rank)
 
 
 def upload_bytes(manifest: Manifest, rank: int) -> int:
-    """All that it sends: an update may have cores beside its factors."""
+    """Return the number of bytes that a client of this rank uploads, including any core matrices."""
     return traffic_bytes(manifest, rank) + manifest.update_layout(rank).size_bytes - manifest.layout(rank).size_bytes
 
 
 @dataclass(frozen=True)
 class BaseDownloads:
-    """How far each client follows a base model that changes; a fold of the journal, as the state is."""
+    """The base model changes that each client has downloaded. Like the state, it is a fold over the journal."""
 
-    change_bytes: tuple[int, ...] = ()  # of each published round; all zero for most methods
-    followed: Mapping[str, int] = field(default_factory=dict)  # by client: the newest round whose change it has
+    change_bytes: tuple[int, ...] = ()  # per published round; all zero for most methods
+    followed: Mapping[str, int] = field(default_factory=dict)  # by client: the latest round whose change it has
 
     def missed_bytes(self, client_id: str, base: BaseChange) -> int:
-        """What a client must fetch to have the accumulated change `base`.
+        """Return the number of bytes that a client must download to have the accumulated change `base`.
 
-        That is every round's change since it last fetched a task, or the changed weights themselves if they are less.
+        This is every round's change since the client last fetched a task, or the changed weights if they are smaller.
         """
         return min(sum(self.change_bytes[self.followed.get(client_id, 0) :]), weight_bytes(base))
 
     def after(self, event: Event, published: int) -> "BaseDownloads":
-        """The same after an event that happened when so many rounds were published."""
+        """Return the state after an event that occurred when `published` rounds had been published."""
         match event:
             case TaskClaimed(client_id=client_id) if any(self.change_bytes):
                 return replace(self, followed={**self.followed, client_id: published})

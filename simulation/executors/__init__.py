@@ -1,1 +1,1 @@
-"""One pool of trainers for all runs of an experiment: local processes, or the devices of a Ray cluster."""
+"""Parallel execution of an experiment's runs, in local processes or on the devices of a Ray cluster."""

@@ -1,7 +1,7 @@
-"""The files that an experiment names, for nodes that do not have them: read where they lie, or laid down beforehand.
+"""Distribution of an experiment's input files to nodes that do not have them.
 
-A node uses its own file where the path and the bytes are those of the first machine. Pictures that a table only names
-are no files of the experiment, and must lie under the same path.
+A node uses its own file if the path and content match those on the driver machine; otherwise it receives a copy.
+Image files that a table only refers to are not copied, and must exist under the same path on every node.
 """
 
 import hashlib
@@ -19,36 +19,36 @@ _PACKAGED = ("minilm", "digits")  # models that are installed with a package
 
 @dataclass(frozen=True)
 class Input:
-    """One setting that names a file or a folder."""
+    """The file or folder that one setting refers to."""
 
     setting: str  # "data.train"
-    root: Path  # the folder that the files lie in
-    files: Mapping[str, str]  # SHA-256 by path below it
-    name: str  # of the file below the root; empty: the setting means the root
+    root: Path  # the folder that contains the files
+    files: Mapping[str, str]  # SHA-256 by path relative to the root
+    name: str  # the file name within the root; empty if the setting refers to the root itself
 
     def lies_in(self, root: Path) -> bool:
-        """Whether all of it is there, byte for byte."""
+        """Return whether `root` contains all the files, with identical content."""
         return all((root / file).is_file() and _digest_of(root / file) == was for file, was in self.files.items())
 
     def laid_in(self, shelf: Path) -> Path:
-        """Where it goes on a node that has it nowhere else."""
+        """Return the cache folder for this input on a node that does not have its own copy."""
         return shelf / hashlib.sha256(repr(sorted(self.files.items())).encode()).hexdigest()
 
 
 @dataclass(frozen=True)
 class Missing:
-    """What a trainer answers that lacks some inputs."""
+    """A trainer's response that lists the inputs it lacks."""
 
     inputs: tuple[Input, ...]
 
 
 def inputs_of(experiment: ExperimentConfig, experiment_folder: Path) -> tuple[Input, ...]:
-    """All that lie on this machine. Raises ConfigError for a file that is not there."""
+    """Return the experiment's inputs on this machine. Raises ConfigError if a file does not exist."""
     return tuple(_named(experiment, experiment_folder))
 
 
 def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Path) -> ExperimentConfig | Missing:
-    """The experiment with its files as this node has them."""
+    """Return the experiment with its paths pointing to this node's files, or the inputs that are missing."""
     changes: dict[str, dict[str, object]] = {"data": {}, "clients": {}, "model": {}}
     missing = []
     for each in inputs:
@@ -58,11 +58,11 @@ def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Pa
             continue
         section, _, key = each.setting.partition(".")
         path = found / each.name
-        as_it_was = getattr(getattr(experiment, section), key)
-        if isinstance(as_it_was, tuple):  # a script with its arguments
-            changes[section][key] = (str(path), *as_it_was[1:])
+        original = getattr(getattr(experiment, section), key)
+        if isinstance(original, tuple):  # a script with its arguments
+            changes[section][key] = (str(path), *original[1:])
         else:
-            changes[section][key] = str(path) if isinstance(as_it_was, str) else path
+            changes[section][key] = str(path) if isinstance(original, str) else path
     if missing:
         return Missing(tuple(missing))
     sections = {name: getattr(experiment, name).model_copy(update=update) for name, update in changes.items()}
@@ -70,7 +70,7 @@ def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Pa
 
 
 def lay_down(each: Input, contents: Mapping[str, bytes], shelf: Path) -> None:
-    """Writes an input's files for every trainer of this node."""
+    """Write an input's files to the cache folder that all trainers on this node share."""
     for name, content in contents.items():
         write_durably(each.laid_in(shelf) / name, content)
 

@@ -1,4 +1,4 @@
-"""Where an experiment lies, and the model and data that a process has loaded for it and keeps for its next order."""
+"""The folders of an experiment, and the per-process cache of its loaded model and data."""
 
 import hashlib
 from dataclasses import dataclass
@@ -14,24 +14,24 @@ from raflora.simulation.schedule import RunPlan
 
 @dataclass(frozen=True)
 class RunPlace:
-    """Where an experiment lies and where its results go."""
+    """The folders of an experiment's file, results and cache."""
 
-    experiment_folder: Path  # in which the experiment's file is
-    folder: Path  # of the results
-    cache: Path  # of encoded records, shared by experiments
+    experiment_folder: Path  # contains the experiment file
+    folder: Path  # the results folder
+    cache: Path  # encoded records, shared between experiments
 
     def of_run(self, plan: RunPlan) -> Path:
-        """One run's folder."""
+        """Return the folder of one run."""
         key = plan.key
         return self.folder / "runs" / key.stage / f"{key.arm}_{key.learning_rate!r}_{key.decay}_{key.seed}"
 
     def base_of(self, experiment: ExperimentConfig) -> Path:
-        """Where a base model goes that is made for this model and data."""
+        """Return the folder for a base model that is generated for this model and data."""
         return self.folder / "base" / material_of(experiment)
 
 
 def material_of(experiment: ExperimentConfig) -> str:
-    """Names the model and the data alike for experiments that train on the same."""
+    """Return a key that is equal for experiments with the same model and data."""
     clients = experiment.clients.model_dump_json(include={"group_column", "groups_file"})
     data = experiment.data.model_dump_json(exclude=experiment.data.unset)
     content = experiment.model.model_dump_json() + data + clients
@@ -39,25 +39,25 @@ def material_of(experiment: ExperimentConfig) -> str:
 
 
 class Materials:
-    """What one process has loaded; torch comes with the first experiment."""
+    """The model and data that one process has loaded. torch is imported on first use."""
 
     def __init__(self, place: RunPlace, encoded: Told) -> None:
         self._place = place
         self._encoded = encoded
-        self._material = ""  # what is prepared
+        self._material = ""  # the key of the prepared model and data
         self._prepared: Any = None
         self._work: Any = None  # the model, loaded for ranks up to _work_rank
         self._work_rank = 0
 
     def prepared(self, experiment: ExperimentConfig, found: ExperimentConfig | None = None) -> Any:
-        """The PreparedExperiment of this model and data; `found` names the same files as they lie here.
+        """Return the PreparedExperiment for this model and data.
 
-        Raises what `prepare` raises.
+        `found` is the same experiment with this node's file paths. Raises the same errors as `prepare`.
         """
         material = material_of(experiment)
         if material == self._material:
             return self._prepared
-        # Seconds, which only this process pays; and one thread each, for there are several of it.
+        # These imports take seconds, so only this process does them. It uses one thread because several run at once.
         import threadpoolctl  # noqa: PLC0415
         import torch  # noqa: PLC0415
 
@@ -73,9 +73,9 @@ class Materials:
         return self._prepared
 
     def work(self, experiment: ExperimentConfig, found: ExperimentConfig | None = None) -> LocalWork:
-        """The loaded model, for all ranks of this experiment. Raises what `work_of` raises, too."""
+        """Return the model, loaded for all ranks of this experiment. Also raises the errors of `work_of`."""
         prepared = self.prepared(experiment, found)
-        from raflora.simulation.engine.play import work_of  # noqa: PLC0415 - torch, see above
+        from raflora.simulation.engine.play import work_of  # noqa: PLC0415 - imports torch; see above
 
         rank = max(experiment.clients.ranks)
         if rank > self._work_rank:
@@ -85,7 +85,7 @@ class Materials:
 
 
 def sentence_of(error: Exception) -> str:
-    """What is told of an order that failed."""
+    """Return the message for a request that failed with this error."""
     if isinstance(error, OSError):
         return f"{error.filename or 'a file'}: {error.strerror or error}"
     return str(error) if isinstance(error, RafloraError) else f"{type(error).__name__}: {error}"

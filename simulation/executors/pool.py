@@ -1,6 +1,7 @@
-"""A queue of orders before several trainers: whoever is free takes the next one, and who dies has it given to another.
+"""A work queue for trainer processes. If a trainer dies, its job is queued again.
 
-One thread a trainer waits for its answers. Who trains changes no answer, so nothing here decides what is computed.
+Each trainer has a thread that waits for its responses. A response does not depend on which trainer computes it, so
+scheduling never affects the results.
 """
 
 import threading
@@ -21,97 +22,97 @@ from raflora.simulation.executors.inputs import Missing
 from raflora.simulation.executors.materials import sentence_of
 from raflora.simulation.executors.trainer import Hello, LayDown, Load, Loaded, Order, OrderRefused, PutBase
 
-MAX_DEATHS = 3  # of trainers over one order, which is then to blame itself
-MAX_FALSE_STARTS = 3  # of trainers on one device, which is then left alone
-NOBODY_SECONDS = 600.0  # that orders wait for the first trainer, or for another when all are gone
-END_SECONDS = 10.0  # that a thread gets to see that its trainer has ended
+MAX_DEATHS = 3  # a job fails after this many trainers have died while executing it
+MAX_FALSE_STARTS = 3  # a device is no longer used after this many trainers have failed to start on it
+NOBODY_SECONDS = 600.0  # how long jobs wait while no trainer is ready
+END_SECONDS = 10.0  # how long a thread may take to notice that its trainer has stopped
 
 
 class TrainerLost(RafloraError):
-    """A trainer answers no more."""
+    """A trainer no longer responds."""
 
     reason = "trainer_gone"
 
 
 class TrainerMismatch(TrainerLost):
-    """A trainer would compute something else than the others."""
+    """A trainer would compute different results than the other trainers."""
 
 
 @dataclass(frozen=True, order=True)
 class Device:
-    """What one trainer has for itself."""
+    """A CPU core or GPU reserved for one trainer."""
 
-    address: str  # of the machine, as its fleet knows it
-    number: int  # on that machine
+    address: str  # the backend's identifier of the machine
+    number: int  # the index on that machine
     kind: str  # "core" or "GPU"
-    node: str = field(compare=False)  # the machine, as people call it
+    node: str = field(compare=False)  # the display name of the machine
 
 
 class RemoteTrainer(Protocol):
-    """A trainer's near end."""
+    """A handle to a trainer in another process."""
 
     def ask(self, order: Order, encoded: Told = lambda *_: None) -> Any:
-        """Its answer, however long it takes; `encoded` may hear of records meanwhile. Raises TrainerGone."""
+        """Send a request and wait for the response, reporting progress to `encoded`. Raises TrainerLost."""
         ...
 
     def end(self) -> None:
-        """Ends it at once; who waits for an answer is told that it has gone."""
+        """Stop the trainer immediately. A pending `ask` raises TrainerLost."""
         ...
 
 
 class Backend(Protocol):
-    """Where trainers come from."""
+    """A source of devices and of trainers that run on them."""
 
     @property
     def is_far(self) -> bool:
-        """Whether some may be on machines that have not this one's files."""
+        """Whether some trainers may run on machines that lack this machine's files."""
         ...
 
     def devices(self) -> Sequence[Device]:
-        """That there are now."""
+        """Return the devices that are currently available."""
         ...
 
     def trouble(self) -> str:
-        """What may soon end this process, and what to do then; empty: nothing."""
+        """Return a warning, with advice, about a problem that may soon stop this process; empty if there is none."""
         ...
 
     def start(self, device: Device) -> RemoteTrainer:
-        """A new trainer there, which may still have to load itself."""
+        """Start a trainer on the device. It may still be loading when this returns."""
         ...
 
     def close(self) -> None:
-        """Nobody is needed any more."""
+        """Release the backend's resources."""
         ...
 
 
 @dataclass(eq=False)
 class Job:
-    """An order with what it takes for granted."""
+    """A trainer request, with the model, data and base model change that it requires."""
 
     load: Load
     order: Order
     base: BaseChange = field(default_factory=dict)
-    encoded: Told = lambda *_: None  # told of records that are encoded for it
+    encoded: Told = lambda *_: None  # receives the progress of encoding records for this job
     answer: Future[Any] = field(default_factory=Future)
     deaths: int = 0
 
 
 @dataclass(eq=False)
 class _Seat:
-    """A trainer on its device, with what it has loaded."""
+    """A trainer, its device, and the model and data that it has loaded."""
 
     device: Device
     trainer: RemoteTrainer
     material: str = ""
     rank: int = 0
-    base: BaseChange | None = None  # None: whatever it was before
+    base: BaseChange | None = None  # None: unknown
     is_ready: bool = False
     job: Job | None = None
 
 
 @dataclass(frozen=True)
 class NodeView:
-    """One machine of those that train."""
+    """The status of one node's trainers."""
 
     devices: int
     kind: str
@@ -119,90 +120,90 @@ class NodeView:
 
 
 class Pool:
-    """All trainers of a fleet."""
+    """The trainers of one backend and their job queue."""
 
     def __init__(self, fleet: Backend) -> None:
-        self._fleet = fleet
+        self._backend = fleet
         self._jobs: deque[Job] = deque()
         self._changed = threading.Condition()
-        self._seats: dict[Device, _Seat] = {}
+        self._slots: dict[Device, _Seat] = {}
         self._threads: list[threading.Thread] = []
         self._false_starts: Counter[Device] = Counter()
-        self._complaint = ""  # the last one of a device that has none to offer
-        self._known: dict[str, Loaded] = {}  # by material, as the first trainer has it
-        self.complaints: SimpleQueue[str] = SimpleQueue()  # why trainers have gone, for people
-        self._seen = time.monotonic()  # when somebody was last ready
+        self._last_failure = ""  # the latest reason why a device was unusable
+        self._known: dict[str, Loaded] = {}  # by resource key, as loaded by the first trainer
+        self.complaints: SimpleQueue[str] = SimpleQueue()  # messages for the user about lost trainers
+        self._last_ready = time.monotonic()  # when a trainer was last seen ready
         self._is_closed = False
-        self.has_lost = False  # somebody since the last look
+        self.has_lost = False  # whether a trainer was lost since the last call of `look`
 
     @property
     def is_far(self) -> bool:
-        """See Fleet."""
-        return self._fleet.is_far
+        """See Backend."""
+        return self._backend.is_far
 
     @property
     def size(self) -> int:
-        """How many trainers there are; at least 1, who may still have to come."""
-        return max(1, len(self._seats_now()))
+        """The number of trainers; at least 1, even if none has started yet."""
+        return max(1, len(self._current_slots()))
 
     def submit(self, job: Job, *, is_urgent: bool = False) -> Future[Any]:
-        """Its answer will be there; an error that the order came to is raised there. An urgent job is the next one."""
+        """Queue a job, at the front if it is urgent, and return a future for its response or error."""
         with self._changed:
             if self._is_closed:
-                raise TrainerLost("the trainers were sent home")
+                raise TrainerLost("the trainer pool was shut down")
             (self._jobs.appendleft if is_urgent else self._jobs.append)(job)
             self._changed.notify()
         return job.answer
 
     def look(self) -> int:
-        """Takes on a trainer for every device that has none, and says how many there are. Call it now and then."""
+        """Start a trainer on every device that has none, and return the number of trainers. Call it periodically."""
         self.has_lost = False
-        taken = {seat.device for seat in self._seats_now()}
-        for device in self._fleet.devices():
+        taken = {slot.device for slot in self._current_slots()}
+        for device in self._backend.devices():
             if device not in taken and self._false_starts[device] < MAX_FALSE_STARTS:
-                seat = _Seat(device, self._fleet.start(device))
+                slot = _Seat(device, self._backend.start(device))
                 with self._changed:
-                    self._seats[device] = seat
-                thread = threading.Thread(target=self._serve, args=(seat,), daemon=True, name=f"trainer {device}")
+                    self._slots[device] = slot
+                thread = threading.Thread(target=self._serve, args=(slot,), daemon=True, name=f"trainer {device}")
                 self._threads.append(thread)
                 thread.start()
-        seats = self._seats_now()
-        if any(seat.is_ready for seat in seats):
-            self._seen = time.monotonic()
-        elif (not seats and self._complaint) or time.monotonic() - self._seen > NOBODY_SECONDS:
-            why = self._complaint or f"no device was free for {NOBODY_SECONDS:.0f} s"
-            self._give_up(OrderRefused(f"nobody can train: {why}"))
-        return len(seats)
+        slots = self._current_slots()
+        if any(slot.is_ready for slot in slots):
+            self._last_ready = time.monotonic()
+        elif (not slots and self._last_failure) or time.monotonic() - self._last_ready > NOBODY_SECONDS:
+            why = self._last_failure or f"no device was free for {NOBODY_SECONDS:.0f} s"
+            self._fail_queued(OrderRefused(f"no trainer is available: {why}"))
+        return len(slots)
 
     def nodes(self) -> Mapping[str, NodeView]:
-        """Who is ready, by machine."""
+        """Return the status of the ready trainers, by node."""
         views: dict[str, NodeView] = {}
-        for seat in sorted(self._seats_now(), key=lambda seat: seat.device):
-            if seat.is_ready:
-                view = views.get(seat.device.node, NodeView(0, seat.device.kind, 0))
-                views[seat.device.node] = NodeView(view.devices + 1, view.kind, view.busy + (seat.job is not None))
+        for slot in sorted(self._current_slots(), key=lambda slot: slot.device):
+            if slot.is_ready:
+                view = views.get(slot.device.node, NodeView(0, slot.device.kind, 0))
+                views[slot.device.node] = NodeView(view.devices + 1, view.kind, view.busy + (slot.job is not None))
         return views
 
     def close(self) -> None:
-        """Ends every trainer; whoever still waits for an answer gets an error."""
+        """Stop every trainer and fail all pending jobs."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
-        error = TrainerLost("the trainers were sent home")
-        for seat in self._seats_now():
-            if (job := seat.job) is not None:
+        error = TrainerLost("the trainer pool was shut down")
+        for slot in self._current_slots():
+            if (job := slot.job) is not None:
                 _answer(job, error)
-            seat.trainer.end()
-        self._give_up(error)
+            slot.trainer.end()
+        self._fail_queued(error)
         for thread in self._threads:
             thread.join(END_SECONDS)
-        self._fleet.close()
+        self._backend.close()
 
-    def _seats_now(self) -> list[_Seat]:
+    def _current_slots(self) -> list[_Seat]:
         with self._changed:
-            return list(self._seats.values())
+            return list(self._slots.values())
 
-    def _give_up(self, error: RafloraError) -> None:
+    def _fail_queued(self, error: RafloraError) -> None:
         with self._changed:
             jobs = list(self._jobs)
             self._jobs.clear()
@@ -211,82 +212,80 @@ class Pool:
 
     # ------------------------------------------------------------ in a trainer's thread
 
-    def _serve(self, seat: _Seat) -> None:
+    def _serve(self, slot: _Seat) -> None:
         try:
-            version = seat.trainer.ask(Hello())
+            version = slot.trainer.ask(Hello())
             if version != software_version():
-                raise TrainerLost(f"has raflora {version}, and this machine {software_version()}")
-            seat.is_ready = True
-            while (job := self._next(seat)) is not None:
+                raise TrainerLost(f"has raflora {version}, but this machine has {software_version()}")
+            slot.is_ready = True
+            while (job := self._next(slot)) is not None:
                 try:
-                    answer = _asked(seat, job, self._known)
+                    answer = _asked(slot, job, self._known)
                 except TrainerLost:
                     raise
-                except Exception as error:  # what cannot be sent at all must not cost the trainer
+                except Exception as error:  # a request that cannot be sent must not stop the trainer
                     answer = OrderRefused(sentence_of(error))
-                seat.job = None
+                slot.job = None
                 _answer(job, answer)
         except TrainerLost as error:
-            self._gone(seat, error)
+            self._handle_lost(slot, error)
         finally:
-            seat.trainer.end()
+            slot.trainer.end()
             with self._changed:
-                del self._seats[seat.device]
-                self.has_lost = self.has_lost or seat.is_ready
+                del self._slots[slot.device]
+                self.has_lost = self.has_lost or slot.is_ready
 
-    def _next(self, seat: _Seat) -> Job | None:
-        """Waits for something to do; None when there will be nothing more."""
+    def _next(self, slot: _Seat) -> Job | None:
+        """Wait for the next job. Return None once the pool is closed."""
         with self._changed:
             self._changed.wait_for(lambda: self._jobs or self._is_closed)
-            seat.job = None if self._is_closed else self._jobs.popleft()
-            return seat.job
+            slot.job = None if self._is_closed else self._jobs.popleft()
+            return slot.job
 
-    def _gone(self, seat: _Seat, error: TrainerLost) -> None:
-        """Gives what it was doing to another; a device that is of no use is left alone after a while."""
+    def _handle_lost(self, slot: _Seat, error: TrainerLost) -> None:
+        """Queue a lost trainer's job again, and count the failure against the device or the job."""
         if self._is_closed:
             return
-        job, complaint = seat.job, f"{seat.device.node}: {error}"
+        job, complaint = slot.job, f"{slot.device.node}: {error}"
         self.complaints.put(complaint)
-        if isinstance(error, TrainerMismatch) or not seat.is_ready:
-            self._false_starts[seat.device] += MAX_FALSE_STARTS if seat.is_ready else 1
-            self._complaint = complaint
+        if isinstance(error, TrainerMismatch) or not slot.is_ready:
+            self._false_starts[slot.device] += MAX_FALSE_STARTS if slot.is_ready else 1
+            self._last_failure = complaint
         elif job is not None:
             job.deaths += 1
         if job is not None and job.deaths >= MAX_DEATHS:
-            _answer(job, OrderRefused(f"{job.deaths} trainers died over it, the last on {complaint}"))
+            _answer(job, OrderRefused(f"{job.deaths} trainers died during this job, the last on {complaint}"))
         elif job is not None:
             with self._changed:
                 self._jobs.appendleft(job)
                 self._changed.notify()
 
 
-def _asked(seat: _Seat, job: Job, known: dict[str, Loaded]) -> Any:
-    """The answer to an order, after what it takes for granted. Raises TrainerGone."""
+def _asked(slot: _Seat, job: Job, known: dict[str, Loaded]) -> Any:
+    """Load what the job requires, then send its request and return the response. Raises TrainerLost."""
     if job.answer.cancelled():
         return None
     load = job.load
-    if job.order is load or seat.material != load.material or seat.rank < load.rank:
-        loaded = _loaded(seat.trainer, load, job.encoded)
+    if job.order is load or slot.material != load.material or slot.rank < load.rank:
+        loaded = _loaded(slot.trainer, load, job.encoded)
         if isinstance(loaded, Exception):
             return loaded
         first = known.setdefault(load.material, loaded)
         if (loaded.contents, loaded.base_model_digest) != (first.contents, first.base_model_digest):
-            raise TrainerMismatch(
-                "has another base model than the first trainer, other data or other versions of libraries"
-            )
-        seat.material, seat.rank, seat.base = load.material, load.rank, None
+            raise TrainerMismatch("its base model, data or library versions differ from those of the first trainer")
+        slot.material, slot.rank, slot.base = load.material, load.rank, None
         if job.order is load:
             return loaded
-    if seat.base is None or (seat.base is not job.base and (seat.base or job.base)):
-        refused = seat.trainer.ask(PutBase(job.base))
+    if slot.base is None or (slot.base is not job.base and (slot.base or job.base)):
+        refused = slot.trainer.ask(PutBase(job.base))
         if isinstance(refused, Exception):
             return refused
-        seat.base = job.base
-    return seat.trainer.ask(job.order)
+        slot.base = job.base
+    return slot.trainer.ask(job.order)
 
 
 def _loaded(trainer: RemoteTrainer, load: Load, encoded: Told) -> Any:
-    """Loaded or an error, after the trainer was sent the files that it lacks."""
+    """Have the trainer load the model and data, sending any files it lacks. Return Loaded or an error."""
     loaded = trainer.ask(load, encoded)
     if not isinstance(loaded, Missing):
         return loaded
@@ -299,12 +298,12 @@ def _loaded(trainer: RemoteTrainer, load: Load, encoded: Told) -> Any:
     if isinstance(loaded, Missing):
         changed = loaded.inputs[0]
         path = changed.root / changed.name
-        return OrderRefused(f"{changed.setting}: {path} has changed since the start; give the same command again")
+        return OrderRefused(f"{changed.setting}: {path} has changed since the start; run the same command again")
     return loaded
 
 
 def _answer(job: Job, answer: Any) -> None:
-    with suppress(InvalidStateError):  # nobody waits for it any more
+    with suppress(InvalidStateError):  # the future is already canceled or resolved
         if isinstance(answer, Exception):
             job.answer.set_exception(answer)
         else:

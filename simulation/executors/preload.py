@@ -1,4 +1,4 @@
-"""Imported before all libraries by the process from which a simulation's are forked."""
+"""A guard against downloading Hub kernels. The simulation's fork server imports it before any other library."""
 
 from raflora.worker.trainer.hub_code import refuse_hub_code
 

@@ -1,4 +1,4 @@
-"""Trainers as processes of this machine, for runs that are fewer than its cores."""
+"""A backend of local trainer processes, for experiments with fewer runs than CPU cores."""
 
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
@@ -12,66 +12,66 @@ from raflora.simulation.executors.run_processes import SILENCE_SECONDS, Encoded,
 from raflora.simulation.executors.trainer import Order, Trainer
 
 HERE = "this machine"
-_END_SECONDS = 5.0  # that a killed process gets to be gone
+_END_SECONDS = 5.0  # how long to wait for a killed process to exit
 
 
 class ProcessBackend:
-    """See Fleet: so many processes, forked as those that play whole runs."""
+    """A Backend with `size` local processes, forked in the same way as those of ProcessExecutor."""
 
     is_far = False
 
     def __init__(self, place: RunPlace, size: int) -> None:
         self._place = place
         self._size = size
-        self._started = 0  # in all: each has a log of its own, also one that replaces another
+        self._started = 0  # total processes started; each gets its own log file, including replacements
 
     def devices(self) -> Sequence[Device]:
-        """See Fleet."""
+        """Return one CPU core per process."""
         return [Device("", number, "core", HERE) for number in range(self._size)]
 
     def trouble(self) -> str:
-        """See Fleet."""
+        """Return an empty string; this backend has no warnings."""
         return ""
 
     def start(self, _: Device) -> "LocalTrainer":
-        """See Fleet."""
+        """Start a trainer process."""
         self._started += 1
         return LocalTrainer(start_process(self._place, self._started - 1, _PipedTrainer))
 
     def close(self) -> None:
-        """See Fleet: each has ended with its trainer."""
+        """Do nothing; each process has already exited with its trainer."""
 
 
 class LocalTrainer:
-    """See FarTrainer."""
+    """A RemoteTrainer in a local process, reached through a pipe."""
 
     def __init__(self, member: RunProcess) -> None:
         self._member = member
 
     def ask(self, order: Order, encoded: Told = lambda *_: None) -> Any:
-        """See FarTrainer. One that is silent for too long is ended."""
+        """Send a request and return the response. Raises TrainerLost if the process dies or times out."""
         process, connection = self._member.process, self._member.connection
         try:
             connection.send(order)
             while connection.poll(SILENCE_SECONDS):
-                said = connection.recv()
-                if not isinstance(said, Encoded):
-                    return said
-                encoded(said.done, said.total)
+                response = connection.recv()
+                if not isinstance(response, Encoded):
+                    return response
+                encoded(response.done, response.total)
         except (EOFError, OSError):
             process.join(_END_SECONDS)
             ended = how_it_ended(process.exitcode or 0)
             raise TrainerLost(f"its process {ended}; see {self._member.log}") from None
-        raise TrainerLost(f"its process said nothing for {SILENCE_SECONDS:.0f} s; see {self._member.log}")
+        raise TrainerLost(f"its process did not respond for {SILENCE_SECONDS:.0f} s; see {self._member.log}")
 
     def end(self) -> None:
-        """See FarTrainer."""
+        """Kill the process."""
         self._member.process.kill()
         self._member.process.join(_END_SECONDS)
 
 
 class _PipedTrainer(Trainer):
-    """At the other end of a pipe."""
+    """A Trainer that reports its encoding progress through a pipe."""
 
     def __init__(self, connection: Connection, place: RunPlace) -> None:
         super().__init__(place, lambda done, total: connection.send(Encoded(done, total)))

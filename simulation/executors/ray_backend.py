@@ -1,7 +1,7 @@
-"""Trainers on the nodes of a Ray cluster: an actor for each GPU, or for each core where there is none.
+"""A backend of trainers on a Ray cluster: one actor per GPU, or per CPU core if the cluster has no GPU.
 
-The only file that imports ray, and only once somebody names a cluster. Ray carries orders and answers with pickle, as
-it does everything: whoever can reach a Ray cluster can run code on it (decision 0011).
+This is the only module that imports ray, and it does so only when a cluster is requested. Ray serializes requests and
+responses with pickle, like everything else, so anyone who can reach a Ray cluster can run code on it (decision 0011).
 """
 
 import logging
@@ -16,16 +16,16 @@ from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.run_processes import SILENCE_SECONDS
 from raflora.simulation.executors.trainer import Hello, Load, Order, Trainer
 
-REACH_SECONDS = 10.0  # that a cluster's address gets to answer; Ray itself would try for minutes
+REACH_SECONDS = 10.0  # connection timeout for the cluster's address; Ray itself would retry for minutes
 
 
 class RayBackend:
-    """See Fleet. A node that joins the cluster later is found, too."""
+    """A Backend on a Ray cluster. Nodes that join the cluster later are used too."""
 
     is_far = True
 
     def __init__(self, address: str, place: RunPlace, *, with_gpu: bool = True, most: int | None = None) -> None:
-        """On all devices of a kind, or so many of them. Raises what `connected` raises."""
+        """Connect and use all devices of one kind, or at most `most`. Raises the errors of `connect_to_ray`."""
         self._ray = connected(address)
         self._place = place
         self._most = most
@@ -34,13 +34,13 @@ class RayBackend:
         self._head, self._here = str(context.gcs_address), context.get_node_id()
 
     def devices(self) -> Sequence[Device]:
-        """See Fleet. Raises RafloraError if this machine is no node any more: Ray would let calls wait for ever."""
+        """Return the live devices. Raises RafloraError if the local node is down, because Ray calls would hang."""
         kind, resource = ("GPU", "GPU") if self._on_gpus else ("core", "CPU")
         nodes = sorted(self._ray.nodes(), key=lambda node: str(node["NodeID"]))
         if not any(node["NodeID"] == self._here and node["Alive"] for node in nodes):
             raise RafloraError(
-                "Ray's node on this machine has gone, and without it no other node can be asked. Start it again (ray "
-                "start); the same command then goes on from the last finished round, with --ray or without"
+                "the Ray node on this machine is down, so no other node can be reached. Restart it (ray start); the "
+                "same command then resumes from the last finished round, with or without --ray"
             )
         found = [
             Device(node["NodeID"], number, kind, _name_of(node, nodes))
@@ -51,112 +51,112 @@ class RayBackend:
         return found[: self._most]
 
     def trouble(self) -> str:
-        """See Fleet. Without its head Ray answers no call, and after a minute ends the process that made it."""
+        """Return a warning if the head node is unreachable: Ray calls then hang, and end the process after a minute."""
         try:
             _check_reachable(self._head)
         except ConnectionError as error:
             return (
-                f"the head of the Ray cluster has gone: {error}. Unless it is back within a minute, Ray ends this "
-                "command; the same command then goes on from the last finished round, with --ray or without"
+                f"the head of the Ray cluster is unreachable: {error}. Unless it is back within a minute, Ray stops "
+                "this command; the same command then resumes from the last finished round, with or without --ray"
             )
         return ""
 
     def start(self, device: Device) -> "RayTrainer":
-        """See Fleet."""
+        """Start a trainer actor on the device's node."""
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: PLC0415
 
         needs = {"num_cpus": 0, "num_gpus": 1} if device.kind == "GPU" else {"num_cpus": 1}
-        there = NodeAffinitySchedulingStrategy(device.address, soft=False)
-        actor = self._ray.remote(Trainer).options(scheduling_strategy=there, **needs).remote(self._place)
+        affinity = NodeAffinitySchedulingStrategy(device.address, soft=False)
+        actor = self._ray.remote(Trainer).options(scheduling_strategy=affinity, **needs).remote(self._place)
         return RayTrainer(self._ray, actor)
 
     def close(self) -> None:
-        """See Fleet."""
+        """Disconnect from the cluster."""
         self._ray.shutdown()
 
 
 class RayTrainer:
-    """See FarTrainer."""
+    """A RemoteTrainer in a Ray actor."""
 
     def __init__(self, ray: Any, actor: Any) -> None:
         self._ray = ray
         self._actor = actor
 
     def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
-        """See FarTrainer."""
+        """Send a request and return the response. Raises TrainerLost if the actor dies or times out."""
         from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayError  # noqa: PLC0415
 
-        # Who waits for a device or encodes records may take longer, and Ray does not tell of it.
+        # Waiting for a device or encoding records may take longer, and Ray reports no progress meanwhile.
         limit = None if isinstance(order, Hello | Load) else SILENCE_SECONDS
         try:
             return self._ray.get(self._actor.carry_out.remote(order), timeout=limit)
         except GetTimeoutError:
-            raise TrainerLost(f"its process said nothing for {SILENCE_SECONDS:.0f} s") from None
+            raise TrainerLost(f"its process did not respond for {SILENCE_SECONDS:.0f} s") from None
         except ActorUnavailableError:
-            raise TrainerLost("its process or its node does not answer any more") from None
-        except RayError as error:  # Trainer answers errors of its own as values: these are about process and node
+            raise TrainerLost("its process or its node no longer responds") from None
+        except RayError as error:  # Trainer returns its own errors as values, so this is a process or node failure
             lines = [line.strip() for line in str(error).splitlines() if line.strip()]
             raise TrainerLost(lines[-1] if lines else type(error).__name__) from None
 
     def end(self) -> None:
-        """See FarTrainer."""
+        """Kill the actor."""
         if self._ray.is_initialized():
             self._ray.kill(self._actor)
 
 
 def has_gpu(ray: Any) -> bool:
-    """Whether any node has one to give."""
+    """Return whether any node of the cluster has a GPU."""
     return bool(ray.cluster_resources().get("GPU", 0.0) >= 1.0)
 
 
 def connected(address: str) -> Any:
-    """The module ray, connected to a cluster. Raises ConfigError if there is none that this machine is a node of."""
+    """Connect to a cluster and return the ray module. Raises ConfigError unless this machine is one of its nodes."""
     try:
-        import ray  # noqa: PLC0415 - an extra, and only for who asks
+        import ray  # noqa: PLC0415 - optional dependency
     except ModuleNotFoundError:
         raise ConfigError('--ray needs ray, here and on every node: pip install "raflora[ray]"') from None
     if ray.is_initialized():
         return ray
     if "://" in address:
         raise ConfigError(
-            f"--ray {address}: make this machine a node (ray start --address=HOST:PORT) and say --ray auto"
+            f"--ray {address}: make this machine a node (ray start --address=HOST:PORT) and use --ray auto"
         )
     try:
         if found := _as_ray_finds(ray, address):
             _check_reachable(found)
         ray.init(address=address, namespace="raflora", log_to_driver=False, logging_level=logging.ERROR)
-        # All that Ray would print here: pages of a dead node's log bury our line about it. There is no public switch.
+        # Silence Ray, or pages of a dead node's log would bury the one-line warning. There is no public switch.
         ray._private.worker._worker_logs_enabled = False
     except (ConnectionError, RuntimeError, ValueError) as error:
         reason = str(error).strip().splitlines()[0]
         raise ConfigError(
-            f"--ray {address}: {reason}. `ray start --head` begins a cluster, and `ray start --address=HOST:PORT` "
-            "makes a machine a node of it; this one must be a node, too, and have the cluster's token if it has one"
+            f"--ray {address}: {reason}. `ray start --head` starts a cluster, and `ray start --address=HOST:PORT` "
+            "adds a machine to it; this machine must also be a node, and have the cluster's token if it has one"
         ) from None
     return ray
 
 
 def _as_ray_finds(ray: Any, address: str) -> str:
-    """What ray.init will make of an address; empty if only ray.init can tell."""
+    """Return the address that ray.init will connect to; empty if it cannot be determined in advance."""
     try:
         return str(ray._private.services.canonicalize_bootstrap_address(address) or address)
-    except AttributeError:  # it is no public part of Ray: a later one may not have it
+    except AttributeError:  # a private API, which a later version of Ray may remove
         return "" if address == "auto" else address
 
 
 def _check_reachable(address: str) -> None:
-    """Raises ValueError for what is no address, ConnectionError if nobody answers there."""
+    """Raise ValueError if the address is malformed, or ConnectionError if it is unreachable."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit():
         raise ValueError("expected HOST:PORT, or auto")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=REACH_SECONDS).close()
     except OSError as error:
-        raise ConnectionError(f"nobody answers at {address} ({error.strerror or error})") from None
+        raise ConnectionError(f"cannot connect to {address} ({error.strerror or error})") from None
 
 
 def _name_of(node: Any, nodes: Sequence[Any]) -> str:
-    """The host's name, with something more where several nodes have it."""
+    """Return the node's host name, with a number appended if several nodes share it."""
     name = str(node["NodeManagerHostname"])
     namesakes = [other["NodeID"] for other in nodes if other["NodeManagerHostname"] == name]
     return name if len(namesakes) == 1 else f"{name}#{namesakes.index(node['NodeID']) + 1}"

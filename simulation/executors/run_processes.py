@@ -1,8 +1,9 @@
-"""Processes that play runs, one at a time each: torch is loaded once for all, and a process that dies loses one run.
+"""An executor with one process per concurrent run. If a process dies, only its current run is lost.
 
-They are forked from a server that has loaded everything and computed nothing, let Ctrl-C be the parent's business, and
-write what they have to say to a log of their own. A pipe to each is the only queue: it is bounded, and its end tells of
-a death. What it carries comes from our own processes on this machine alone (decision 0011).
+The processes come from a fork server that has imported everything, including torch, and has computed nothing. They
+leave Ctrl-C to the parent and write their output to separate log files. The only queue is one pipe per process: it is
+bounded, and end-of-file signals that the process died. The pipes carry data only from this program's own processes on
+this machine (decision 0011).
 """
 
 import multiprocessing
@@ -31,13 +32,13 @@ from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
 from raflora.worker.profiling.measurement import shows_gpu
 
-LISTEN_SECONDS = 0.5  # between two looks at whether anybody has spoken
-LOAD_SECONDS = 180.0  # that torch gets to be loaded on a busy machine
-END_SECONDS = 5.0  # that a process gets to end before it is killed
-# That a process may say nothing about its order before it is given up. It tells of every client and every batch of
-# records; the longest silences are a model's download and an evaluation on a large test set.
+LISTEN_SECONDS = 0.5  # how long one poll waits for an event
+LOAD_SECONDS = 180.0  # timeout for importing torch on a busy machine
+END_SECONDS = 5.0  # grace period before a process is killed
+# How long a process may send no event before its request fails. A process reports every client and every batch of
+# records, so the longest gaps are a model download and an evaluation on a large test set.
 SILENCE_SECONDS = 1800.0
-# Loaded once, by the server. None of it starts a thread or wakes a GPU, which would not survive a fork.
+# Imported once, by the fork server. None of them starts a thread or initializes a GPU, which would not survive a fork.
 _LOADED = tuple(
     f"raflora.simulation.{name}" for name in ("executors.preload", "engine.play", "data.prepare", "clients.torch_work")
 )
@@ -45,7 +46,7 @@ _LOADED = tuple(
 
 @dataclass(frozen=True)
 class Prepare:
-    """Told to a process: make ready what the experiment trains on."""
+    """A request to prepare an experiment's model and data."""
 
     experiment: ExperimentConfig
 
@@ -55,7 +56,7 @@ Request: TypeAlias = Prepare | RunPlan
 
 @dataclass(frozen=True)
 class Encoded:
-    """Told by a process: so many records of so many are encoded."""
+    """An event that reports how many records have been encoded."""
 
     done: int
     total: int
@@ -63,12 +64,12 @@ class Encoded:
 
 @dataclass(frozen=True)
 class Ready:
-    """Told by a process: what was to be prepared is."""
+    """An event that reports that a Prepare request has finished."""
 
 
 @dataclass(frozen=True)
 class RequestFailed:
-    """Told by a process, or found because it said nothing more: its order could not be carried out."""
+    """An event for a failed request, sent by the process or created when the process dies or times out."""
 
     sentence: str
 
@@ -77,42 +78,42 @@ Event: TypeAlias = Encoded | RunProgress | Ready | RunRow | RequestFailed
 
 
 class Performer(Protocol):
-    """What a process does with its orders."""
+    """The handler that executes requests inside a child process."""
 
     def __init__(self, connection: Connection, place: RunPlace) -> None: ...
 
     def carry_out(self, order: Any) -> Any:
-        """What is answered, whatever goes wrong."""
+        """Execute a request and return the response, which may describe an error."""
         ...
 
 
 @dataclass(eq=False)
 class RunProcess:
-    """One process and what it is doing."""
+    """A child process and its current request."""
 
     process: BaseProcess
     connection: Connection
     log: Path
     order: Request | None = None
-    heard: float = 0.0  # when it last said something, or was given its order, on the monotonic clock
+    heard: float = 0.0  # monotonic time of its last event, or of the start of its request
 
     def give(self, order: Request) -> None:
-        """The next thing to do; the last one must be done."""
-        assert self.order is None, "one order at a time"  # noqa: S101
+        """Start the next request. The previous one must have finished."""
+        assert self.order is None, "one request at a time"  # noqa: S101
         self.order, self.heard = order, time.monotonic()
-        with suppress(OSError):  # it has died meanwhile: the end of its pipe will say so
+        with suppress(OSError):  # the process has died; end-of-file on its pipe will report that
             self.connection.send(order)
 
 
 @dataclass
 class ProcessExecutor:
-    """Up to `size` processes. Use as a context: at its end none is left."""
+    """An executor with up to `size` processes. Leaving its context stops all of them."""
 
     place: RunPlace
     size: int
     silence_seconds: float = SILENCE_SECONDS
     members: list[RunProcess] = field(default_factory=list)
-    started: int = 0  # processes in all: each has a log of its own, also one that replaces another
+    started: int = 0  # total processes started; each gets its own log file, including replacements
 
     def __enter__(self) -> Self:
         return self
@@ -127,7 +128,7 @@ class ProcessExecutor:
         self.members = []
 
     def idle(self) -> RunProcess | None:
-        """A process without an order, a new one if there may be more; None if all are busy."""
+        """Return an idle process, starting one if the limit allows, or None if all are busy."""
         for member in self.members:
             if member.order is None:
                 return member
@@ -138,47 +139,47 @@ class ProcessExecutor:
         return None
 
     def news(self) -> Iterator[tuple[Request, Event]]:
-        """What was said since the last call, with the order it is about; waits a moment for the first.
+        """Yield pending events, each with its request, after waiting briefly for the first.
 
-        A process that has died, or has been silent for too long, has failed at its order and is gone.
+        A process that has died or timed out is removed, and its request fails.
         """
         by_connection = {member.connection: member for member in self.members if member.order is not None}
         for connection in wait(list(by_connection), timeout=LISTEN_SECONDS):
             member = by_connection[connection]  # type: ignore[index]
             order = member.order
-            assert order is not None, "only those with an order are listened to"  # noqa: S101
+            assert order is not None, "only processes with a request are polled"  # noqa: S101
             member.heard = time.monotonic()
             try:
-                said: Event = member.connection.recv()
+                event: Event = member.connection.recv()
             except (EOFError, OSError):
-                self._part_with(member)
-                said = RequestFailed(f"its process {how_it_ended(member.process.exitcode or 0)}; see {member.log}")
-            if not isinstance(said, Encoded | RunProgress):
+                self._remove(member)
+                event = RequestFailed(f"its process {how_it_ended(member.process.exitcode or 0)}; see {member.log}")
+            if not isinstance(event, Encoded | RunProgress):
                 member.order = None
-            yield order, said
-        yield from self._silent()
+            yield order, event
+        yield from self._fail_timed_out()
 
-    def _silent(self) -> Iterator[tuple[Request, Event]]:
+    def _fail_timed_out(self) -> Iterator[tuple[Request, Event]]:
         for member in list(self.members):
             silence = time.monotonic() - member.heard
             if member.order is not None and silence > self.silence_seconds and not member.connection.poll():
                 member.process.kill()
-                self._part_with(member)
-                sentence = f"its process said nothing for {silence:.0f} s and was ended; see {member.log}"
-                yield member.order, RequestFailed(sentence)
+                self._remove(member)
+                message = f"its process did not respond for {silence:.0f} s and was killed; see {member.log}"
+                yield member.order, RequestFailed(message)
 
-    def _part_with(self, member: RunProcess) -> None:
+    def _remove(self, member: RunProcess) -> None:
         self.members.remove(member)
         _end(member)
 
 
 def sees_gpu() -> bool:
-    """Whether torch has a GPU, asked in a process of its own. Raises ConfigError if that cannot be told."""
+    """Return whether torch finds a GPU, checked in a subprocess. Raises ConfigError if torch cannot be imported."""
     if not shows_gpu():
         return False
-    asked = [sys.executable, "-P", "-c", "import sys, torch; sys.exit(0 if torch.cuda.is_available() else 3)"]
+    command = [sys.executable, "-P", "-c", "import sys, torch; sys.exit(0 if torch.cuda.is_available() else 3)"]
     try:
-        answer = subprocess.run(asked, capture_output=True, text=True, timeout=LOAD_SECONDS, check=False)
+        answer = subprocess.run(command, capture_output=True, text=True, timeout=LOAD_SECONDS, check=False)
     except subprocess.TimeoutExpired:
         raise ConfigError(f"torch could not be loaded within {LOAD_SECONDS:.0f} s") from None
     if answer.returncode not in (0, 3):
@@ -187,22 +188,24 @@ def sees_gpu() -> bool:
 
 
 def start_process(place: RunPlace, number: int, performer: "type[Performer]") -> RunProcess:
-    """A new process that carries out what it is sent. Call it in the main thread."""
+    """Start a process that executes the requests sent to it. Must be called from the main thread."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([*_LOADED])
     arrow_without_threads()
-    here, there = context.Pipe()
+    parent_end, child_end = context.Pipe()
     log = place.folder / "logs" / f"process-{number}.log"
     log.parent.mkdir(parents=True, exist_ok=True)
-    process = context.Process(target=_work, args=(there, place, log, performer), daemon=True, name=f"simulate-{number}")
-    # A signal that is ignored here is ignored there from the first instruction on.
+    process = context.Process(
+        target=_work, args=(child_end, place, log, performer), daemon=True, name=f"simulate-{number}"
+    )
+    # The child inherits the ignored signal, so it ignores SIGINT from its first instruction.
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         process.start()
     finally:
         signal.signal(signal.SIGINT, before)
-    there.close()
-    return RunProcess(process, here, log)
+    child_end.close()
+    return RunProcess(process, parent_end, log)
 
 
 def _end(member: RunProcess) -> None:
@@ -214,45 +217,45 @@ def _end(member: RunProcess) -> None:
 
 
 def _work(connection: Connection, place: RunPlace, log: Path, performer: "type[Performer]") -> None:
-    """The life of a process: order after order until the parent goes."""
+    """Execute requests in a child process until the parent exits."""
     with log.open("a", encoding="utf-8") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    performing = performer(connection, place)
+    handler = performer(connection, place)
     try:
         while True:
-            connection.send(performing.carry_out(connection.recv()))
+            connection.send(handler.carry_out(connection.recv()))
     except (EOFError, OSError):
-        return  # the parent has gone; what a run has written is there for the next one
+        return  # the parent has exited; the next call resumes from what the run has written
 
 
 class _RunPerformer:
-    """Plays runs, and keeps what is prepared for the next."""
+    """A request handler that executes runs and keeps the prepared model and data for the next run."""
 
     def __init__(self, connection: Connection, place: RunPlace) -> None:
         self._connection = connection
         self._place = place
-        self._materials = Materials(place, self._encoded)
+        self._materials = Materials(place, self._report_encoding)
 
     def carry_out(self, order: Request) -> Event:
-        """Whatever goes wrong is the order's end, not the process's."""
+        """Execute a request. An error fails the request, but not the process."""
         try:
             if isinstance(order, Prepare):
                 self._materials.prepared(order.experiment)
                 return Ready()
-            return self._play(order)
+            return self._execute_run(order)
         except BrokenPipeError:
             raise
-        except Exception as error:  # one run's defect must not cost the others
+        except Exception as error:  # a bug in one run must not affect the others
             traceback.print_exc(file=sys.stderr)
             sys.stderr.flush()
             return RequestFailed(sentence_of(error))
 
-    def _play(self, plan: RunPlan) -> RunRow:
+    def _execute_run(self, plan: RunPlan) -> RunRow:
         prepared, work = self._materials.prepared(plan.experiment), self._materials.work(plan.experiment)
-        from raflora.simulation.engine.play import play  # noqa: PLC0415 - torch, which the materials have loaded
+        from raflora.simulation.engine.play import play  # noqa: PLC0415 - imports torch, which is loaded by now
 
         return play(plan, prepared, self._place.of_run(plan), self._connection.send, work)
 
-    def _encoded(self, done: int, total: int) -> None:
+    def _report_encoding(self, done: int, total: int) -> None:
         self._connection.send(Encoded(done, total))

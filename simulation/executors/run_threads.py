@@ -1,7 +1,7 @@
-"""Runs that share trainers: each is played by a thread here, and its clients are trained by whoever is free.
+"""An executor with one thread per concurrent run, in which all runs share a pool of trainers.
 
-Says the same things to the runner as the processes of simulation/executors/run_processes.py, each of which plays a run by itself. Journals
-and adapters are written here alone, so a trainer that dies takes nothing along.
+It sends the runner the same events as run_processes.py, where each process executes a whole run. Only this process
+writes journals and adapters, so no state is lost when a trainer dies.
 """
 
 import queue
@@ -33,40 +33,40 @@ from raflora.simulation.executors.work import SpreadWork
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
 
-LOOK_SECONDS = 2.0  # between two looks for new devices
-TELL_SECONDS = 0.25  # between two reports of who trains: a round of small clients brings hundreds of news a second
-END_SECONDS = 30.0  # that the threads of runs get to finish the step that they are in
+LOOK_SECONDS = 2.0  # interval between scans for new devices
+TELL_SECONDS = 0.25  # interval between trainer status reports; small clients produce hundreds of events per second
+END_SECONDS = 30.0  # how long each run's thread may take to finish its current step at shutdown
 
 
 class Observer(Protocol):
-    """Who is told who trains."""
+    """A receiver of the trainer pool's status reports."""
 
     def staffed(self, nodes: Mapping[str, NodeView]) -> None:
-        """By machine; told again and again."""
+        """Report the trainers on each node. Called repeatedly."""
         ...
 
     def warned(self, sentence: str) -> None:
-        """Why a trainer has gone and what comes of it, or what may soon end everything."""
+        """Report a lost trainer and its consequence, or a problem that may soon stop the experiment."""
         ...
 
 
 @dataclass(eq=False)
 class RunThread:
-    """A thread that plays one run at a time, or has model and data made ready."""
+    """A thread that executes one run at a time, or has a trainer prepare the model and data."""
 
     crew: "ThreadExecutor"
     order: Request | None = None
 
     def give(self, order: Request) -> None:
-        """The next thing to do; the last one must be done."""
-        assert self.order is None, "one order at a time"  # noqa: S101
+        """Start the next request. The previous one must have finished."""
+        assert self.order is None, "one request at a time"  # noqa: S101
         self.order = order
         self.crew.begin(self, order)
 
 
 @dataclass
 class ThreadExecutor:
-    """As many runs at a time as there are trainers. Use as a context: at its end none is left."""
+    """An executor with as many concurrent runs as there are trainers. Leaving its context stops all of them."""
 
     place: RunPlace
     fleet: Backend
@@ -74,14 +74,14 @@ class ThreadExecutor:
     members: list[RunThread] = field(default_factory=list)
 
     def __enter__(self) -> Self:
-        # Bits can depend on the number of threads, and each run has a thread already.
+        # Floating-point results can depend on the number of threads, and each run already has its own thread.
         self._one_thread = threadpoolctl.threadpool_limits(1)
-        self._news: queue.SimpleQueue[tuple[RunThread, Request, Event]] = queue.SimpleQueue()
+        self._events: queue.SimpleQueue[tuple[RunThread, Request, Event]] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
-        self._loaded: dict[str, tuple[tuple[Input, ...], Loaded]] = {}  # by material
+        self._loaded: dict[str, tuple[tuple[Input, ...], Loaded]] = {}  # by resource key
         self._pool = Pool(self.fleet)
-        self._size, self._looked, self._told = 1, 0.0, 0.0
-        self._look()
+        self._size, self._last_scan, self._last_report = 1, 0.0, 0.0
+        self._poll_pool()
         return self
 
     def __exit__(
@@ -93,7 +93,7 @@ class ThreadExecutor:
         self._one_thread.restore_original_limits()
 
     def idle(self) -> RunThread | None:
-        """Who can take an order; None if there are as many as can be served."""
+        """Return a thread that can take a request, or None if there is already one busy thread per trainer."""
         for member in self.members:
             if member.order is None:
                 return member
@@ -103,49 +103,49 @@ class ThreadExecutor:
         return None
 
     def news(self) -> Iterator[tuple[Request, Event]]:
-        """What was said since the last call, with the order it is about; waits a moment for the first."""
-        self._look()
+        """Yield the next event with its request, if one arrives within a short wait."""
+        self._poll_pool()
         try:
-            member, order, said = self._news.get(timeout=LISTEN_SECONDS)
+            member, order, event = self._events.get(timeout=LISTEN_SECONDS)
         except queue.Empty:
             return
-        if isinstance(said, Ready | RunRow | RequestFailed):
+        if isinstance(event, Ready | RunRow | RequestFailed):
             member.order = None
-        yield order, said
+        yield order, event
 
     def begin(self, player: RunThread, order: Request) -> None:
-        """Carries an order out in a thread of its own."""
-        thread = threading.Thread(target=self._carry_out, args=(player, order), daemon=True, name="run")
+        """Execute a request in a new thread."""
+        thread = threading.Thread(target=self._execute, args=(player, order), daemon=True, name="run")
         self._threads = [each for each in self._threads if each.is_alive()] + [thread]
         thread.start()
 
-    def _look(self) -> None:
-        if self._pool.has_lost or time.monotonic() - self._looked > LOOK_SECONDS:
-            if trouble := self.fleet.trouble():  # before the look, from which there may be no return
+    def _poll_pool(self) -> None:
+        if self._pool.has_lost or time.monotonic() - self._last_scan > LOOK_SECONDS:
+            if trouble := self.fleet.trouble():  # before the device scan, which may never return
                 self.onlooker.warned(trouble)
             self._size = max(1, self._pool.look())
-            self._looked = time.monotonic()
-        if time.monotonic() - self._told > TELL_SECONDS:
+            self._last_scan = time.monotonic()
+        if time.monotonic() - self._last_report > TELL_SECONDS:
             self.onlooker.staffed(self._pool.nodes())
-            self._told = time.monotonic()
+            self._last_report = time.monotonic()
         while not self._pool.complaints.empty():
-            self.onlooker.warned(f"{self._pool.complaints.get()}; others take over")
+            self.onlooker.warned(f"{self._pool.complaints.get()}; other trainers take over")
 
-    def _carry_out(self, player: RunThread, order: Request) -> None:
+    def _execute(self, slot: RunThread, order: Request) -> None:
         try:
-            said: Event = self._prepared(player, order) if isinstance(order, Prepare) else self._played(player, order)
-        except Exception as error:  # one run's defect must not cost the others
-            said = RequestFailed(sentence_of(error))
-        self._news.put((player, order, said))
+            event: Event = self._prepare(slot, order) if isinstance(order, Prepare) else self._execute_run(slot, order)
+        except Exception as error:  # a bug in one run must not affect the others
+            event = RequestFailed(sentence_of(error))
+        self._events.put((slot, order, event))
 
-    def _prepared(self, player: RunThread, order: Prepare) -> Ready:
+    def _prepare(self, slot: RunThread, order: Prepare) -> Ready:
         inputs = inputs_of(order.experiment, self.place.experiment_folder) if self.fleet.is_far else ()
         load = Load(order.experiment, inputs)
-        encoded: Told = lambda done, total: self._news.put((player, order, Encoded(done, total)))  # noqa: E731
+        encoded: Told = lambda done, total: self._events.put((slot, order, Encoded(done, total)))  # noqa: E731
         self._loaded[load.material] = inputs, self._pool.submit(Job(load, load, encoded=encoded)).result()
         return Ready()
 
-    def _played(self, player: RunThread, plan: RunPlan) -> RunRow:
+    def _execute_run(self, slot: RunThread, plan: RunPlan) -> RunRow:
         inputs, loaded = self._loaded[material_of(plan.experiment)]
         load = Load(plan.experiment, inputs)
         material = Material(
@@ -157,4 +157,4 @@ class ThreadExecutor:
             contents=loaded.contents,
             work=lambda _: SpreadWork(self._pool, load, loaded),
         )
-        return play_on(plan, material, self.place.of_run(plan), lambda news: self._news.put((player, plan, news)))
+        return play_on(plan, material, self.place.of_run(plan), lambda news: self._events.put((slot, plan, news)))

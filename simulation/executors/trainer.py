@@ -1,7 +1,7 @@
-"""Who trains for others: what it is told and what it answers, as plain frozen data, and the process's part of it.
+"""A pool's trainer, and its requests and responses as frozen dataclasses.
 
-It keeps the base model loaded from one order to the next, and nothing else: an order may go to any of them. torch is
-imported with the first model.
+Between requests a trainer keeps only the loaded model and data, so any request can go to any trainer. torch is imported
+when the first model is loaded.
 """
 
 import sys
@@ -29,37 +29,37 @@ from raflora.simulation.experiment import ExperimentConfig
 
 
 class OrderRefused(RafloraError):
-    """A trainer could not carry an order out; what it says is why."""
+    """A trainer could not execute a request; the message gives the reason."""
 
     reason = "order_refused"
 
 
 @dataclass(frozen=True)
 class Hello:
-    """Are you there? Answered with the version of raflora."""
+    """A liveness check. The response is the trainer's version of raflora."""
 
 
 @dataclass(frozen=True)
 class Load:
-    """Have this model and data at hand. Answered with Loaded, or with Missing if files must be laid down before."""
+    """A request to load a model and data. The response is Loaded, or Missing if files must be sent first."""
 
     experiment: ExperimentConfig
-    inputs: tuple[Input, ...] = ()  # the files that it names, for who may not have them
+    inputs: tuple[Input, ...] = ()  # the experiment's files, for nodes that may lack them
 
     @cached_property
     def material(self) -> str:
-        """Alike for whatever can use the same model and data."""
+        """A key that is equal for all requests with the same model and data."""
         return material_of(self.experiment)
 
     @property
     def rank(self) -> int:
-        """Up to which the model is loaded."""
+        """The largest rank for which the model is loaded."""
         return max(self.experiment.clients.ranks)
 
 
 @dataclass(frozen=True)
 class LayDown:
-    """Some files of an input that was missing."""
+    """A request to store files of a missing input."""
 
     input: Input
     contents: Mapping[str, bytes]
@@ -67,14 +67,14 @@ class LayDown:
 
 @dataclass(frozen=True)
 class PutBase:
-    """The frozen weights are the original ones plus this."""
+    """A request to set the frozen weights to the original weights plus `change`."""
 
     change: BaseChange
 
 
 @dataclass(frozen=True)
 class Evaluate:
-    """Answered with a LocalEvaluation."""
+    """A request to evaluate an adapter. The response is a LocalEvaluation."""
 
     adapter: Adapter
     examples: EvaluationSet
@@ -84,7 +84,7 @@ class Evaluate:
 
 @dataclass(frozen=True)
 class Judge:
-    """Answered with a Judged."""
+    """A request to score an adapter on each example. The response is an ExampleScores."""
 
     adapter: Adapter
     examples: Indices
@@ -94,19 +94,19 @@ class Judge:
 
 @dataclass(frozen=True)
 class Run:
-    """A part of a round's merge. Answered with the results, in their order."""
+    """A request to compute part of a round's aggregation. The response is the list of results, in order."""
 
     function: Callable[[Any], Any]
     each: Sequence[Any]
 
 
-# A LocalTask is answered with a LocalUpdate.
+# The response to a LocalTask is a LocalUpdate.
 Order: TypeAlias = Hello | Load | LayDown | PutBase | LocalTask | Evaluate | Judge | Run
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """What a run has to know of model and data; the examples themselves stay with the trainers."""
+    """The description of the model and data that a run needs. The examples stay with the trainers."""
 
     model: BaseModelConfig
     target_modules: tuple[str, ...]
@@ -119,23 +119,23 @@ class Loaded:
 
 
 class Trainer:
-    """One process's part. Answers an error as a value, so that it costs one order."""
+    """The request handler of a trainer process. It returns errors as values, so an error fails only one request."""
 
     def __init__(self, place: RunPlace, encoded: Told = lambda *_: None) -> None:
-        self._shelf = Path.home() / ".cache" / "raflora"  # of a node that has not the first machine's files
+        self._cache_dir = Path.home() / ".cache" / "raflora"  # for a node that lacks the driver machine's files
         if not place.folder.is_dir():
             own = Path(tempfile.mkdtemp(prefix="raflora-"))
-            place = RunPlace(own, own, self._shelf / "texts")
+            place = RunPlace(own, own, self._cache_dir / "texts")
         self._materials = Materials(place, encoded)
-        self._work: Any = None  # the model that was loaded last
+        self._work: Any = None  # the most recently loaded model
 
     def carry_out(self, order: Order) -> Any:
-        """The answer, or the error that the order came to."""
+        """Execute a request and return its response or error."""
         try:
             return self._answer(order)
         except RafloraError as error:
             return error
-        except Exception as error:  # a defect that one client's data brings out must not cost the others
+        except Exception as error:  # a bug triggered by one client's data must not affect the others
             traceback.print_exc(file=sys.stderr)
             sys.stderr.flush()
             return OrderRefused(sentence_of(error))
@@ -145,28 +145,28 @@ class Trainer:
             case Hello():
                 return software_version()
             case Load():
-                return self._loaded(order)
+                return self._load(order)
             case LayDown():
-                return lay_down(order.input, order.contents, self._shelf)
+                return lay_down(order.input, order.contents, self._cache_dir)
             case PutBase():
                 return self._work.put_base(order.change)
             case LocalTask():
                 return self._work.train(order)
             case Evaluate():
-                beside = {"remainder": order.remainder} if order.remainder else {}  # that not every LocalWork knows
-                return self._work.evaluate(order.adapter, order.examples, scaling=order.scaling, **beside)
+                extra = {"remainder": order.remainder} if order.remainder else {}  # not every LocalWork accepts it
+                return self._work.evaluate(order.adapter, order.examples, scaling=order.scaling, **extra)
             case Judge():
                 return self._work.judge(order.adapter, order.examples, scaling=order.scaling, remainder=order.remainder)
             case Run():
                 with blas().limit(limits=1):
                     return [order.function(given) for given in order.each]
 
-    def _loaded(self, order: Load) -> Loaded | Missing:
-        experiment, found = order.experiment, with_inputs(order.experiment, order.inputs, self._shelf)
+    def _load(self, order: Load) -> Loaded | Missing:
+        experiment, found = order.experiment, with_inputs(order.experiment, order.inputs, self._cache_dir)
         if isinstance(found, Missing):
             return found
         prepared, self._work = self._materials.prepared(experiment, found), self._materials.work(experiment, found)
-        from raflora.simulation.engine.play import base_model_of  # noqa: PLC0415 - torch, which the materials have loaded
+        from raflora.simulation.engine.play import base_model_of  # noqa: PLC0415 - imports torch, which is loaded by now
 
         return Loaded(
             model=base_model_of(experiment, prepared),

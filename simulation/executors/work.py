@@ -1,4 +1,4 @@
-"""The local work of a run whose clients are trained by whoever is free; see LocalWork."""
+"""Local training and evaluation for one run, delegated to a pool of trainers."""
 
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
@@ -23,7 +23,7 @@ from raflora.simulation.executors.trainer import Evaluate, Judge, Load, Loaded, 
 
 
 class SpreadWork:
-    """See LocalWork. Knows nothing of the model but its shapes."""
+    """A LocalWork that submits its jobs to a trainer pool. It holds only the model's shapes, not the model."""
 
     def __init__(self, pool: Pool, load: Load, loaded: Loaded) -> None:
         self.spec = loaded.spec
@@ -31,29 +31,29 @@ class SpreadWork:
         self._pool = pool
         self._load = load
         self._base: BaseChange = {}
-        self._begun: dict[int, tuple[LocalTask, Future[Any]]] = {}  # by the task's identity
+        self._submitted: dict[int, tuple[LocalTask, Future[Any]]] = {}  # by the task's identity
 
     def expect(self, tasks: Sequence[LocalTask]) -> None:
-        """Begins with all of them; what was expected before and never asked for is not wanted any more."""
-        for _, answer in self._begun.values():
+        """Submit all these tasks, and cancel earlier ones whose results were never requested."""
+        for _, answer in self._submitted.values():
             answer.cancel()
-        self._begun = {id(task): (task, self._ask(task)) for task in tasks}
+        self._submitted = {id(task): (task, self._submit(task)) for task in tasks}
 
     def train(self, task: LocalTask) -> LocalUpdate:
         """See LocalWork."""
-        _, answer = self._begun.pop(id(task), (task, None))
-        update: LocalUpdate = (answer or self._ask(task)).result()
+        _, answer = self._submitted.pop(id(task), (task, None))
+        update: LocalUpdate = (answer or self._submit(task)).result()
         return update
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
-        """See WorksAhead. Where some trainers are on other machines, to send all updates there would take longer."""
+        """Map a function over the trainers, or locally if any may be remote: sending all updates would be slower."""
         size = min(self._pool.size, len(each))
-        if self._pool.is_far or size < 2:  # then it is as soon done here
+        if self._pool.is_far or size < 2:  # computing locally is at least as fast
             return map(function, each)
         try:
-            parts = [self._ask(Run(function, each[first::size]), is_urgent=True) for first in range(size)]
+            parts = [self._submit(Run(function, each[first::size]), is_urgent=True) for first in range(size)]
             results = [part.result() for part in parts]
-        except RafloraError:  # nobody is left, or it cannot be done: then it fails here as it does without them
+        except RafloraError:  # no trainer is left, or the function failed and will fail here as it does without a pool
             return map(function, each)
         return [results[number % size][number // size] for number in range(len(each))]
 
@@ -61,19 +61,19 @@ class SpreadWork:
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> LocalEvaluation:
         """See LocalWork."""
-        found: LocalEvaluation = self._ask(Evaluate(adapter, examples, scaling, dict(remainder))).result()
+        found: LocalEvaluation = self._submit(Evaluate(adapter, examples, scaling, dict(remainder))).result()
         return found
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
     ) -> Judged:
         """See LocalWork."""
-        judged: Judged = self._ask(Judge(adapter, examples, scaling, dict(remainder))).result()
+        judged: Judged = self._submit(Judge(adapter, examples, scaling, dict(remainder))).result()
         return judged
 
     def put_base(self, change: BaseChange) -> None:
-        """See LocalWork. Each trainer hears of it with its next order."""
+        """Set the base model change, which each trainer receives with its next request."""
         self._base = change
 
-    def _ask(self, order: Order, *, is_urgent: bool = False) -> Future[Any]:
+    def _submit(self, order: Order, *, is_urgent: bool = False) -> Future[Any]:
         return self._pool.submit(Job(self._load, order, self._base), is_urgent=is_urgent)

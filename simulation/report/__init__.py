@@ -1,1 +1,1 @@
-"""What tidy rows say: summaries, findings, figures, and one self-contained page."""
+"""Reports on an experiment's results: summaries, findings, plots and a self-contained HTML page."""

@@ -1,8 +1,8 @@
-"""The pictures of an experiment, each a pure function of rows: accuracy, energies, the theorem's bound, traffic.
+"""An experiment's plots, as pure functions of its rows: accuracy, energy, the theorem's bound, traffic, client gains.
 
-matplotlib is loaded when the first is drawn. Every line is a mean over the finished seeds, every band (of up to six
-arms) reaches from the lowest seed to the highest; a run that diverged is drawn as far as it came, alone and with a
-cross at its end.
+matplotlib is imported when the first plot is drawn. Each line is a mean over the finished seeds. With up to six arms, a
+band spans the lowest to the highest seed. A run that diverged is drawn separately up to its last round, which is marked
+with a cross.
 """
 
 import math
@@ -32,11 +32,11 @@ from raflora.simulation.schedule import FINISHED
 
 _WIDE, _HIGH = 7.6, 3.7
 _PANELS_IN_A_ROW = 3
-_MOST_BANDS = 6  # arms; the bands of more hide the lines
+_MOST_BANDS = 6  # with more arms, the bands would hide the lines
 _PANEL_HEIGHT = 2.15
-_LEAST_ENERGY = 1e-8  # below it a share of float32 factors is noise
+_LEAST_ENERGY = 1e-8  # with float32 factors, a smaller share is noise
 _LEAST_SHARE_WITH_A_NAME = 0.05
-_LOWEST_TONE = 0.08  # of the colour map: its ends are hard to tell from black and white
+_LOWEST_TONE = 0.08  # skips the ends of the color map, which are hard to distinguish from black and white
 _GAIN_PANELS_IN_A_ROW = 4
 _PANEL_INCHES = 1.9
 _POINTS = {"edgecolors": FAINT, "facecolors": "none", "s": 14, "linewidths": 0.8}
@@ -44,7 +44,7 @@ _POINTS = {"edgecolors": FAINT, "facecolors": "none", "s": 14, "linewidths": 0.8
 
 @dataclass(frozen=True)
 class Material:
-    """One stage's rows, sorted by arm, and how arms look."""
+    """One stage's rows, grouped by arm and run, and each arm's line style."""
 
     arms: tuple[str, ...]
     styles: Mapping[str, Style]
@@ -55,12 +55,12 @@ class Material:
 
     @property
     def last_round(self) -> int:
-        """Of the longest run."""
+        """The last round of the longest run."""
         return max((rows[-1].round for rows in self.rounds.values() if rows), default=1)
 
     @property
     def has_bands(self) -> bool:
-        """Whether there are few enough arms for their spreads to be told apart."""
+        """Whether there are few enough arms for their bands to be distinguishable."""
         return len(self.arms) <= _MOST_BANDS
 
     @property
@@ -70,26 +70,26 @@ class Material:
 
     @property
     def mixed(self) -> tuple[str, ...]:
-        """The federations whose clients have several ranks."""
+        """The federated arms whose clients have heterogeneous ranks."""
         return tuple(arm for arm in self.merged if self.runs[arm][0].smallest_rank < self.runs[arm][0].global_rank)
 
 
 def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Picture, ...]:
-    """Every picture of one stage's rows for which there are rows. Raises ConfigError without matplotlib."""
-    material = gather(results, arms)
-    if not material.merged:
-        return (accuracy_at_ranks(material),) if material.test else ()
-    pictures = [accuracy_over_rounds(material)]
-    if material.mixed:
-        pictures += [energy_above_smallest(material), energy_per_partition(material)]
-    pictures += [accuracy_at_ranks(material), norm_over_rounds(material), accuracy_against_download(material)]
+    """Draw every plot for which one stage has data. Raises ConfigError if matplotlib is not installed."""
+    data = gather(results, arms)
+    if not data.merged:
+        return (accuracy_at_ranks(data),) if data.test else ()
+    plots = [accuracy_over_rounds(data)]
+    if data.mixed:
+        plots += [energy_above_smallest(data), energy_per_partition(data)]
+    plots += [accuracy_at_ranks(data), norm_over_rounds(data), accuracy_against_download(data)]
     if results.gains:
-        pictures.append(gains_over_alone(results.gains, material.styles))
-    return tuple(pictures)
+        plots.append(gains_over_alone(results.gains, data.styles))
+    return tuple(plots)
 
 
 def gather(results: Results, arms: Sequence[str] = ()) -> Material:
-    """Sorts one stage's rows; arms in this order, others behind as they came."""
+    """Group one stage's rows for plotting. `arms` come first, and other arms follow in row order."""
     present = list(dict.fromkeys(run.key.arm for run in results.runs))
     ordered = tuple(dict.fromkeys([*(arm for arm in arms if arm in present), *present]))
     runs = {arm: tuple(run for run in results.runs if run.key.arm == arm) for arm in ordered}
@@ -109,7 +109,7 @@ def gather(results: Results, arms: Sequence[str] = ()) -> Material:
 
 
 def accuracy_over_rounds(material: Material) -> Picture:
-    """Test accuracy at the global rank in every round that was evaluated."""
+    """Plot the test accuracy at the global rank for every evaluated round."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
@@ -120,13 +120,13 @@ def accuracy_over_rounds(material: Material) -> Picture:
     whole_rounds(axis, material.last_round)
     axis.set_ylabel("test accuracy, %")
     label_ends(axis, ends)
-    bands = "Band: lowest to highest seed." if material.has_bands else "So many arms are drawn without their spread."
+    bands = "Band: lowest to highest seed." if material.has_bands else "Bands are omitted because there are many arms."
     caption = f"The global adapter at its full rank on the test split, mean over seeds. {bands}"
     return Picture("accuracy", "Accuracy over rounds", caption, figure)
 
 
 def energy_above_smallest(material: Material) -> Picture:
-    """The measured share of energy above the smallest rank, and what the theorem allows a rank-agnostic average."""
+    """Plot the share of energy above the smallest rank, and the theorem's bound for rank-agnostic averaging."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
@@ -166,19 +166,19 @@ def energy_above_smallest(material: Material) -> Picture:
     of_rank = f"rank {smallest[0]}" if len(smallest) == 1 else f"each arm's own smallest rank ({_listed(smallest)})"
     caption = (
         f"Share of the global update's energy above {of_rank}, on a logarithmic scale; shares below "
-        f"{_LEAST_ENERGY:g} are drawn there."
+        f"{_LEAST_ENERGY:g} are drawn at that value."
     )
     if bounded:
         caption += (
-            f" Dashed: Theorem 4.4's bound C gamma^t on {', '.join(bounded)}, with C from its first round with energy "
-            "and gamma from the census of ranks and the sampling. The theorem leaves out what training adds anew in "
-            "every round: where the curve lies above the line, it overstates the collapse."
+            f" Dashed: Theorem 4.4's bound C gamma^t on {', '.join(bounded)}, with C from its first round with nonzero "
+            "energy and gamma from the distribution of ranks and the client sampling. The theorem ignores the energy "
+            "that training adds in every round: where the curve is above the line, the bound overstates the collapse."
         )
-    return Picture("energy-above", "Energy above the smallest rank, and the theorem", caption, figure)
+    return Picture("energy-above", "Energy above the smallest rank, with the theorem's bound", caption, figure)
 
 
 def energy_per_partition(material: Material) -> Picture:
-    """Stacked shares of energy per rank partition, one panel an arm."""
+    """Plot the stacked shares of energy per rank partition, with one panel per arm."""
     arms = material.mixed
     columns = min(_PANELS_IN_A_ROW, len(arms))
     rows = math.ceil(len(arms) / columns)
@@ -191,16 +191,16 @@ def energy_per_partition(material: Material) -> Picture:
     figure.supxlabel("round", color=INK, fontsize=9)
     figure.supylabel("share of energy, %", color=INK, fontsize=9)
     caption = (
-        "Which ranks of the global update carry its energy: mean over seeds, lowest ranks darkest and at the bottom, "
-        "the same ranks in the same colour in all panels; bands that end with "
-        f"{_LEAST_SHARE_WITH_A_NAME:.0%} or more bear their names. "
-        "An arm whose upper bands vanish has lost what only its larger clients could train."
+        "The energy of the global update by rank, mean over seeds. The lowest ranks are darkest and at the bottom, "
+        "and the same ranks have the same color in all panels. Bands that end at "
+        f"{_LEAST_SHARE_WITH_A_NAME:.0%} or more are labeled. "
+        "An arm whose upper bands vanish has lost what only its higher-rank clients could train."
     )
     return Picture("energy-partitions", "Energy per rank partition over rounds", caption, figure)
 
 
 def accuracy_at_ranks(material: Material) -> Picture:
-    """Test accuracy of the final adapter, cut to each rank that a client has."""
+    """Plot the test accuracy of the final adapter, truncated to each client rank."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
@@ -216,14 +216,14 @@ def accuracy_at_ranks(material: Material) -> Picture:
     axis.set_ylabel("test accuracy, %")
     label_ends(axis, ends)
     caption = (
-        "After the last round: what a client of each rank receives, its slice of the global adapter. An arm in which "
-        "all clients have one rank is a single point."
+        "Accuracy of the slice of the global adapter that a client of each rank receives after the last round. An arm "
+        "in which all clients have the same rank is a single point."
     )
     return Picture("accuracy-ranks", "Accuracy at each client's rank", caption, figure)
 
 
 def norm_over_rounds(material: Material) -> Picture:
-    """The Frobenius norm of the global update: where it grows and grows, training diverges."""
+    """Plot the Frobenius norm of the global update. Unbounded growth means that training diverges."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
@@ -236,14 +236,14 @@ def norm_over_rounds(material: Material) -> Picture:
     axis.set_ylabel("norm of the global update (log)")
     label_ends(axis, ends)
     caption = (
-        "A norm that keeps doubling while the loss rises is divergence. A cross marks where a run could "
-        "publish no further round."
+        "A norm that keeps doubling while the loss rises indicates divergence. A cross marks where a run could "
+        "not publish another round."
     )
     return Picture("norm", "Norm of the global update", caption, figure)
 
 
 def accuracy_against_download(material: Material) -> Picture:
-    """Accuracy against the bytes that all clients together have downloaded so far."""
+    """Plot accuracy against the cumulative download of all clients."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
     def curve(run: RunRow) -> Mapping[float, float]:
@@ -273,7 +273,7 @@ def accuracy_against_download(material: Material) -> Picture:
     axis.set_xlabel("downloaded by all clients so far, MiB (log)")
     axis.set_ylabel("test accuracy, %")
     label_ends(axis, ends)
-    caption = "What accuracy costs on the wire: mean over seeds, one point an evaluation; up and to the left is better."
+    caption = "Accuracy against communication cost: mean over seeds, one point per evaluation. Upper left is better."
     return Picture("accuracy-download", "Accuracy against download", caption, figure)
 
 
@@ -281,13 +281,13 @@ Curve = Callable[[RunRow], Mapping[float, float]]
 
 
 def _curves(
-    axis: Any, material: Material, arms: Iterable[str], curve: Curve, *, marker: str = "", only_finished: bool = False
+    axis: Any, data: Material, arms: Iterable[str], curve: Curve, *, marker: str = "", only_finished: bool = False
 ) -> list[tuple[float, float, str, Style]]:
-    """A line with its band for every arm, and where the lines end."""
+    """Draw a line and a band for every arm, and return the end points of the lines."""
     ends = []
     for arm in arms:
-        style = material.styles[arm]
-        finished = [found for run in _finished(material, arm) if (found := curve(run))]
+        style = data.styles[arm]
+        finished = [found for run in _finished(data, arm) if (found := curve(run))]
         means = _means(finished)
         xs = sorted(means)
         if xs:
@@ -295,12 +295,12 @@ def _curves(
             ys = [means[x] for x in xs]
             drawn = {"color": style.colour, "linestyle": style.dashes, "linewidth": style.width}
             axis.plot(xs, ys, gid=id_of("line", arm), **drawn, **single)
-            if len(finished) > 1 and material.has_bands:
+            if len(finished) > 1 and data.has_bands:
                 low = [min(found[x] for found in finished if x in found) for x in xs]
                 high = [max(found[x] for found in finished if x in found) for x in xs]
                 axis.fill_between(xs, low, high, color=style.colour, alpha=0.16, linewidth=0)
             ends.append((xs[-1], ys[-1], arm, style))
-        lost = [] if only_finished else [run for run in material.runs[arm] if run.status != FINISHED]
+        lost = [] if only_finished else [run for run in data.runs[arm] if run.status != FINISHED]
         for run in lost:
             found = curve(run)
             xs = sorted(found)
@@ -319,32 +319,32 @@ def _curves(
     return ends
 
 
-def _stack(axis: Any, material: Material, arm: str) -> None:
-    from matplotlib import colormaps  # noqa: PLC0415 - an extra, and only for who draws
+def _stack(axis: Any, data: Material, arm: str) -> None:
+    from matplotlib import colormaps  # noqa: PLC0415 - optional dependency
 
     shares: dict[tuple[int, int], dict[int, list[float]]] = {}
-    for run in _finished(material, arm) or material.runs[arm]:
-        for row in material.partitions.get(run.key, ()):
+    for run in _finished(data, arm) or data.runs[arm]:
+        for row in data.partitions.get(run.key, ()):
             shares.setdefault((row.low, row.high), {}).setdefault(row.round, []).append(100 * row.energy_share)
     axis.set_title(arm, color=INK, fontsize=9, loc="left")
     if not shares:
         return
     bands = sorted(shares)
-    # The same indices have the same colour in every panel, whatever the levels of an arm are.
-    highest = max(run.global_rank for of_arm in material.runs.values() for run in of_arm)
+    # A rank index has the same color in every panel, regardless of the arm's rank levels.
+    highest = max(run.global_rank for of_arm in data.runs.values() for run in of_arm)
     rounds = sorted(set.intersection(*(set(shares[band]) for band in bands)))
     heights = [[fmean(shares[band][number]) for number in rounds] for band in bands]
     places = [math.log2(high) / max(1.0, math.log2(highest)) for _, high in bands]
     tones = [_LOWEST_TONE + (1 - 2 * _LOWEST_TONE) * place for place in places]
     colours = [colormaps["viridis"](tone) for tone in tones]
     axis.stackplot(rounds, heights, colors=colours, linewidth=0)
-    whole_rounds(axis, material.last_round)
+    whole_rounds(axis, data.last_round)
     axis.set_xlabel("")
     axis.set_ylim(0, 100)
     floor = 0.0
     for band, tone, height in zip(bands, tones, heights, strict=True):
         if height[-1] >= 100 * _LEAST_SHARE_WITH_A_NAME:
-            name = f"{band[0] + 1}–{band[1]}"  # noqa: RUF001 - a range is set with this dash
+            name = f"{band[0] + 1}–{band[1]}"  # noqa: RUF001 - an en dash denotes a range
             ink = "#fefefe" if tone < 0.55 else "#101010"
             axis.annotate(
                 name,
@@ -363,15 +363,15 @@ def _listed(ranks: Sequence[int]) -> str:
     return ", ".join(map(str, ranks))
 
 
-def _rank_agnostic(material: Material) -> tuple[str, ...]:
-    """The arm that the theorem is about: the first with FlexLoRA's average and several ranks."""
-    return tuple(arm for arm in material.mixed if material.runs[arm][0].method == "flexlora")[:1]
+def _rank_agnostic(data: Material) -> tuple[str, ...]:
+    """Return the arm that the theorem applies to: the first FlexLoRA arm with heterogeneous ranks."""
+    return tuple(arm for arm in data.mixed if data.runs[arm][0].method == "flexlora")[:1]
 
 
-def _bound(material: Material, arm: str) -> Mapping[int, float]:
-    """C gamma^t over the rounds, t counted from the first round; C and gamma are means over the seeds."""
-    runs = [run for run in material.runs[arm] if math.isfinite(run.initial_energy_ratio)]
-    numbers = sorted({row.round for run in runs for row in material.rounds.get(run.key, ())})
+def _bound(data: Material, arm: str) -> Mapping[int, float]:
+    """Return C gamma^t per round, with t counted from the first round. C and gamma are means over the seeds."""
+    runs = [run for run in data.runs[arm] if math.isfinite(run.initial_energy_ratio)]
+    numbers = sorted({row.round for run in runs for row in data.rounds.get(run.key, ())})
     if not numbers:
         return {}
     first = fmean(run.initial_energy_ratio for run in runs)
@@ -380,17 +380,17 @@ def _bound(material: Material, arm: str) -> Mapping[int, float]:
     return {number: value for number, value in bound.items() if value >= _LEAST_ENERGY}
 
 
-def _full_rank(material: Material, run: RunRow) -> Mapping[float, float]:
-    found = material.test.get(run.key, {})
+def _full_rank(data: Material, run: RunRow) -> Mapping[float, float]:
+    found = data.test.get(run.key, {})
     return {number: accuracy for (number, rank), accuracy in found.items() if rank == run.global_rank}
 
 
-def _finished(material: Material, arm: str) -> tuple[RunRow, ...]:
-    return tuple(run for run in material.runs[arm] if run.status == FINISHED)
+def _finished(data: Material, arm: str) -> tuple[RunRow, ...]:
+    return tuple(run for run in data.runs[arm] if run.status == FINISHED)
 
 
 def _means(curves: Sequence[Mapping[float, float]]) -> dict[float, float]:
-    """The mean of all curves that have a value there."""
+    """Return, for each x, the mean of the curves that have a value at x."""
     places = {x for curve in curves for x in curve}
     return {x: fmean(curve[x] for curve in curves if x in curve) for x in sorted(places)}
 
@@ -403,7 +403,7 @@ def _grouped(rows: Iterable[Any]) -> dict[RunKey, tuple[Any, ...]]:
 
 
 def gains_over_alone(rows: Sequence[GainRow], styles: Mapping[str, Style]) -> Picture:
-    """A ring for the federation's adapter and a dot for what the client keeps, of every client and seed."""
+    """Plot each client's accuracy against its local-only accuracy, with one panel per arm."""
     by_arm = {arm: [row for row in rows if row.key.arm == arm and math.isfinite(row.alone)] for arm in styles}
     by_arm = {arm: of_arm for arm, of_arm in by_arm.items() if of_arm}
     columns = max(1, min(_GAIN_PANELS_IN_A_ROW, len(by_arm)))
@@ -420,10 +420,11 @@ def gains_over_alone(rows: Sequence[GainRow], styles: Mapping[str, Style]) -> Pi
         axis.set_aspect("equal")
     for axis in axes[len(by_arm) :]:
         axis.set_visible(False)
-    figure.supxlabel("alone, %", color=INK, fontsize=9)
+    figure.supxlabel("local-only, %", color=INK, fontsize=9)
     figure.supylabel("with the federation, %", color=INK, fontsize=9)
     caption = (
-        "A client of every seed, on its own test records: above the line the federation is better for it than training "
-        "alone. Rings: the federation's adapter as it comes; dots: what the client keeps after its steps at home."
+        "One point per client and seed, on the client's own test split. Above the line, the federation beats "
+        "local-only training. Rings: the global adapter; dots: the adapter that the client selects after "
+        "personalization."
     )
-    return Picture("gains", "What each client gained", caption, figure)
+    return Picture("gains", "Gain per client over local-only training", caption, figure)

@@ -1,8 +1,9 @@
-"""What a run shows, in sentences, the unflattering first: where raFLoRA loses, what diverged, what it costs. Pure.
+"""An experiment's findings as sentences, unfavorable ones first: where raFLoRA loses, diverges or costs more. Pure.
 
-Every sentence is computed from the rows of this very experiment; nothing is claimed beyond them. A difference counts
-as clear where Student's 95 % interval of the differences, paired by seed, leaves out zero; at least three seeds. Only
-arms of one setting are compared. Plain raFLoRA and the best of its variants are spoken of; the rest is detail.
+Every sentence is computed from this experiment's rows and claims nothing beyond them. A difference is significant if
+there are at least three seeds and the 95 % Student's t interval of the differences, paired by seed, excludes zero. Only
+arms with the same settings are compared. The main findings cover plain raFLoRA and its best variant; the others are
+marked as details.
 """
 
 import math
@@ -23,23 +24,23 @@ from raflora.simulation.results import ALONE
 from raflora.simulation.schedule import SAME, Choice
 
 OURS = "raflora"
-SAME_BYTES = 1.05  # a download up to so many times another's is called as large
+SAME_BYTES = 1.05  # downloads within this factor of each other count as equal
 FEW_ROUNDS = 3
-NO_GAP_POINTS = 1.0  # between all at the smallest and all at the largest rank: nothing for ranks to gain
-HEADLINES_OF_A_KIND = 3  # sentences about single arms that did not finish; more are details
+NO_GAP_POINTS = 1.0  # a smaller gap between the lowest-rank and highest-rank references means that rank hardly matters
+HEADLINES_OF_A_KIND = 3  # the maximum number of main findings of one kind about failing arms; the rest are details
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One sentence, and whether it speaks against raFLoRA or against trusting the numbers."""
+    """One sentence, and whether it counts against raFLoRA or against the reliability of the results."""
 
     sentence: str
     is_against: bool
-    is_detail: bool = False  # for who wants to know everything
+    is_detail: bool = False  # shown only in the full list
 
 
 def findings_of(summaries: Sequence[ArmSummary], choices: Sequence[Choice] = ()) -> tuple[Finding, ...]:
-    """Of one stage's arms, those that speak against first; of each kind the details last."""
+    """Return the findings for one stage's arms: unfavorable ones first, and details last within each kind."""
     found = [*_lost(summaries), *_ran_away(summaries)]
     for of_setting in by_setting(summaries).values():
         federations = [each for each in of_setting if each.method != ALONE]
@@ -50,7 +51,7 @@ def findings_of(summaries: Sequence[ArmSummary], choices: Sequence[Choice] = ())
 
 
 def best_and_worst(summaries: Sequence[ArmSummary]) -> Mapping[str, tuple[str, str]]:
-    """Of one setting's arms of several ranks those that lead and trail; whoever ties, or lost a run, leads nowhere."""
+    """Return the best and worst mixed-rank arm of one setting, per metric. A tied or incomplete arm is never best."""
     rivals = rivals_of(summaries)
     measures: Mapping[str, Callable[[ArmSummary], float]] = {
         "accuracy": lambda each: -each.accuracy.mean,
@@ -64,15 +65,15 @@ def best_and_worst(summaries: Sequence[ArmSummary]) -> Mapping[str, tuple[str, s
         if len(ordered) < 2 or measure(ordered[0]) == measure(ordered[1]):
             continue
         gap = difference(ordered[0], ordered[1])
-        told_apart = {"accuracy": gap.is_clear, "own ranks": gap.at_own_ranks.is_clear}
-        if not told_apart.get(name, True):
+        is_significant = {"accuracy": gap.is_clear, "own ranks": gap.at_own_ranks.is_clear}
+        if not is_significant.get(name, True):
             continue
         found[name] = (ordered[0].arm, ordered[-1].arm)
     return found
 
 
 def _of_ours(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
-    """Of the arms of one setting; only those of equal level are rivals."""
+    """Yield the findings on the raFLoRA arms of one setting. Only arms with the same `level` are compared."""
     measured = [each for each in summaries if each.accuracy.n]
     for level in sorted({each.level for each in measured}):
         peers = [each for each in measured if each.level == level]
@@ -83,10 +84,10 @@ def _of_ours(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         variants = sorted((each for each in ours if each is not plain), key=lambda each: -each.accuracy.mean)
         others = [each for each in peers if each.method != OURS]
         for arm in (plain, *variants):
-            is_spoken_of = arm in (plain, *variants[:1])
+            is_featured = arm in (plain, *variants[:1])
             for finding in (*_against_rivals(arm, others), *_by_rank(arm, others)):
-                # Of the best variant what speaks against it is enough; the rest is close to what plain raFLoRA shows.
-                is_shown = arm is plain or (is_spoken_of and finding.is_against)
+                # For the best variant, show only unfavorable findings; the others are close to plain raFLoRA's.
+                is_shown = arm is plain or (is_featured and finding.is_against)
                 yield replace(finding, is_detail=not is_shown)
         if variants:
             yield _best_variant(plain, variants[0])
@@ -96,20 +97,20 @@ def _of_ours(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
 
 
 def _against_alone(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
-    """Of the first arm of ours, as the mean over all clients."""
+    """Compare the first raFLoRA arm with local-only training, as the mean over all clients."""
     for arm in [each for each in summaries if each.method == OURS][:1]:
         for alone in (each for each in summaries if each.method == ALONE):
             if (gap := difference(arm, alone).at_own_ranks).n:
                 yield Finding(
-                    f"On the test data of all, the mean client has {_points(gap)} with {arm.arm} over no federation "
-                    f"({alone.arm}){'' if gap.is_clear else ', not told apart'}. "
-                    "To compare on each one's own records, add --set home.test=0.2.",
+                    f"On the shared test data, the average client scores {_points(gap)} with {arm.arm} over local-only "
+                    f"training ({alone.arm}){'' if gap.is_clear else ', not significant'}. "
+                    "To compare on each client's own records, add --set home.test=0.2.",
                     not gap.is_clear or gap.mean < 0,
                 )
 
 
 def _against_rivals(arm: ArmSummary, rivals: Sequence[ArmSummary]) -> Iterator[Finding]:
-    """One sentence a verdict, each with all the rivals that it is about."""
+    """Yield one sentence per verdict, listing all the rivals that it applies to."""
     against = [(rival, difference(rival, arm)) for rival in rivals]
     unpaired = [rival.arm for rival, found in against if not found.difference.n]
     if unpaired:
@@ -121,7 +122,7 @@ def _against_rivals(arm: ArmSummary, rivals: Sequence[ArmSummary]) -> Iterator[F
     if above:
         yield Finding(f"Above {arm.arm}: {_named(arm, above)}.", True)
     if level:
-        yield Finding(f"Not told apart from {arm.arm}: {_named(arm, level)}.", True)
+        yield Finding(f"Not significantly different from {arm.arm}: {_named(arm, level)}.", True)
     if below:
         yield Finding(f"Below {arm.arm}: {_named(arm, below)}.", False)
     yield from _at_own_ranks(arm, [found for _, found in against])
@@ -139,40 +140,40 @@ def _wins(found: Difference) -> str:
 
 
 def _at_own_ranks(arm: ArmSummary, found: Sequence[Difference]) -> Iterator[Finding]:
-    """The mean over all clients of what each receives: what a federation of unequal clients gets."""
+    """Compare the mean accuracy of the slices that clients receive, which is what heterogeneous clients get."""
     known = sorted((each for each in found if each.at_own_ranks.n), key=lambda each: -each.at_own_ranks.mean)
     verdicts = {
         f"above {arm.arm}": [each for each in known if each.at_own_ranks.is_clear and each.at_own_ranks.mean > 0],
-        f"not told apart from {arm.arm}": [each for each in known if not each.at_own_ranks.is_clear],
+        f"not significantly different from {arm.arm}": [each for each in known if not each.at_own_ranks.is_clear],
         f"below {arm.arm}": [each for each in known if each.at_own_ranks.is_clear and each.at_own_ranks.mean < 0],
     }
-    said = [
+    clauses = [
         f"{verdict}: {', '.join(f'{each.arm} ({_points(each.at_own_ranks)})' for each in those)}"
         for verdict, those in verdicts.items()
         if those
     ]
-    if said and not arm.is_reference:
+    if clauses and not arm.is_reference:
         is_against = any(not each.at_own_ranks.is_clear or each.at_own_ranks.mean > 0 for each in known)
-        yield Finding(f"At the clients' own ranks, {'; '.join(said)}.", is_against)
+        yield Finding(f"At the clients' own ranks, {'; '.join(clauses)}.", is_against)
 
 
 def _by_rank(arm: ArmSummary, rivals: Sequence[ArmSummary]) -> Iterator[Finding]:
-    """The client ranks whose slice is clearly better under a rival."""
-    said = []
+    """Yield the client ranks whose slice is significantly more accurate under a rival."""
+    clauses = []
     for rank, ours in arm.accuracy_at_rank.items():
         gaps = {rival.arm: difference_at_rank(rival, arm, rank) for rival in rivals}
         better = [f"{name} ({_points(gap)})" for name, gap in gaps.items() if gap.is_clear and gap.mean > 0]
         if better and rank != arm.global_rank:
-            said.append(f"at rank {rank} ({100 * ours.mean:.1f} %) {', '.join(better)}")
-    if said:
-        yield Finding(f"Slices clearly more accurate than {arm.arm}'s: {'; '.join(said)}.", True)
+            clauses.append(f"at rank {rank} ({100 * ours.mean:.1f} %) {', '.join(better)}")
+    if clauses:
+        yield Finding(f"Slices significantly more accurate than {arm.arm}'s: {'; '.join(clauses)}.", True)
 
 
 def _best_variant(plain: ArmSummary, variant: ArmSummary) -> Finding:
     found = difference(variant, plain)
-    gap = f"{_points(found.difference)}{'' if found.is_clear else ', not told apart'}"
+    gap = f"{_points(found.difference)}{'' if found.is_clear else ', not significant'}"
     if found.at_own_ranks.n:
-        certain = "" if found.at_own_ranks.is_clear else ", not told apart"
+        certain = "" if found.at_own_ranks.is_clear else ", not significant"
         gap += f"; at the clients' own ranks {_points(found.at_own_ranks)}{certain}"
     return Finding(f"The most accurate variant of {plain.arm} is {variant.arm} ({gap}).", False)
 
@@ -181,15 +182,17 @@ def _against_reference(arm: ArmSummary, reference: ArmSummary) -> Iterator[Findi
     gap = difference(reference, arm).difference
     if not gap.n:
         return
-    what = f"{reference.arm} (everybody at rank {reference.global_rank})"
+    what = f"{reference.arm} (all clients at rank {reference.global_rank})"
     is_low = reference.global_rank <= arm.smallest_rank
     amount = f"{abs(100 * gap.mean):.1f} points"
     if not gap.is_clear:
-        yield Finding(f"{what} and {arm.arm} are not told apart by {_seeds(gap.n)} ({_points(gap)}).", is_low)
+        yield Finding(
+            f"{what} and {arm.arm} do not differ significantly over {_seeds(gap.n)} ({_points(gap)}).", is_low
+        )
     elif gap.mean > 0 and is_low:
         yield Finding(f"{what} reaches {amount} more than {arm.arm}: here mixed ranks gain nothing.", True)
     elif gap.mean > 0:
-        yield Finding(f"{what} reaches {amount} more than {arm.arm}: the price of clients that cannot pay it.", False)
+        yield Finding(f"{what} reaches {amount} more than {arm.arm}: the cost of having lower-rank clients.", False)
     elif is_low:
         yield Finding(f"{arm.arm} is {amount} above {what}: the higher ranks contribute.", False)
     else:
@@ -201,7 +204,7 @@ def _lost(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         of = f"{len(each.lost)} of {len(each.lost) + each.finished} runs"
         yield Finding(
             f"{each.arm}: {of} did not finish at learning rate {each.learning_rate:g} ({each.decay}): "
-            f"{each.lost[0]}. The means leave them out.",
+            f"{each.lost[0]}. The means exclude these runs.",
             True,
             index >= HEADLINES_OF_A_KIND,
         )
@@ -212,14 +215,14 @@ def _ran_away(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         yield Finding(
             f"{each.arm}: in {each.running_away} of {each.finished} finished runs the norm of the global update "
             f"kept doubling while the loss rose: learning rate {each.learning_rate:g} ({each.decay}) is too high "
-            "for it.",
+            "for this arm.",
             True,
             index >= HEADLINES_OF_A_KIND,
         )
 
 
 def _about_ranks(references: Sequence[ArmSummary]) -> Iterator[Finding]:
-    """Whether rank matters at all on this data."""
+    """Yield a finding if a higher rank does not help on this data."""
     if len(references) < 2:
         return
     low = min(references, key=lambda each: each.global_rank)
@@ -229,14 +232,14 @@ def _about_ranks(references: Sequence[ArmSummary]) -> Iterator[Finding]:
         return
     if gap.is_within(NO_GAP_POINTS / 100):
         yield Finding(
-            f"Everybody at rank {high.global_rank} is only {_points(gap)} from everybody at rank "
-            f"{low.global_rank}: rank hardly matters on this data, so no method can gain by keeping it.",
+            f"Rank {high.global_rank} for all clients differs by only {_points(gap)} from rank "
+            f"{low.global_rank}: rank hardly matters on this data, so no method can gain by preserving it.",
             True,
         )
     elif gap.is_clear and gap.mean < 0:
         yield Finding(
-            f"Everybody at rank {high.global_rank} is {-100 * gap.mean:.1f} points below everybody at rank "
-            f"{low.global_rank}: on this data, at this rate, a larger rank does harm.",
+            f"Rank {high.global_rank} for all clients is {-100 * gap.mean:.1f} points below rank "
+            f"{low.global_rank}: on this data and at this learning rate, a higher rank hurts.",
             True,
         )
 
@@ -245,44 +248,46 @@ def _about_rounds(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
     mixed = [each for each in summaries if not each.is_reference]
     if not mixed:
         yield Finding(
-            "Every arm has clients of one rank only: there is no rank to lose, and raFLoRA equals FlexLoRA.", True
+            "In every arm all clients have the same rank: no rank can collapse, and raFLoRA equals FlexLoRA.", True
         )
     few = []
     for of_setting in by_setting(mixed).values():
-        # An arm that diverged early says nothing about how long the others went on.
+        # Use the longest arm, because an arm that diverged early does not show how long the others ran.
         if max(each.rounds for each in of_setting) <= FEW_ROUNDS:
             few += [each for each in of_setting]
     if few:
         rounds = max(each.rounds for each in few)
         whose = "" if len(few) == len(mixed) else f" ({_listed([each.arm for each in few])})"
         number = "one round" if rounds == 1 else f"{rounds} rounds"
-        yield Finding(f"Only {number}{whose}: the collapse that raFLoRA prevents takes more to show.", True)
+        yield Finding(f"Only {number}{whose}: the rank collapse that raFLoRA prevents needs more rounds to show.", True)
 
 
 def _about_trust(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
     seeds = max((each.accuracy.n for each in summaries), default=0)
     if seeds < MIN_SEEDS:
         number = _seeds(seeds) if seeds else "no seed"
-        yield Finding(f"{number[0].upper()}{number[1:]} only: no difference here can be called clear.", True)
+        yield Finding(f"{number[0].upper()}{number[1:]} only: no difference here can be called significant.", True)
 
 
 def _about_tuning(summaries: Sequence[ArmSummary], choices: Sequence[Choice]) -> Iterator[Finding]:
     if len(summaries) > 1 and summaries[0].stage == SAME:
         if have_one_rate(summaries):
-            sentence = "No rate was chosen here: one for everybody suits some arms better than others."
+            sentence = "Learning rates were not tuned here: one shared value suits some arms better than others."
         else:
-            sentence = "No rate was chosen here: each is what the settings say, and suits some arms better than others."
+            sentence = "Learning rates were not tuned here: the configured values suit some arms better than others."
         yield Finding(sentence, True)
     edge = [f"{each.arm} ({each.learning_rate:g})" for each in choices if each.at_the_edge]
     if edge:
-        yield Finding(f"Chosen at the edge of the grid, so a wider one might do better: {_listed(edge)}.", True)
+        yield Finding(
+            f"Best learning rate at the edge of the grid; a wider grid might do better: {_listed(edge)}.", True
+        )
     lost = [each.arm for each in choices if math.isinf(each.validation_accuracy)]
     if lost:
-        yield Finding(f"At every rate of the grid a tuning run did not finish: {_listed(lost)}.", True)
+        yield Finding(f"At every learning rate of the grid, a tuning run did not finish: {_listed(lost)}.", True)
 
 
 def _cost(rival: ArmSummary, arm: ArmSummary) -> str:
-    """The rival's download in terms of the arm's, where they differ."""
+    """Describe the rival's download size relative to the arm's; empty if they are about equal."""
     if not (rival.download_bytes > 0 and arm.download_bytes > 0):
         return ""
     ratio = rival.download_bytes / arm.download_bytes

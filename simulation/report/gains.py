@@ -1,6 +1,6 @@
-"""Does a federation pay for each client? Per arm, over clients and seeds. Pure.
+"""Per-arm summaries, over clients and seeds, of what each client gains over local-only training. Pure.
 
-Clients weigh alike, however many records they hold: a small site is a site.
+All clients have equal weight, regardless of how many records they hold.
 """
 
 import math
@@ -17,34 +17,34 @@ TOGETHER, HOME = "together", "home"
 
 @dataclass(frozen=True)
 class GainSummary:
-    """One arm in one stage: means over the clients, spread over seeds."""
+    """The gains of one arm in one stage: means over the clients, with their spread over seeds."""
 
     stage: str
     arm: str
-    clients: int  # of a seed
+    clients: int  # per seed
     alone: Spread
-    together: Spread  # the federation's adapter, as each client gets it
-    home: Spread  # and some more steps on its own records
-    kept: Spread  # what each client chose among the three
-    gained: Spread  # of what is kept, over alone
-    worse_together: Spread  # the share of clients for whom the federation's adapter is worse than alone
-    worse_kept: Spread  # the same of what they keep
-    clearly_worse: int  # clients of all seeds for which what they keep is worse by more than its uncertainty
+    together: Spread  # the global adapter as each client receives it
+    home: Spread  # the personalized adapter
+    kept: Spread  # the adapter that each client selected among the three
+    gained: Spread  # selected minus local-only
+    worse_together: Spread  # the fraction of clients for which the global adapter is worse than local-only
+    worse_kept: Spread  # the fraction of clients for which the selected adapter is worse than local-only
+    clearly_worse: int  # the number of clients, over all seeds, whose selected adapter is significantly worse
 
 
 def accuracy_kept(row: GainRow) -> float:
-    """Of what the client chose."""
+    """Return the accuracy of the adapter that the client selected."""
     return {ALONE: row.alone, TOGETHER: row.together, HOME: row.home}[row.kept]
 
 
 def is_clearly_worse(row: GainRow) -> bool:
-    """Whether what it keeps is worse than alone by more than the uncertainty of its own test records."""
+    """Return whether the selected adapter is worse than local-only by more than the 95 % confidence interval."""
     give_or_take = {ALONE: math.inf, TOGETHER: row.together_give_or_take, HOME: row.home_give_or_take}[row.kept]
     return row.alone - accuracy_kept(row) > give_or_take
 
 
 def summarise_gains(results: Results) -> tuple[GainSummary, ...]:
-    """One summary for each arm that measured them, as they came; clients without test records are left out."""
+    """Return one summary per arm with gain rows, in row order. Clients without test records are excluded."""
     found: dict[tuple[str, str], dict[int, list[GainRow]]] = {}
     for row in results.gains:
         if row.num_test and math.isfinite(row.alone):
@@ -74,32 +74,32 @@ def _summary(stage: str, arm: str, by_seed: Mapping[int, Sequence[GainRow]]) -> 
 
 HEADINGS = (
     "arm",
-    "alone, %",
-    "federation's adapter, %",
-    "with steps at home, %",
-    "kept, %",
-    "kept over alone, points",
-    "worse off than alone, % of clients: federation's adapter",
-    "what they keep",
-    "clearly worse",
+    "local-only, %",
+    "global adapter, %",
+    "personalized, %",
+    "selected, %",
+    "selected over local-only, points",
+    "% of clients worse than local-only: global adapter",
+    "selected adapter",
+    "significantly worse",
 )
 
 
 def gains_table(summaries: Sequence[GainSummary]) -> str:
-    """As HTML; empty where nothing was measured."""
+    """Return the table as HTML, or an empty string if nothing was measured."""
     if not summaries:
         return ""
     caption = (
-        "Does it pay for each client? Accuracies on each client's own test records, mean over clients. Alone: from the "
-        "untouched base, at its rank, for as many steps. Kept: what each chooses among the three by its validation "
-        "part. Clearly worse: clients of all seeds for which what they keep is worse than alone by more than the "
-        "uncertainty of their own test records (95 %)."
+        "Does each client benefit? Accuracy on each client's own test split, mean over clients. Local-only: trained "
+        "from the original base model, at the client's rank, for the same number of steps. Selected: the adapter that "
+        "each client picks among the three on its validation split. Significantly worse: clients, over all seeds, "
+        "whose selected adapter is worse than local-only by more than the 95 % confidence interval on their test split."
     )
     return table_of(caption, HEADINGS, [cells_of(each) for each in summaries])
 
 
 def cells_of(summary: GainSummary) -> list[str]:
-    """Under the headings."""
+    """Return one table row, in the order of HEADINGS."""
     return [
         summary.arm,
         spread_text(summary.alone, points),

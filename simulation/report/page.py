@@ -1,4 +1,4 @@
-"""How a report looks: its style sheet. Light and dark follow the reader's setting; paper is always light."""
+"""The report's style sheet. It follows the reader's light or dark mode, and always prints in light mode."""
 
 STYLE = """
 :root { --ink: #24292f; --faint: #6e7782; --line: #d8dee5; --paper: #ffffff; --soft: #f6f8fa; --link: #0969da;

@@ -1,6 +1,6 @@
-"""How pictures look: colours, ends of lines, SVG that fits into a page. Knows matplotlib, knows no federation.
+"""Generic matplotlib utilities: colors, line labels, and SVG for embedding in an HTML page.
 
-The object interface only, no pyplot: nothing global is left behind, and no window is ever asked for.
+Only the object-oriented interface is used, not pyplot, so no global state is left behind and no window is opened.
 """
 
 import io
@@ -12,12 +12,12 @@ from typing import Any
 
 from raflora.common.errors import ConfigError
 
-# Inks of a page that are replaced by the page's own colours where a picture stands inside it.
+# These colors are replaced by the page's CSS variables when a plot is embedded in the page.
 INK, FAINT, HAIRLINE, PAPER = "#24292f", "#6e7782", "#d8dee5", "#ffffff"
 _PAGE_COLOURS = {INK: "var(--ink)", FAINT: "var(--faint)", HAIRLINE: "var(--line)", PAPER: "var(--paper)"}
 
-# Okabe and Ito's colours, told apart without colour vision; yellow and black are left out, for they vanish on one
-# of the two backgrounds. After one turn the dashes change.
+# The colorblind-safe Okabe-Ito palette, without yellow and black, which each vanish on one of the two backgrounds.
+# When the colors run out, the dash pattern changes.
 _COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 _DASHES: tuple[Any, ...] = ("solid", (0, (5, 1.5)), (0, (1.5, 1.2)))
 _REFERENCE_COLOUR = "#8a8f98"
@@ -25,13 +25,13 @@ _REFERENCE_DASHES: tuple[Any, ...] = ((0, (1, 1.5)), (0, (6, 2, 1, 2)), (0, (8, 
 
 _FONT_SIZE = 9.0
 _DOTS_PER_INCH = 160
-_LEFT_HALF = 0.5  # of the axis' width
-_LABEL_GAP = 0.058  # of the axis' height: two labels closer than this overlap
+_LEFT_HALF = 0.5  # as a fraction of the axis width
+_LABEL_GAP = 0.058  # as a fraction of the axis height; labels closer than this overlap
 
 
 @dataclass(frozen=True)
 class Style:
-    """How one arm is drawn, the same in every picture."""
+    """The line style of one arm, which is the same in every plot."""
 
     colour: str
     dashes: Any
@@ -40,16 +40,16 @@ class Style:
 
 @dataclass(frozen=True)
 class Picture:
-    """A figure with what a reader needs beside it."""
+    """A matplotlib figure with its title and caption."""
 
-    name: str  # of its file, and of its place in a page
+    name: str  # used for its file name and its anchor in the page
     title: str
     caption: str
     figure: Any  # matplotlib's Figure
 
 
 def styles_for(arms: Sequence[str], references: Sequence[str]) -> Mapping[str, Style]:
-    """A style an arm: colours for what is compared, grey for references."""
+    """Return one style per arm: colors for the compared arms, and gray for references."""
     styles = {}
     compared = [arm for arm in arms if arm not in references]
     for index, arm in enumerate(compared):
@@ -61,12 +61,12 @@ def styles_for(arms: Sequence[str], references: Sequence[str]) -> Mapping[str, S
 
 
 def new_figure(width_inches: float, height_inches: float, rows: int = 1, columns: int = 1) -> tuple[Any, Sequence[Any]]:
-    """A figure and its axes in reading order. Raises ConfigError without matplotlib."""
+    """Create a figure and return it with its axes in reading order. Raises ConfigError without matplotlib."""
     try:
-        from matplotlib.figure import Figure  # noqa: PLC0415 - an extra, and only for who draws
+        from matplotlib.figure import Figure  # noqa: PLC0415 - optional dependency
         from matplotlib.layout_engine import ConstrainedLayoutEngine  # noqa: PLC0415
     except ModuleNotFoundError as error:
-        raise ConfigError(f'pictures need {error.name}: pip install "raflora[science]"') from None
+        raise ConfigError(f'plots need {error.name}: pip install "raflora[science]"') from None
     figure = Figure(figsize=(width_inches, height_inches), layout=ConstrainedLayoutEngine(w_pad=0.06, h_pad=0.06))
     axes = [axis for row in figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True) for axis in row]
     for axis in axes:
@@ -75,7 +75,7 @@ def new_figure(width_inches: float, height_inches: float, rows: int = 1, columns
 
 
 def whole_rounds(axis: Any, last_round: int) -> None:
-    """A horizontal axis of rounds: whole numbers, from the first to the last."""
+    """Make the x-axis show the rounds, from the first to the last, with integer ticks."""
     from matplotlib.ticker import MaxNLocator  # noqa: PLC0415
 
     axis.set_xlim(1, max(2, last_round))
@@ -84,7 +84,7 @@ def whole_rounds(axis: Any, last_round: int) -> None:
 
 
 def plain_numbers(axis: Any) -> None:
-    """0.1, 1, 20 at the ticks of a logarithmic axis (axis.xaxis or axis.yaxis) instead of powers of ten."""
+    """Label a logarithmic axis (axis.xaxis or axis.yaxis) with 0.1, 1, 20 instead of powers of ten."""
     from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter  # noqa: PLC0415
 
     axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0), numticks=12))
@@ -93,9 +93,9 @@ def plain_numbers(axis: Any) -> None:
 
 
 def label_ends(axis: Any, ends: Sequence[tuple[float, float, str, Style]]) -> None:
-    """Writes each line's name where it ends, (x, y, name, style), moved apart where two would overlap.
+    """Label each line at its end point, given as (x, y, name, style), and move overlapping labels apart.
 
-    What ends in the left half is named there: a leader across the picture would look like a line of its own.
+    A line that ends in the left half is labeled in place, because a leader across the plot would look like data.
     """
     places = [axis.transAxes.inverted().transform(axis.transData.transform((x, y))) for x, y, _, _ in ends]
     for (x, y, name, _), place in zip(ends, places, strict=True):
@@ -105,7 +105,7 @@ def label_ends(axis: Any, ends: Sequence[tuple[float, float, str, Style]]) -> No
     at_edge = sorted((float(place[1]), index) for index, place in enumerate(places) if place[0] >= _LEFT_HALF)
     for (_, index), height in zip(at_edge, _apart([height for height, _ in at_edge]), strict=True):
         x, y, name, style = ends[index]
-        # From the middle of the name's left edge; a leader from its centre would run through the name.
+        # Start at the middle of the label's left edge; a leader from its center would cross the text.
         leader = {"arrowstyle": "-", "color": style.colour, "linewidth": 0.6, "linestyle": ":", "relpos": (0.0, 0.5)}
         axis.annotate(
             name,
@@ -121,13 +121,13 @@ def label_ends(axis: Any, ends: Sequence[tuple[float, float, str, Style]]) -> No
 
 
 def id_of(kind: str, arm: str, seed: int | None = None) -> str:
-    """Names a line in its picture: as an id must be, without blanks, and no other line's."""
+    """Return a unique SVG id, without spaces, for a line in a plot."""
     name = f"{kind}-{arm.replace(' ', ':')}"  # no arm's name has a colon
     return name if seed is None else f"{name}:{seed}"
 
 
 def svg_of(picture: Picture) -> str:
-    """The picture as a document of its own: the same text for the same rows, if it is the first drawing of it."""
+    """Return the plot as a standalone SVG document. The first rendering of equal rows gives identical text."""
     buffer = io.StringIO()
     with _reproducible(picture.name):
         nothing = {"Date": None, "Creator": None, "Format": None, "Type": None}
@@ -136,7 +136,7 @@ def svg_of(picture: Picture) -> str:
 
 
 def inline_svg(picture: Picture, prefix: str) -> str:
-    """The picture as a part of a page: ids that begin with the prefix, the page's own ink and paper."""
+    """Return the plot as inline SVG, with prefixed ids and the page's colors."""
     svg = svg_of(picture)
     svg = svg[svg.index("<svg") :]
     svg = re.sub(r"<metadata>.*?</metadata>", "", svg, flags=re.DOTALL)
@@ -146,7 +146,7 @@ def inline_svg(picture: Picture, prefix: str) -> str:
     svg = svg.replace("url(#", f"url(#{prefix}-")
     for colour, variable in _PAGE_COLOURS.items():
         svg = svg.replace(colour, variable)
-    # The page says how wide it is; a reader who cannot see it hears its title.
+    # The page sets the size, and screen readers announce the title.
     svg = re.sub(
         r'(<svg[^>]*?) width="[^"]*"', r"\1", re.sub(r'(<svg[^>]*?) height="[^"]*"', r"\1", svg, count=1), count=1
     )
@@ -154,7 +154,7 @@ def inline_svg(picture: Picture, prefix: str) -> str:
 
 
 def write_png(picture: Picture, path: Path) -> None:
-    """The picture on white."""
+    """Write the plot as a PNG file with a white background."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with _reproducible(picture.name):
         picture.figure.savefig(path, format="png", dpi=_DOTS_PER_INCH, facecolor=PAPER)
@@ -167,7 +167,7 @@ def _reproducible(salt: str) -> Any:
 
 
 def _plain(axis: Any) -> None:
-    """Only what carries the data: two spines, a faint grid."""
+    """Apply a minimal style: two spines and a faint grid."""
     axis.set_facecolor("none")
     for side in ("top", "right"):
         axis.spines[side].set_visible(False)
@@ -182,7 +182,7 @@ def _plain(axis: Any) -> None:
 
 
 def _apart(heights: Sequence[float]) -> list[float]:
-    """Ascending heights, moved as little as needed to keep the gap; the whole stays inside the axis if it can."""
+    """Move ascending heights as little as needed to keep the minimum gap, staying inside the axis if possible."""
     moved: list[float] = []
     for height in heights:
         moved.append(max(height, moved[-1] + _LABEL_GAP) if moved else max(height, 0.0))

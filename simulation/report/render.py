@@ -1,7 +1,6 @@
-"""The report of an experiment as one HTML file: no script, nothing fetched, opens anywhere, prints.
+"""An experiment's report as one self-contained, printable HTML file without scripts or external resources. Pure.
 
-Pure: rows in, text out. Everything that came from a settings file or a run is escaped. The page follows the reader's
-light or dark setting; the pictures follow the page.
+All text from a settings file or a run is escaped. The page and its plots follow the reader's light or dark mode.
 """
 
 import json
@@ -35,34 +34,34 @@ from raflora.simulation.report.tables import (
 from raflora.simulation.results import ALONE, Results
 from raflora.simulation.schedule import BEST, FINISHED, TUNING, Choice
 
-_NAMED_MISSING = 5  # runs; the others are counted
+_NAMED_MISSING = 5  # the number of missing runs listed by name; the others are only counted
 
 _GLOSSARY = (
-    "<p>Arm: one thing that is compared, a method with its settings. Reference: an arm all of whose clients have one "
-    "rank. Slice: the part of the global adapter that a client of a smaller rank receives. Own ranks: the mean over "
-    "all clients of the accuracy of the slice that each receives. Energy: the squared singular values of the global "
-    "update; rho is its share within the smallest rank, and the effective rank the number of equal directions that "
-    "would be as spread out. Down, up: what all clients together receive and send in a run.</p>"
+    "<p>Arm: a method with its settings, as one entry in the comparison. Reference: an arm in which all clients have "
+    "the same rank. Slice: the part of the global adapter that a client of a lower rank receives. Own ranks: the mean "
+    "over all clients of the accuracy of the slice that each receives. Energy: the squared singular values of the "
+    "global update; rho is its share within the smallest rank, and the effective rank is the number of equally strong "
+    "directions that would give the same spread. Down, up: the total download and upload of all clients in a run.</p>"
 )
 
 
 @dataclass(frozen=True)
 class ExperimentReport:
-    """What a report is made of."""
+    """The inputs of a report."""
 
     experiment: ExperimentConfig
     results: Results
     choices: tuple[Choice, ...] = ()
-    baseline: str = ""  # the arm that others are compared with; empty: FlexLoRA's average, or the first arm
-    made_with: str = ""  # versions and date, for the last line
-    missing: tuple[str, ...] = ()  # runs that have not been carried out, in words
+    baseline: str = ""  # the arm that the others are compared with; empty: FlexLoRA, or else the first arm
+    made_with: str = ""  # versions and date, for the footer
+    missing: tuple[str, ...] = ()  # the labels of runs that have no results
 
 
 def render(report: ExperimentReport) -> str:
-    """The whole file. Raises ConfigError without matplotlib."""
+    """Return the report as an HTML document. Raises ConfigError if matplotlib is not installed."""
     arms = [arm.name for arm in report.experiment.arms]
     stages = stages_of(report.results, report.experiment, report.baseline)
-    # Numbers before sentences about them: the fairest stage first, which is each arm's own best where there is one.
+    # Show the numbers before the findings, starting with the fairest stage: the tuned one, if there is one.
     first, others = stages[-1:], stages[:-1]
     sections = [_stage_section(report, stage, arms) for stage in first]
     sections.append(_findings_section(report, stages))
@@ -101,18 +100,18 @@ def _header(report: ExperimentReport, stages: Sequence[Stage]) -> str:
     lost = sum(len(each.lost) for stage in stages for each in stage.summaries)
     facts = [
         f"{clients.count} clients: {ranks}",
-        f"{clients.per_round} in a round",
+        f"{clients.per_round} per round",
         f"{experiment.rounds.num_rounds} rounds",
         f"{len(experiment.arms)} arms",
         f"seeds {', '.join(map(str, experiment.seeds))}",
-        f"{finished} finished runs" + (f", {lost} that did not" if lost else ""),
+        f"{finished} finished runs" + (f", {lost} that did not finish" if lost else ""),
     ]
     facts += [f"accuracy: {experiment.accuracy_is}"] if experiment.accuracy_is else []
     lines = [f"<h1>{escape(experiment.name)}</h1>", f'<p class="facts">{escape(" · ".join(facts))}</p>']
     if experiment.description:
         lines.insert(1, "".join(f'<p class="lead">{_prose(part)}</p>' for part in experiment.description.split("\n\n")))
     if variant := cpu_variant(experiment):
-        lines.append(f'<p class="warning">Run without a GPU, as its small variant: {escape(variant)}.</p>')
+        lines.append(f'<p class="warning">Run without a GPU, as the small variant: {escape(variant)}.</p>')
     if report.missing:
         lines.append(f'<p class="warning">{escape(_missing(report.missing))}</p>')
     if not stages:
@@ -125,17 +124,17 @@ def _missing(names: Sequence[str]) -> str:
     named = "; ".join(names[:_NAMED_MISSING])
     more = len(names) - _NAMED_MISSING
     runs = "1 run is" if len(names) == 1 else f"{len(names)} runs are"
-    return f"Not everything has been run: {runs} missing: {named}" + (f"; and {more} more." if more > 0 else ".")
+    return f"The experiment is incomplete: {runs} missing: {named}" + (f"; and {more} more." if more > 0 else ".")
 
 
 def _prose(text: str) -> str:
-    """Words in `backticks` are code; line breaks of a settings file mean nothing."""
+    """Convert a description to HTML: text in backticks becomes code, and line breaks are ignored."""
     return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(" ".join(text.split())))
 
 
 def _leaders(stage: Stage) -> str:
     if len(stage.groups) != 1:
-        return ""  # who leads among arms of other settings says nothing
+        return ""  # a ranking across different settings would be meaningless
     found = best_and_worst(stage.summaries)
     if not found:
         return ""
@@ -143,7 +142,7 @@ def _leaders(stage: Stage) -> str:
         "accuracy": "most accurate",
         "own ranks": "most accurate at the clients' own ranks",
         "effective rank": "highest effective rank",
-        "download": "least download",
+        "download": "smallest download",
     }
     cards = "".join(
         f"<div><dt>{words[kind]}</dt><dd>{escape(best)}</dd><dd class='worst'>last: {escape(worst)}</dd></div>"
@@ -154,18 +153,19 @@ def _leaders(stage: Stage) -> str:
 
 def _findings_section(report: ExperimentReport, stages: Sequence[Stage]) -> str:
     parts = [
-        '<section id="findings"><h2>When not to use it: what this run shows against raFLoRA, and for it</h2>',
-        "<p>Computed from this run's rows; only arms of equal settings are compared. “Not told apart” means that "
-        "Student's 95 % interval of the differences, paired by seed, holds zero, or that there are fewer than three "
-        "seeds; nothing is corrected for the number of comparisons, and the test sample's own error comes on top.</p>",
-        f"<details><summary>The words</summary>{_GLOSSARY}</details>",
+        '<section id="findings"><h2>When not to use it: findings against and for raFLoRA</h2>',
+        "<p>The findings are computed from this experiment's results; only arms with equal settings are compared. "
+        "“Not significant” means that the 95 % Student's t interval of the differences, paired by seed, contains zero, "
+        "or that there are fewer than three seeds. There is no correction for multiple comparisons, and the sampling "
+        "error of the test set is not included.</p>",
+        f"<details><summary>Glossary</summary>{_GLOSSARY}</details>",
     ]
     for stage in stages:
         found = findings_of(stage.summaries, report.choices if stage.name == BEST else ())
         if len(stages) > 1:
             parts.append(f"<h3>{escape(stage.title)}</h3>")
         shown = [each for each in found if not each.is_detail]
-        parts.append(_sentences(shown) if shown else "<p>Nothing in these rows speaks against it, or for it.</p>")
+        parts.append(_sentences(shown) if shown else "<p>These results show nothing against or for raFLoRA.</p>")
         details = [each for each in found if each.is_detail]
         if details:
             parts.append(f"<details><summary>{len(details)} more, arm by arm</summary>{_sentences(details)}</details>")
@@ -195,10 +195,10 @@ def _stage_section(report: ExperimentReport, stage: Stage, arms: Sequence[str]) 
         _energy_table(stage),
         _rank_table(stage),
     ]
-    for picture in draw_all(report.results.of_stage(stage.name), arms):
-        drawn = inline_svg(picture, f"{stage.name}-{picture.name}")
-        caption = f"<figcaption><b>{escape(picture.title)}.</b> {escape(picture.caption)}</figcaption>"
-        parts.append(f'<figure id="{stage.name}-{picture.name}">{drawn}{caption}</figure>')
+    for plot in draw_all(report.results.of_stage(stage.name), arms):
+        drawn = inline_svg(plot, f"{stage.name}-{plot.name}")
+        caption = f"<figcaption><b>{escape(plot.title)}.</b> {escape(plot.caption)}</figcaption>"
+        parts.append(f'<figure id="{stage.name}-{plot.name}">{drawn}{caption}</figure>')
     return "\n".join(parts) + "</section>\n"
 
 
@@ -227,7 +227,7 @@ def _accuracy_table(group: Group) -> str:
         )
     head = [
         "arm",
-        "rate",
+        "learning rate",
         "accuracy, %",
         f"points over {group.baseline}",
         "seeds above",
@@ -235,13 +235,13 @@ def _accuracy_table(group: Group) -> str:
         f"points over {group.baseline}",
         "down, MiB",
         "up, MiB",
-        "seconds a run",
+        "seconds per run",
     ]
     caption = "Test accuracy after the last round, at the arm's full rank and at the clients' own ranks: the mean over "
     caption += "all clients of the accuracy of the slice that each receives. Mean ± standard deviation over (n) seeds; "
-    caption += "differences are paired by seed. Traffic is of all clients over all rounds."
+    caption += "differences are paired by seed. Traffic is the total over all clients and rounds."
     if any(each.method == ALONE for each in group.summaries):
-        caption += " Without a federation both are the mean of what the clients learn alone, on the test data of all."
+        caption += " For a local-only arm, both are the clients' mean accuracy on the shared test data."
     return table_of(caption, [*head, "finished"], rows)
 
 
@@ -259,8 +259,8 @@ def _energy_table(stage: Stage) -> str:
         if each.method != ALONE
     ]
     head = ["arm", "rho", "effective rank", *(f"above, round {number}" for number in rounds), "norm"]
-    caption = "Where the global update's energy lies. rho: its share within the smallest rank after the last round; "
-    caption += "above: its share above the smallest rank. An arm of one rank has nothing above it."
+    caption = "Energy of the global update. rho: its share within the smallest rank after the last round; "
+    caption += "above: its share above the smallest rank. An arm with a single rank has no energy above it."
     return table_of(caption, head, rows)
 
 
@@ -282,14 +282,14 @@ def _rank_table(stage: Stage) -> str:
         for each in stage.summaries
     ]
     caption = (
-        "Test accuracy, %, of the slice that a client of each rank receives after the last round. Methods that put "
+        "Test accuracy, %, of the slice that a client of each rank receives after the last round. Methods that merge "
     )
-    caption += "what is learned into the base model (flora, fedex-lora) show nearly the same at every rank."
+    caption += "updates into the base model (flora, fedex-lora) have nearly the same accuracy at every rank."
     return table_of(caption, ["arm", *(f"rank {rank}" for rank in ranks)], rows)
 
 
 def _marks(values: Mapping[str, float]) -> Mapping[str, str]:
-    """Which arm is best and which worst; nobody where the first two, or the last two, are equal."""
+    """Mark the best and the worst arm. A tie for first or last place is not marked."""
     ordered = sorted(values, key=values.__getitem__)
     found = {}
     if len(ordered) > 1 and values[ordered[0]] < values[ordered[1]]:
@@ -319,21 +319,21 @@ def _tuning_section(report: ExperimentReport) -> str:
         for each in report.choices
     ]
     tuning = report.experiment.tuning
-    grid = f"rates {', '.join(f'{rate:g}' for rate in tuning.learning_rates)}; {', '.join(tuning.decays)}"
+    grid = f"learning rates {', '.join(f'{rate:g}' for rate in tuning.learning_rates)}; {', '.join(tuning.decays)}"
     caption = (
-        f"The same grid for every arm ({grid}), seeds {', '.join(map(str, tuning.seeds))}, judged on the clients' "
+        f"The same grid for every arm ({grid}), seeds {', '.join(map(str, tuning.seeds))}, scored only on the clients' "
     )
-    caption += f"validation parts alone, by {tuning.by}"
+    caption += f"validation splits, by {tuning.by}"
     caption += f" after at most {tuning.num_rounds} rounds" if tuning.num_rounds else ""
-    caption += "; the test split was looked at after the choice."
+    caption += "; the test split was evaluated only after the choice."
     if any(arm.alone for arm in report.experiment.arms):
-        caption += " Without a federation each client is judged on its own part, which is easier."
-    chosen = table_of(caption, ["arm", "chosen rate", "schedule", "validation, %", ""], rows)
+        caption += " In a local-only arm, each client is scored on its own validation split, which is easier."
+    chosen = table_of(caption, ["arm", "chosen learning rate", "schedule", "validation, %", ""], rows)
     return f'<section id="tuning"><h2>Tuning</h2>{chosen}{_grid_table(report)}</section>\n'
 
 
 def _grid_table(report: ExperimentReport) -> str:
-    """What chooses, everywhere on the grid."""
+    """Return a table of the tuning metric at every grid point."""
     tuning = report.experiment.tuning
     what, text_of = ("loss", partial(decimals, places=3)) if tuning.by == "loss" else ("accuracy, %,", points)
     runs = {run.key: run for run in report.results.runs if run.key.stage == TUNING}
@@ -360,13 +360,13 @@ def _grid_table(report: ExperimentReport) -> str:
 
 
 def _settings_section(report: ExperimentReport) -> str:
-    # Where the data lies is of nobody's concern but this machine's; a report is for others.
+    # The data folder matters only on this machine, and a report is meant to be shared.
     dumped = report.experiment.model_dump(mode="json", exclude_defaults=True, exclude={"data": {"folder"}})
     settings = json.dumps(dumped, indent=2)
     return (
         '<section id="settings"><h2>Settings</h2>'
-        "<p>The numbers behind every table and picture: runs.csv, rounds.csv, partitions.csv, accuracy.csv "
-        "and, with [home], gains.csv in the folder of the results.</p>"
+        "<p>The numbers behind every table and plot are in the results folder: runs.csv, rounds.csv, partitions.csv, "
+        "accuracy.csv and, with [home], gains.csv.</p>"
         f"<details><summary>Everything that differs from the defaults</summary><pre>{escape(settings)}</pre></details>"
         "</section>\n"
     )

@@ -1,6 +1,6 @@
-"""What is shown together: the stages of an experiment, and in each the arms of one setting side by side. Pure.
+"""Grouping of an experiment's results for display: by stage, then by arms with equal settings. Pure.
 
-Arms with settings of their own ([[arms]] set) are compared only with arms that have the same ones.
+An arm with overrides (`set` in [[arms]]) is compared only with arms that have the same overrides.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,21 +15,21 @@ from raflora.simulation.schedule import BEST, SAME
 
 @dataclass(frozen=True)
 class Group:
-    """Arms of equal settings, and the one of them that the others are compared with."""
+    """Arms with equal settings, and the baseline arm among them."""
 
-    setting: str  # in words; empty: the experiment's own
+    setting: str  # the overrides as text; empty if there are none
     summaries: tuple[ArmSummary, ...]
     baseline: str
 
     @property
     def title(self) -> str:
-        """For a heading over it."""
+        """The heading of the group."""
         return f"Arms with {self.setting}" if self.setting else "Arms with the experiment's own settings"
 
 
 @dataclass(frozen=True)
 class Stage:
-    """The arms' runs at one learning rate for all, or at each one's best."""
+    """The runs of all arms at the configured learning rate, or at each arm's tuned learning rate."""
 
     name: str
     title: str
@@ -38,9 +38,9 @@ class Stage:
 
 
 def stages_of(results: Results, experiment: ExperimentConfig, baseline: str = "") -> tuple[Stage, ...]:
-    """The stages of which there are rows; none if only tuning runs are finished.
+    """Return the stages that have results; none if only tuning runs have finished.
 
-    A group without the wanted baseline has the default one: FlexLoRA's rank-agnostic average, or its first arm.
+    A group without the requested baseline uses the default: FlexLoRA (rank-agnostic averaging), or else its first arm.
     """
     summaries = summarise(results, experiment)
     found = []
@@ -56,7 +56,7 @@ def stages_of(results: Results, experiment: ExperimentConfig, baseline: str = ""
 
 
 def by_setting(summaries: Sequence[ArmSummary]) -> Mapping[str, tuple[ArmSummary, ...]]:
-    """The arms of each setting, in their order."""
+    """Group the arms by their overrides, preserving their order."""
     found: dict[str, tuple[ArmSummary, ...]] = {}
     for each in summaries:
         found[each.census.set] = (*found.get(each.census.set, ()), each)
@@ -64,18 +64,18 @@ def by_setting(summaries: Sequence[ArmSummary]) -> Mapping[str, tuple[ArmSummary
 
 
 def have_one_rate(summaries: Sequence[ArmSummary]) -> bool:
-    """Whether all arms were trained at the same rate and schedule."""
+    """Return whether all arms were trained with the same learning rate and schedule."""
     return len({(each.learning_rate, each.decay) for each in summaries}) == 1
 
 
 def default_baseline(summaries: Sequence[ArmSummary]) -> str:
-    """The rank-agnostic average (FlexLoRA) where it is among the arms, or else the first arm."""
+    """Return the FlexLoRA arm (rank-agnostic averaging) if there is one, or else the first arm."""
     flexlora = [each.arm for each in summaries if each.method == "flexlora" and not each.is_reference]
     return (flexlora or [summaries[0].arm])[0]
 
 
 def cpu_variant(experiment: ExperimentConfig) -> str:
-    """What the experiment has been made smaller by for want of a GPU, in words; empty if it has not."""
+    """Describe the `without_gpu` overrides if they were applied; otherwise return an empty string."""
     content: Mapping[str, Any] = experiment.model_dump(mode="json")
     changed = {key: _at(content, key) for key in experiment.without_gpu}
     wanted = {key: _at(experiment.on_cpu().model_dump(mode="json"), key) for key in changed}

@@ -1,7 +1,7 @@
-"""From tidy rows to what a table shows: per arm and stage means with their spread over seeds. Pure.
+"""Summary statistics of the result rows: means and their spread over seeds, per arm and stage. Pure.
 
-A mean is taken over the finished runs; how many did not finish always stands beside it. Accuracies are of the test
-split after the last round, never of an earlier one. Nothing here rounds, formats or draws.
+Means cover the finished runs, and the number of unfinished runs is always reported with them. Accuracies are measured
+on the test split after the last round, never an earlier one. This module does not round, format or plot.
 """
 
 import math
@@ -16,11 +16,11 @@ from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.results import ALONE, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
-EARLY_ROUNDS = (1, 12)  # at which the energy is reported beside the last round's
+EARLY_ROUNDS = (1, 12)  # the rounds whose energy is reported in addition to the last round's
 NOT_MEASURED = "diverged: the last evaluation was not finite"
-MIN_SEEDS = 3  # fewer never make a difference clear
+MIN_SEEDS = 3  # with fewer seeds, no difference is significant
 
-# Student's t, two-sided at 95 %, by degrees of freedom; between two entries the one before, which is the stricter.
+# Student's t, two-sided at 95 %, by degrees of freedom. Between two entries the earlier, stricter one applies.
 _STUDENT_95: Mapping[int, float] = {
     **{1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571, 6: 2.447, 7: 2.365, 8: 2.306, 9: 2.262, 10: 2.228},
     **{12: 2.179, 15: 2.131, 20: 2.086, 30: 2.042, 60: 2.000, 120: 1.980},
@@ -29,20 +29,20 @@ _STUDENT_95: Mapping[int, float] = {
 
 @dataclass(frozen=True)
 class Spread:
-    """A mean over seeds; nan where nothing was measured."""
+    """A mean and standard deviation over seeds; NaN if nothing was measured."""
 
     mean: float
-    sd: float  # of a single seed, n - 1 in the denominator; nan for fewer than two
+    sd: float  # the sample standard deviation (n - 1 in the denominator); NaN for fewer than two seeds
     n: int
 
     @property
     def standard_error(self) -> float:
-        """Of the mean, from the seeds alone: the test sample's own error is not in it."""
+        """The standard error of the mean over seeds. It excludes the sampling error of the test set."""
         return self.sd / math.sqrt(self.n) if self.n else math.nan
 
     @property
     def margin(self) -> float:
-        """Half the width of Student's 95 % interval of the mean; infinite for fewer than three seeds."""
+        """The half-width of the mean's 95 % Student's t interval; infinite for fewer than three seeds."""
         if self.n < MIN_SEEDS:
             return math.inf
         degrees = self.n - 1
@@ -50,26 +50,26 @@ class Spread:
 
     @property
     def is_clear(self) -> bool:
-        """Whether zero lies outside Student's 95 % interval of the mean."""
+        """Whether the mean's 95 % confidence interval excludes zero."""
         return abs(self.mean) > self.margin
 
     def is_within(self, bound: float) -> bool:
-        """Whether that interval lies between minus and plus the bound."""
+        """Return whether the mean's 95 % confidence interval lies between `-bound` and `bound`."""
         return abs(self.mean) + self.margin < bound
 
 
 @dataclass(frozen=True)
 class Census:
-    """What an experiment's settings say of an arm."""
+    """The properties of an arm that come from the experiment's settings."""
 
-    set: str = ""  # its own settings in words; empty: the experiment's. Only arms with equal ones are rivals
+    set: str = ""  # the arm's overrides as text, if any; only arms with equal overrides are compared
     clients_of_rank: Mapping[int, int] | None = None  # None: the experiment is not known
-    is_plain: bool = True  # the method with all its options at their defaults
+    is_plain: bool = True  # whether all options of the method are at their defaults
 
 
 @dataclass(frozen=True)
 class ArmSummary:
-    """One arm in one stage."""
+    """The summary of one arm in one stage."""
 
     stage: str
     arm: str
@@ -80,18 +80,18 @@ class ArmSummary:
     global_rank: int
     census: Census
     finished: int  # runs
-    lost: tuple[str, ...]  # one reason a run that did not finish: "diverged: ..." or "stopped: ..."
-    accuracy: Spread  # of the global adapter at its full rank
+    lost: tuple[str, ...]  # one reason per run that did not finish: "diverged: ..." or "stopped: ..."
+    accuracy: Spread  # the global adapter at its full rank
     own_ranks: Spread  # mean over all clients of the accuracy of the slice that each receives
     own_ranks_of_seed: Mapping[int, float]
     accuracy_at_rank: Mapping[int, Spread]
-    slice_of_seed: Mapping[int, Mapping[int, float]]  # [rank][seed], what accuracy_at_rank sums up
+    slice_of_seed: Mapping[int, Mapping[int, float]]  # [rank][seed], the values that accuracy_at_rank summarizes
     accuracy_of_seed: Mapping[int, float]
     rho: Spread
     effective_rank: Spread
-    energy_above: Mapping[int, Spread]  # share above the smallest rank; the rounds 1, 12 and the last
+    energy_above: Mapping[int, Spread]  # the share above the smallest rank in rounds 1, 12 and the last
     rounds: int
-    norm: Spread  # of the last global update
+    norm: Spread  # the norm of the last global update
     running_away: int  # finished runs whose norm kept doubling while the loss rose
     download_bytes: float  # mean over finished runs
     upload_bytes: float
@@ -104,33 +104,33 @@ class ArmSummary:
 
     @property
     def level(self) -> int:
-        """The one rank that all clients have; 0 for several. Methods are rivals only at equal levels."""
+        """The rank that all clients share, or 0 for mixed ranks. Methods are compared only at equal levels."""
         return self.global_rank if self.is_reference else 0
 
     @property
     def diverged(self) -> int:
-        """Runs whose numbers were finite no more."""
+        """The number of runs that diverged."""
         return sum(reason.startswith("diverged") for reason in self.lost)
 
 
 @dataclass(frozen=True)
 class Difference:
-    """An arm's accuracy less another's, seed by seed."""
+    """An arm's accuracy minus a baseline's, paired by seed."""
 
     arm: str
     baseline: str
-    difference: Spread  # as a share: 0.01 is one point
-    wins: int  # seeds in which the arm is above
-    at_own_ranks: Spread  # the same of the accuracies at the clients' own ranks
+    difference: Spread  # as a fraction: 0.01 is one point
+    wins: int  # the number of seeds in which the arm is more accurate
+    at_own_ranks: Spread  # the difference in accuracy at the clients' own ranks
 
     @property
     def is_clear(self) -> bool:
-        """Whether Student's 95 % interval of the paired differences leaves out zero, over at least three seeds."""
+        """Whether the 95 % confidence interval of the paired differences excludes zero, with at least three seeds."""
         return self.difference.is_clear
 
 
 def spread_of(values: Iterable[float]) -> Spread:
-    """Mean and standard deviation; what is not finite was not measured."""
+    """Return the mean and standard deviation, treating non-finite values as not measured."""
     found = [value for value in values if math.isfinite(value)]
     if not found:
         return Spread(math.nan, math.nan, 0)
@@ -138,9 +138,9 @@ def spread_of(values: Iterable[float]) -> Spread:
 
 
 def summarise(results: Results, experiment: ExperimentConfig | None = None) -> tuple[ArmSummary, ...]:
-    """One summary for each arm of the stages "same" and "best", in the experiment's order; others follow as they came.
+    """Return one summary per arm for the stages "same" and "best", in the experiment's order; other arms come last.
 
-    Without an experiment all arms count as of one setting, and accuracies at the clients' own ranks are not known.
+    Without an experiment, all arms count as having equal settings, and accuracy at the clients' own ranks is unknown.
     """
     groups: dict[tuple[str, str], list[RunRow]] = {}
     for run in results.runs:
@@ -155,20 +155,20 @@ def summarise(results: Results, experiment: ExperimentConfig | None = None) -> t
 
 
 def differences(summaries: Sequence[ArmSummary], baseline: str) -> tuple[Difference, ...]:
-    """Every other arm against the baseline, over the seeds that both finished; the summaries are of one stage."""
+    """Compare every other arm of one stage with the baseline, over the seeds that both finished."""
     base = next(each for each in summaries if each.arm == baseline)
     return tuple(difference(other, base) for other in summaries if other.arm != baseline)
 
 
 def difference(arm: ArmSummary, base: ArmSummary) -> Difference:
-    """The one less the other, over the seeds that both finished."""
+    """Return the accuracy of `arm` minus that of `base`, over the seeds that both finished."""
     gaps = _paired(arm.accuracy_of_seed, base.accuracy_of_seed)
     own = _paired(arm.own_ranks_of_seed, base.own_ranks_of_seed)
     return Difference(arm.arm, base.arm, spread_of(gaps), sum(gap > 0 for gap in gaps), spread_of(own))
 
 
 def difference_at_rank(arm: ArmSummary, base: ArmSummary, rank: int) -> Spread:
-    """The same for the slices of one rank."""
+    """Return the paired difference in accuracy between the slices of one rank."""
     return spread_of(_paired(arm.slice_of_seed.get(rank, {}), base.slice_of_seed.get(rank, {})))
 
 
@@ -177,20 +177,20 @@ def _paired(one: Mapping[int, float], other: Mapping[int, float]) -> list[float]
 
 
 def rivals_of(summaries: Sequence[ArmSummary]) -> tuple[ArmSummary, ...]:
-    """Who may lead among arms of one setting: federations of several ranks, measured, and no run lost."""
+    """Return the arms that can be ranked: federated, with mixed ranks, evaluated, and with every run finished."""
     federations = (each for each in summaries if each.method != ALONE)
     return tuple(each for each in federations if not each.is_reference and each.accuracy.n and not each.lost)
 
 
 def energy_above(partitions: Iterable[PartitionRow], smallest_rank: int) -> float:
-    """The share of one round's energy above the smallest rank; from the partitions, which keep what 1 - rho rounds."""
+    """Return a round's share of energy above the smallest rank. Summing the partitions is more precise than 1 - rho."""
     return math.fsum(row.energy_share for row in partitions if row.low >= smallest_rank)
 
 
 def is_running_away(rounds: Sequence[RoundRow]) -> bool:
-    """Whether a coordinator would at any round have said that the global adapter seems to diverge.
+    """Return whether a coordinator would have warned in any round that the global adapter seems to diverge.
 
-    Such a run may still finish; healthy ones grow by a third to a half in ten rounds, with a falling loss.
+    Such a run may still finish. In a healthy run, the norm grows by a third to a half in ten rounds as the loss falls.
     """
     norms, losses = [row.norm for row in rounds], [row.train_loss for row in rounds]
     return any(runs_away(norms[:end], losses[:end]) for end in range(1, len(rounds) + 1))
@@ -205,7 +205,7 @@ class _View:
     test: dict[int, dict[int, float]]  # [round][rank]
 
     def final(self, run: RunRow) -> Mapping[int, float]:
-        """After the run's last round; empty if that was not evaluated, whatever was before."""
+        """Return the accuracy by rank after the run's last round; empty if that round was not evaluated."""
         return self.test.get(run.rounds, {})
 
 
@@ -282,7 +282,7 @@ def _why(run: RunRow) -> str:
 
 
 def _at_own_ranks(final: Mapping[int, float], clients_of_rank: Mapping[int, int] | None) -> float:
-    """The mean over all clients; nan if a rank that somebody has was not evaluated."""
+    """Return the mean accuracy over all clients; NaN if any client's rank was not evaluated."""
     held = {rank: count for rank, count in (clients_of_rank or {}).items() if count}
     if not held or not set(held) <= set(final):
         return math.nan

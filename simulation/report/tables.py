@@ -1,4 +1,4 @@
-"""Numbers as tables show them. Pure functions from a value to a string; nothing measured is an empty cell."""
+"""Number formatting and HTML markup for tables. Pure. A value that was not measured becomes an empty cell."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -11,7 +11,7 @@ MEBI = 1 << 20
 
 
 def spread_text(spread: Spread, text_of: Callable[[float], str]) -> str:
-    """ "86.8 ± 0.1 (3)"; the deviation is left out for a single seed."""
+    """Format a spread, such as "86.8 ± 0.1 (3)". The standard deviation is omitted for a single seed."""
     if not spread.n:
         return ""
     deviation = f" ± {text_of(spread.sd).removeprefix('+')}" if math.isfinite(spread.sd) else ""
@@ -19,17 +19,17 @@ def spread_text(spread: Spread, text_of: Callable[[float], str]) -> str:
 
 
 def points(share_of_one: float) -> str:
-    """0.8683 -> "86.8"."""
+    """Format a fraction as a percentage: 0.8683 -> "86.8"."""
     return f"{100 * share_of_one:.1f}" if math.isfinite(share_of_one) else ""
 
 
 def signed_points(share_of_one: float) -> str:
-    """0.083 -> "+8.3"."""
+    """Format a difference in percentage points: 0.083 -> "+8.3"."""
     return f"{100 * share_of_one:+.1f}" if math.isfinite(share_of_one) else ""
 
 
 def share(value: float) -> str:
-    """A share that may be tiny: 0.214 -> "0.214", 0.00016 -> "1.6e-4", 0 -> "0"."""
+    """Format a fraction that may be tiny: 0.214 -> "0.214", 0.00016 -> "1.6e-4", 0 -> "0"."""
     if not math.isfinite(value):
         return ""
     if value == 0 or value >= 0.001:
@@ -39,12 +39,12 @@ def share(value: float) -> str:
 
 
 def decimals(value: float, places: int) -> str:
-    """So many places."""
+    """Format a value with a fixed number of decimal places."""
     return f"{value:.{places}f}" if math.isfinite(value) else ""
 
 
 def mebi(size_bytes: float) -> str:
-    """Bytes as MiB with three significant digits: 12_345_678 -> "11.8"."""
+    """Format bytes as MiB with three significant digits: 12_345_678 -> "11.8"."""
     if not math.isfinite(size_bytes):
         return ""
     size = size_bytes / MEBI
@@ -52,7 +52,7 @@ def mebi(size_bytes: float) -> str:
 
 
 def runs_text(summary: ArmSummary) -> str:
-    """ "2, 1 diverged": how many runs finished, and what became of the others."""
+    """Format the number of finished, diverged and stopped runs, such as "2, 1 diverged"."""
     stopped = len(summary.lost) - summary.diverged
     parts = [str(summary.finished)]
     parts += [f"{summary.diverged} diverged"] if summary.diverged else []
@@ -62,14 +62,14 @@ def runs_text(summary: ArmSummary) -> str:
 
 @dataclass(frozen=True)
 class Cell:
-    """A text, and whether it is the best or the worst of its column."""
+    """A cell's text, and whether it is the best or the worst in its column."""
 
     text: str
     mark: str = ""
 
 
 def table_of(caption: str, head: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> str:
-    """Everything is escaped; the first cell of a row is its heading."""
+    """Return an HTML table with all text escaped. The first cell of each row is its heading."""
     top = "".join(f'<th scope="col">{escape(name)}</th>' for name in head)
     body = "".join(f"<tr>{_row(row)}</tr>\n" for row in rows)
     return (
