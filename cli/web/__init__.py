@@ -1,1 +1,1 @@
-"""`raflora web`: a page in the browser that shows a federation, served by a small process of its own."""
+"""`raflora web`: the web dashboard of a federation, served by a small separate process."""

@@ -1,7 +1,8 @@
-"""Who may see the page: a pure decision from what a browser says.
+"""Access control for the dashboard, as a pure function of the request's headers and login token.
 
-A page on loopback needs no login, but must not answer to a stranger's host name: a site in the same browser could
-point its own name at 127.0.0.1 and read everything. An address is nobody's name, so any address is answered.
+A dashboard on loopback needs no login, but it must reject unknown host names. Otherwise another website open in the
+same browser could point its own name at 127.0.0.1 and read everything (DNS rebinding). The attack needs a host name,
+so every IP address is accepted.
 """
 
 import hmac
@@ -14,53 +15,53 @@ from urllib.parse import urlsplit
 
 
 class Verdict(Enum):
-    """What becomes of a request."""
+    """The outcome of the access check for one request."""
 
     COME_IN = "come in"
-    TAKE_THE_COOKIE = "take the cookie"  # it brought the token of the printed address
+    TAKE_THE_COOKIE = "take the cookie"  # the request has the token from the printed URL
     WRONG_NAME = "wrong name"
-    STRANGER = "stranger"  # another site's page asks
+    STRANGER = "stranger"  # a cross-origin request
     LOG_IN = "log in"
 
 
 @dataclass(frozen=True)
 class Asking:
-    """What the request says of who asks."""
+    """The parts of an HTTP request that the access check uses."""
 
-    host: str  # the header Host
-    origin: str = ""  # the header Origin
+    host: str  # the Host header
+    origin: str = ""  # the Origin header
     cookies: str = ""
-    token: str = ""  # of the address
-    is_foreign: bool = False  # another site's page wants it for itself; who follows a link from there is welcome
+    token: str = ""  # from the URL's query string
+    is_foreign: bool = False  # a cross-site fetch; following a link from another website does not count
 
 
 @dataclass(frozen=True)
 class AccessCheck:
-    """What this page answers to."""
+    """The host names and the login token that the dashboard accepts."""
 
-    names: frozenset[str]  # host names besides addresses and localhost
-    token: str = field(default="", repr=False)  # empty: no login
+    names: frozenset[str]  # accepted in addition to IP addresses and localhost
+    token: str = field(default="", repr=False)  # empty if no login is required
 
     @property
     def cookie(self) -> str:
-        """Its name; cookies of one host are shared by all its ports, and each page has a login of its own."""
+        """The name of the login cookie. It depends on the token, because all ports of a host share their cookies."""
         return f"raflora-{sha256(self.token.encode()).hexdigest()[:8]}"
 
     def admit(self, asking: Asking) -> Verdict:
-        """Decides."""
+        """Decide whether to serve the request, set the login cookie or reject the request."""
         host = host_of(f"//{asking.host}")
         if not (host in self.names or host == "localhost" or _is_address(host)):
             return Verdict.WRONG_NAME
         if asking.is_foreign or (asking.origin and asking.origin.partition("://")[2] != asking.host):
             return Verdict.STRANGER
         if self.token and _same(asking.token, self.token):
-            return Verdict.TAKE_THE_COOKIE  # also who has it: the token leaves the browser's address line
+            return Verdict.TAKE_THE_COOKIE  # even if logged in: the redirect removes the token from the address bar
         is_known = not self.token or _same(_cookie_in(asking.cookies, self.cookie), self.token)
         return Verdict.COME_IN if is_known else Verdict.LOG_IN
 
 
 def host_of(url: str) -> str:
-    """The host in an address, without its port; empty if there is none."""
+    """Return the host of a URL without its port, or an empty string if there is none."""
     try:
         return urlsplit(url).hostname or ""
     except ValueError:

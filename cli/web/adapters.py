@@ -1,6 +1,6 @@
-"""The published adapter as a file to download: what `raflora export` writes, zipped, once for everybody who wants it.
+"""Adapter downloads: the output of `raflora export`, zipped once and shared by all browsers.
 
-The export is a process of its own: it needs numpy and the adapter's whole size in memory, and this one stays small.
+The export runs in a subprocess so that the server stays small: it needs numpy and holds the full adapter in memory.
 """
 
 import json
@@ -17,64 +17,65 @@ from typing import Any
 from raflora.cli.web.follower import Source
 
 EXPORT_SECONDS = 900.0
-_KEPT = 4  # so that a link on somebody's page still leads to what it says while newer ones are made
+_KEPT = 4  # older exports are kept so that links in open browser tabs stay valid
 
 
 class NotExported(Exception):
-    """Why there is no file, in a sentence."""
+    """The export failed. The message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Exported:
-    """A zip file, and how what is in it is loaded."""
+    """A zipped adapter and the code that loads it."""
 
     path: Path
-    digest: str  # of the global adapter in it
-    folder: str  # in it
-    report: dict[str, Any]  # as `raflora export --format json` prints it
+    digest: str  # of the exported global adapter
+    folder: str  # the top-level folder in the archive
+    report: dict[str, Any]  # the output of `raflora export --format json`
 
     @property
     def load(self) -> list[str]:
-        """Lines of Python, to be run beside the unpacked folder."""
+        """The Python lines that load the adapter, to be run next to the unpacked folder."""
         return [line.replace(self.report["folder"], self.folder) for line in self.report["load"]]
 
     @property
     def name(self) -> str:
-        """Under which it is downloaded."""
+        """The file name of the download."""
         return f"{self.folder}-round-{self.report['round']}.zip"
 
 
 class Adapters:
-    """Exports that were asked for; close it to remove them."""
+    """A cache of exported adapters in a temporary folder. Call `close` to delete them."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
         self._lock = Lock()
         self._folder = tempfile.TemporaryDirectory(prefix="raflora-web-")
-        self._made: dict[str, Exported] = {}  # by digest of the global adapter
+        self._exports: dict[str, Exported] = {}  # by digest of the global adapter
 
     def kept(self, digest: str) -> Exported | None:
-        """What was made for that adapter; None: nothing, or it is gone."""
-        return self._made.get(digest)
+        """Return the cached export of an adapter, or None if it was never exported or has been evicted."""
+        return self._exports.get(digest)
 
     def export(self, digest: str, federation: str, *, best: bool) -> Exported:
-        """The file; the first who asks waits for it, and all others with him. Raises NotExported.
+        """Return the export of an adapter, creating it if needed. Concurrent callers wait for the same export.
 
-        If a newer adapter was published meanwhile it is that one, and is kept as that.
+        If a newer adapter was published in the meantime, the newer one is exported and cached under its own digest.
+        Raises ExportFailed if the export fails or times out.
         """
         with self._lock:
-            if digest in self._made:
-                return self._made[digest]
-            made = self._export(digest, re.sub(r"[^A-Za-z0-9_-]", "_", federation), best=best)
-            if same := self._made.pop(made.digest, None):
+            if digest in self._exports:
+                return self._exports[digest]
+            exported = self._export(digest, re.sub(r"[^A-Za-z0-9_-]", "_", federation), best=best)
+            if same := self._exports.pop(exported.digest, None):
                 same.path.unlink(missing_ok=True)
-            self._made[made.digest] = made
-            for old in list(self._made)[:-_KEPT]:
-                self._made.pop(old).path.unlink(missing_ok=True)
-            return made
+            self._exports[exported.digest] = exported
+            for old in list(self._exports)[:-_KEPT]:
+                self._exports.pop(old).path.unlink(missing_ok=True)
+            return exported
 
     def close(self) -> None:
-        """Removes every file."""
+        """Delete all exports."""
         self._folder.cleanup()
 
     def _export(self, digest: str, name: str, *, best: bool) -> Exported:
@@ -87,19 +88,19 @@ class Adapters:
                     [*command, *self._flags()], capture_output=True, text=True, timeout=EXPORT_SECONDS, check=False
                 )
             except subprocess.TimeoutExpired:
-                raise NotExported(f"the export was not ready within {EXPORT_SECONDS:.0f} s") from None
+                raise NotExported(f"the export did not finish within {EXPORT_SECONDS:.0f} s") from None
             if done.returncode:
-                raise NotExported(done.stderr.strip() or f"raflora export ended with status {done.returncode}")
+                raise NotExported(done.stderr.strip() or f"raflora export exited with status {done.returncode}")
             descriptor, path = tempfile.mkstemp(suffix=".zip", dir=self._folder.name)
-            # Weights do not become smaller, so they are not packed.
-            with open(descriptor, "wb") as file, zipfile.ZipFile(file, "w") as packed:
+            # Weights compress poorly, so the archive is not compressed.
+            with open(descriptor, "wb") as file, zipfile.ZipFile(file, "w") as archive:
                 for part in sorted(folder.rglob("*")):
-                    packed.write(part, part.relative_to(folder.parent))
+                    archive.write(part, part.relative_to(folder.parent))
             report = json.loads(done.stdout)
             return Exported(Path(path), report["adapter_digest"] or digest, name, report)
 
     def _flags(self) -> list[str]:
-        """How the export reaches the same coordinator as the same person."""
+        """Return the flags that connect `raflora export` to the same coordinator with the same identity."""
         tls = self._source.tls
         if tls is None:
             return ["--coordinator", self._source.address, "--insecure"]

@@ -1,4 +1,4 @@
-"""What is behind each address of the page: files of its own, and the board as JSON."""
+"""The dashboard's HTTP responses: static files, and the federation's state as JSON."""
 
 import gzip
 import json
@@ -24,15 +24,15 @@ _TYPES = {
     ".svg": "image/svg+xml",
 }
 _JSON = "application/json"
-_KEPT = 8  # packed answers; all who look at the same thing get the same bytes
-_PACKING = 3  # gzip's level: a fifth of the bytes for a few milliseconds
+_KEPT = 8  # cached responses, shared by all browsers
+_PACKING = 3  # this gzip level reduces a response to a fifth in a few milliseconds
 
 Query = Mapping[str, str]
 
 
 @dataclass(frozen=True)
 class Answer:
-    """A packed body, and the name of this edition of it."""
+    """A compressed response body and its version, which is used as the ETag."""
 
     content_type: str
     body: bytes  # gzip
@@ -40,15 +40,15 @@ class Answer:
 
 
 class Answers:
-    """Makes each answer once, however many ask."""
+    """A response cache that builds each version of a response once, for any number of browsers."""
 
     def __init__(self, board: Board) -> None:
         self._board = board
         self._lock = Lock()
-        self._kept: OrderedDict[tuple[str, str], Answer] = OrderedDict()
+        self._cache: OrderedDict[tuple[str, str], Answer] = OrderedDict()
         self._files = {f"/{path.name}": _packed(path) for path in _FILES.iterdir() if path.suffix in _TYPES}
         self._files["/"] = self._files["/index.html"]
-        self._made: Mapping[str, Callable[[Query], str]] = {
+        self._routes: Mapping[str, Callable[[Query], str]] = {
             "/api/now": lambda _: self._now(),
             "/api/rounds": self._rounds,
             "/api/round": self._round,
@@ -57,40 +57,40 @@ class Answers:
         }
 
     def edition(self, path: str) -> str:
-        """What a browser that has the newest answer has; empty: there is nothing at this path."""
+        """Return the current version of the response for a path, or an empty string if the path is unknown."""
         if path in self._files:
             return self._files[path].edition
-        return f"{self._board.past}-{self._board.version}" if path in self._made else ""
+        return f"{self._board.past}-{self._board.version}" if path in self._routes else ""
 
     def answer(self, path: str, query: Query) -> Answer:
-        """The newest, for a path that has an edition."""
+        """Return the current response for a known path."""
         if path in self._files:
             return self._files[path]
         key, edition = (path, json.dumps(query, sort_keys=True)), self.edition(path)
         with self._lock:
-            known = self._kept.get(key)
-            if known is None or known.edition != edition:
-                known = self._make(path, query, edition)
-                self._kept[key] = known
-            self._kept.move_to_end(key)
-            while len(self._kept) > _KEPT:
-                self._kept.popitem(last=False)
-            return known
+            cached = self._cache.get(key)
+            if cached is None or cached.edition != edition:
+                cached = self._build(path, query, edition)
+                self._cache[key] = cached
+            self._cache.move_to_end(key)
+            while len(self._cache) > _KEPT:
+                self._cache.popitem(last=False)
+            return cached
 
-    def _make(self, path: str, query: Query, edition: str) -> Answer:
-        made = self._made[path](query)
-        return Answer(_JSON, gzip.compress(made.encode(), _PACKING), edition)
+    def _build(self, path: str, query: Query, edition: str) -> Answer:
+        body = self._routes[path](query)
+        return Answer(_JSON, gzip.compress(body.encode(), _PACKING), edition)
 
     def _now(self) -> str:
         board = self._board
-        seen = None if board.status is None else glance_at(board.status, board.history.recent_seconds())
+        overview = None if board.status is None else glance_at(board.status, board.history.recent_seconds())
         return _as_json(
             {
                 "past": board.past,
                 "revision": board.history.revision,
                 "newest": board.history.newest,
                 "trouble": board.trouble,
-                "glance": seen,
+                "glance": overview,
             }
         )
 
@@ -113,7 +113,7 @@ def _as_json(content: Mapping[str, Any]) -> str:
 
 
 def _as_list(items: Iterable[Mapping[str, Any]]) -> str:
-    """One after the other: a thousand small strings take less than a thousand objects."""
+    """Serialize the items one at a time, because many small strings take less memory than as many dicts."""
     return f"[{','.join(map(_as_json, items))}]"
 
 

@@ -1,4 +1,4 @@
-"""What is known of the federation now: written by the one who follows it, read by all who look."""
+"""The latest known state of the federation, written by the follower and read by the request threads."""
 
 import secrets
 import time
@@ -11,35 +11,35 @@ from raflora.v1 import status_pb2 as pb
 
 @dataclass
 class Board:
-    """Each field is replaced as a whole, so a reader in another thread sees an old value or a new one."""
+    """The dashboard's shared state. Fields are replaced whole, so other threads see the old or the new value."""
 
-    status: pb.FederationStatus | None = None  # None: the coordinator was never reached
-    heard_at: float = field(default_factory=time.monotonic)  # when it last said something
-    trouble: str = "The coordinator has not answered yet."  # why nothing new comes; empty: it does
+    status: pb.FederationStatus | None = None  # None until the coordinator is first reached
+    heard_at: float = field(default_factory=time.monotonic)  # when the last status arrived
+    trouble: str = "The coordinator has not responded yet."  # why no updates arrive; empty while connected
     clients: Sequence[pb.ClientSummary] = ()
     history: History = field(default_factory=History)
-    past: str = ""  # changes when the history begins anew
-    version: int = 0  # another after every change
+    past: str = ""  # identifies the history, and changes when the history is reset
+    version: int = 0  # incremented on every change
 
     def __post_init__(self) -> None:
         self.past = secrets.token_hex(4)
 
     def hear(self, status: pb.FederationStatus) -> None:
-        """Puts the newest status up."""
+        """Store the latest status and clear the connection error."""
         self.status, self.heard_at, self.trouble = status, time.monotonic(), ""
         self.version += 1
 
     def lose(self, why: str) -> None:
-        """Says why the status is old; it stays."""
+        """Record why the connection was lost. The last status is kept."""
         self.trouble = why
         self.version += 1
 
     def list_clients(self, clients: Sequence[pb.ClientSummary]) -> None:
-        """Puts all of them up."""
+        """Replace the list of clients."""
         self.clients = clients
         self.version += 1
 
     def begin_anew(self) -> None:
-        """Forgets the past of another coordinator."""
+        """Reset the history because it no longer matches the coordinator's."""
         self.history, self.past = History(), secrets.token_hex(4)
         self.version += 1

@@ -1,6 +1,7 @@
-"""A finished round in the few numbers that the page draws: scores overall, by rank and by site, energies, seconds.
+"""The chart data of a finished round: scores overall, by rank and by site, energies and timings.
 
-Pure functions; a thousand rounds must stay small, so of many sites only the lowest, middle and highest are kept.
+All functions are pure. The data of a thousand rounds must stay small, so with many sites only the lowest, median and
+highest scores are kept.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,13 +11,13 @@ from raflora.cli.web.numbers import told
 from raflora.common.telemetry.metric_names import LOSS, SCORES
 from raflora.v1 import status_pb2 as pb
 
-MAX_LINES = 8  # sites or ranks that one picture can show
+MAX_LINES = 8  # sites or ranks per chart
 
-Scores = tuple[str, float | None, float | None]  # whose, share of right answers, loss
+Scores = tuple[str, float | None, float | None]  # label, score (such as accuracy), loss
 
 
 def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
-    """What the page keeps of a round."""
+    """Return the values that the dashboard keeps for one round."""
     federated = federated_metrics(summary)
     central = summary.central_metrics
     return {
@@ -49,43 +50,43 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
 
 
 def round_seconds(summary: pb.RoundSummary) -> float:
-    """From its opening to the end of its evaluation."""
+    """Return the time from the start of a round to the end of its evaluation."""
     return summary.training_seconds + summary.aggregation_seconds + summary.evaluation_seconds
 
 
 def federated_metrics(summary: pb.RoundSummary) -> Mapping[str, float]:
-    """What the clients measured, together; an older coordinator tells accuracy and loss alone."""
+    """Return the clients' combined metrics. An older coordinator reports only accuracy and loss."""
     if summary.federated_metrics or not any(not evaluation.central for evaluation in summary.evaluations):
         return summary.federated_metrics
     return {"accuracy": summary.accuracy, LOSS: summary.eval_loss}
 
 
 def scores_in(metrics: Mapping[str, float]) -> tuple[str, float | None, float | None]:
-    """What one evaluation found: its measure's name (empty: none), the share of right answers, the loss."""
+    """Return the name of an evaluation's score (empty if it has none), the score and the loss."""
     return next((name for name in SCORES if name in metrics), ""), _share(metrics), _number(metrics, LOSS)
 
 
 def _by_rank(levels: Sequence[pb.RankLevelSummary]) -> list[Scores]:
-    """The ranks that most clients have, ascending."""
+    """Return the scores of the most common ranks, in ascending order of rank."""
     shown = sorted(levels, key=lambda level: -level.clients)[:MAX_LINES]
     ascending = sorted(shown, key=lambda level: level.lora_rank)
     return [(str(level.lora_rank), _share(level.metrics), _number(level.metrics, LOSS)) for level in ascending]
 
 
 def _by_site(measured: Sequence[pb.EvaluationSummary]) -> list[Scores]:
-    """Each site by name while there are few; of many the range."""
+    """Return the scores of each site, or the lowest, median and highest if there are too many sites."""
     if len(measured) <= MAX_LINES:
         by_name = sorted(measured, key=lambda one: one.client_id)
         return [(one.client_id, _share(one.metrics), _number(one.metrics, LOSS)) for one in by_name]
     name = next((name for name in SCORES if name in measured[0].metrics), "")
     shares = sorted(one.metrics[name] for one in measured if name in one.metrics)
     losses = sorted(one.metrics[LOSS] for one in measured if LOSS in one.metrics)
-    places = {"lowest": 0.0, "middle": 0.5, "highest": 1.0}
-    return [(name, _at(shares, place), _at(losses, place)) for name, place in places.items()]
+    quantiles = {"lowest": 0.0, "middle": 0.5, "highest": 1.0}
+    return [(name, _at(shares, quantile), _at(losses, quantile)) for name, quantile in quantiles.items()]
 
 
-def _at(ascending: Sequence[float], place: float) -> float | None:
-    return told(ascending[round(place * (len(ascending) - 1))]) if ascending else None
+def _at(ascending: Sequence[float], quantile: float) -> float | None:
+    return told(ascending[round(quantile * (len(ascending) - 1))]) if ascending else None
 
 
 def _share(metrics: Mapping[str, float]) -> float | None:

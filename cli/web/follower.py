@@ -1,6 +1,7 @@
-"""Follows one coordinator for everybody who looks at the page: one stream, each round and client asked for once.
+"""The dashboard's connection to the coordinator, shared by all browsers.
 
-It never gives up. What it finds goes to the board.
+The follower holds one status stream, fetches rounds and clients as they change, and writes them to the DashboardState.
+It reconnects indefinitely.
 """
 
 import asyncio
@@ -25,41 +26,41 @@ from raflora.v1.status_pb2_grpc import StatusServiceStub
 if TYPE_CHECKING:
     from raflora.v1.status_pb2_grpc import StatusServiceAsyncStub
 
-ANSWER_SECONDS = 30.0  # for one call; a watched coordinator speaks at least every ten
+ANSWER_SECONDS = 30.0  # per call or message; the status stream sends a message at least every 10 s
 FIRST_RETRY_SECONDS = 0.5
 LONGEST_RETRY_SECONDS = 10.0
-FINISHED_SECONDS = 5.0  # between two looks at a federation that is over
-CLIENTS_SECONDS = 30.0  # between two lists of the clients while nobody comes, goes or finishes
-MAX_PAGE = 100  # the most that the coordinator gives at once
-# Of rounds it gives fewer at once where each has many parts, so that no answer is large or holds it up for long.
+FINISHED_SECONDS = 5.0  # the polling interval for a finished federation
+CLIENTS_SECONDS = 30.0  # the refresh interval of the client list while no client joins or leaves and no round finishes
+MAX_PAGE = 100  # the coordinator's maximum page size
+# Pages hold fewer rounds when there are many clients, so that no response is large or blocks the coordinator for long.
 PARTS_A_PAGE = 1_000
 
 
 @dataclass(frozen=True)
 class Source:
-    """The coordinator, and who asks it."""
+    """The coordinator's address and the credentials to connect with."""
 
     address: str
-    tls: Tls | None  # None: in the clear
+    tls: Tls | None  # None to connect without TLS
 
     @classmethod
     def of(cls, address: str, files: list[str | None] | None) -> "Source":
-        """From plain values: the files of a Tls in their order."""
+        """Create an endpoint from plain values. `files` lists the paths of a Tls in field order."""
         return cls(address, Tls(*(Path(file) if file else None for file in files)) if files is not None else None)
 
 
 class Follower:
-    """The one who asks."""
+    """A client that mirrors the coordinator's status, rounds and clients into a DashboardState."""
 
     def __init__(self, source: Source, board: Board) -> None:
         self._source = source
         self._board = board
-        self._news = asyncio.Event()
+        self._status_changed = asyncio.Event()
         self._retry_seconds = FIRST_RETRY_SECONDS
-        self._listed: tuple[object, ...] = ()  # what the status said when the clients were listed
+        self._listed: tuple[object, ...] = ()  # the status values at the time the clients were last listed
 
     async def follow(self) -> None:
-        """Until cancelled."""
+        """Follow the coordinator until canceled, reconnecting with exponential backoff."""
         while True:
             try:
                 address = await serving_address(self._source.address, self._source.tls, ANSWER_SECONDS)
@@ -71,31 +72,31 @@ class Follower:
                     group.create_task(self._watch(stub))
                     group.create_task(self._read(stub))
             except* (RafloraError, grpc.aio.AioRpcError, TimeoutError) as errors:
-                self._lose(self._sentence(_first_of(errors)))
+                self._report_disconnect(self._describe(_first_of(errors)))
             _end_if_cancelled()
             await asyncio.sleep(self._retry_seconds)
             self._retry_seconds = min(2 * self._retry_seconds, LONGEST_RETRY_SECONDS)
 
     async def _watch(self, stub: "StatusServiceAsyncStub") -> None:
-        """Puts every status up. Raises what ends the connection."""
+        """Store every status from the stream. Raises the error that ends the connection."""
         while True:
             is_over = False
             async for answer in _patiently(stub.WatchStatus(pb.WatchStatusRequest())):
                 if self._board.trouble:
-                    _say(f"coordinator {self._source.address} answers")
+                    _say(f"connected to coordinator {self._source.address}")
                 self._board.hear(answer.status)
                 self._retry_seconds, is_over = FIRST_RETRY_SECONDS, answer.status.phase == pb.PHASE_FINISHED
-                self._news.set()
+                self._status_changed.set()
             if not is_over:
-                raise Unavailable(f"coordinator {self._source.address} has ended")
+                raise Unavailable(f"coordinator {self._source.address} has stopped")
             await asyncio.sleep(FINISHED_SECONDS)
 
     async def _read(self, stub: "StatusServiceAsyncStub") -> None:
-        """Reads rounds and clients that the status speaks of and that are not known yet."""
+        """Fetch new rounds and clients whenever the status changes."""
         has_all = False
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._status_changed.wait()
+            self._status_changed.clear()
             if self._board.status is not None:
                 await self._read_rounds(stub, self._board.status)
                 await self._read_clients(stub, self._board.status)
@@ -112,7 +113,7 @@ class Follower:
         if history.has(last):
             return
         size = max(1, min(MAX_PAGE, PARTS_A_PAGE // max(1, status.clients_known)))
-        # The newest known round once more, which may have been evaluated meanwhile.
+        # Fetch the latest known round again, because it may have been evaluated since.
         more, after = last.round > history.newest, max(0, history.newest - 1)
         while more:
             request = pb.ListRoundsRequest(page_size=size, after_round=after)
@@ -120,7 +121,7 @@ class Follower:
             for summary in page.rounds:
                 history.add(summary)
                 self._board.version += 1
-                await asyncio.sleep(0)  # the stream of the status goes on meanwhile
+                await asyncio.sleep(0)  # let the status stream make progress
             more, after = page.more and history.newest > after, history.newest
         if last.round and not history.has(last) and last.round == history.newest:
             history.add(last)
@@ -128,8 +129,8 @@ class Follower:
 
     async def _read_clients(self, stub: "StatusServiceAsyncStub", status: pb.FederationStatus) -> None:
         tick = asyncio.get_running_loop().time() // CLIENTS_SECONDS
-        stands = (status.clients_known, status.clients_connected, status.last_round.round, tick)
-        if stands == self._listed:
+        snapshot = (status.clients_known, status.clients_connected, status.last_round.round, tick)
+        if snapshot == self._listed:
             return
         clients: list[pb.ClientSummary] = []
         more = True
@@ -140,25 +141,25 @@ class Follower:
             clients.extend(page.clients)
             more = page.more and len(page.clients) > 0
         self._board.list_clients(clients)
-        self._listed = stands
+        self._listed = snapshot
 
-    def _lose(self, why: str) -> None:
-        if why != self._board.trouble:
-            _say(why)
-        self._board.lose(why)
+    def _report_disconnect(self, reason: str) -> None:
+        if reason != self._board.trouble:
+            _say(reason)
+        self._board.lose(reason)
 
-    def _sentence(self, error: BaseException) -> str:
-        """Why the connection ended, for people."""
+    def _describe(self, error: BaseException) -> str:
+        """Return a readable message that explains why the connection ended."""
         if isinstance(error, grpc.aio.AioRpcError):
             trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
             return str(meaning_of(error.code().name, error.details() or "", trailing, self._source.address))
-        return str(error) or f"coordinator {self._source.address} cannot be reached: no answer in time"
+        return str(error) or f"coordinator {self._source.address} cannot be reached: the request timed out"
 
 
 async def _patiently(
     call: grpc.aio.UnaryStreamCall[pb.WatchStatusRequest, pb.WatchStatusResponse],
 ) -> AsyncIterator[pb.WatchStatusResponse]:
-    """A stream's messages. Raises TimeoutError if one does not come."""
+    """Yield the messages of a stream. Raises TimeoutError if the next message does not arrive in time."""
     messages = aiter(call)
     try:
         while True:
@@ -173,7 +174,7 @@ async def _patiently(
 
 
 def _end_if_cancelled() -> None:
-    """A group that ends with an error forgets that its task was cancelled meanwhile."""
+    """Re-raise a pending cancellation, which a TaskGroup drops when it exits with an error."""
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError
 
@@ -182,5 +183,5 @@ def _first_of(error: BaseException) -> BaseException:
     return _first_of(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
-def _say(sentence: str) -> None:
-    print(sentence, file=sys.stderr, flush=True)
+def _say(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)

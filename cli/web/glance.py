@@ -1,6 +1,7 @@
-"""A federation at a glance, as the page gets it: is it going well, who does what, how long it will take.
+"""The data of the dashboard's overview page: overall health, client activity and the estimated time left.
 
-Pure functions from a status message to plain values; texts of others travel as they came, the page shows them as text.
+These are pure functions from a status message to plain values. Strings from clients are passed on unescaped, because
+the dashboard only renders them as text.
 """
 
 from collections import Counter
@@ -12,16 +13,16 @@ from raflora.cli.watching.advice import advice_for, silent_sites
 from raflora.cli.web.numbers import told
 from raflora.v1 import status_pb2 as pb
 
-MAX_SHOWN = 100  # clients of the open round, those first that need a look; the page says how many more there are
-# What a client can be, in the order in which somebody should look at it.
+MAX_SHOWN = 100  # clients listed for the open round, most urgent first; the dashboard counts the rest
+# Client states, from most to least urgent.
 _NEEDS_A_LOOK = ("failed", "lost", "late", "left", "evicted", "revoked", "withdrawn")
-_ORDER = {word: place for place, word in enumerate((*_NEEDS_A_LOOK, "working", "waiting", "done"))}
+_ORDER = {state: index for index, state in enumerate((*_NEEDS_A_LOOK, "working", "waiting", "done"))}
 _GONE = frozenset({"lost", "left", "evicted", "revoked", "withdrawn"})
 _WAITING = frozenset({pb.PHASE_WAITING_FOR_SPEC, pb.PHASE_WAITING_FOR_CLIENTS})
 
 
 def glance_at(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> dict[str, Any]:
-    """Everything that the page shows first. `recent_seconds`: how long the last rounds took, each as a whole."""
+    """Return the data of the overview page. `recent_seconds` holds the total duration of each recent round."""
     conditions = [condition_of(assignment) for assignment in status.assignments]
     return {
         "federation": status.federation,
@@ -61,22 +62,22 @@ def glance_at(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> d
 
 
 def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mapping[str, str]:
-    """The answer to "is it going well?": a kind (well, waits, look, done) and two or three words."""
+    """Summarize the federation's health as a kind (well, waits, look or done) and a short label."""
     if status.phase == pb.PHASE_FINISHED:
         return {"kind": "done", "words": "Finished"}
     if status.paused:
         return {"kind": "look", "words": "Paused"}
     if status.warnings:
-        return {"kind": "look", "words": "Needs a look"}
+        return {"kind": "look", "words": "Needs attention"}
     if status.phase in _WAITING:
         return {"kind": "waits", "words": "Waiting"}
     if any(condition in _NEEDS_A_LOOK for condition in conditions):
-        return {"kind": "look", "words": "Going on, sites are missing"}
+        return {"kind": "look", "words": "Running with sites missing"}
     return {"kind": "well", "words": "Going well"}
 
 
 def condition_of(assignment: pb.AssignmentStatus) -> str:
-    """How a client stands in the open round, in one word."""
+    """Return a client's state in the open round as a single word."""
     if assignment.state == pb.ASSIGNMENT_STATE_DONE:
         return "done"
     if assignment.state == pb.ASSIGNMENT_STATE_FAILED:
@@ -89,7 +90,7 @@ def condition_of(assignment: pb.AssignmentStatus) -> str:
 
 
 def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> float | None:
-    """About how long the federation still takes, if the coming rounds are like the last ones; None: nobody can say."""
+    """Estimate the remaining time from the mean duration of recent rounds. Return None if there is no estimate."""
     if status.phase == pb.PHASE_FINISHED or status.paused or not recent_seconds:
         return None
     rounds = status.num_rounds - status.last_round.round

@@ -1,6 +1,7 @@
-"""The finished rounds, as they were read: a small point of each in memory, every client's part in them on disk.
+"""The history of finished rounds: chart data in memory, and each client's contributions in a database on disk.
 
-The file has no name and goes with the process, so nothing of a federation is left behind. One thread adds, many read.
+The database file is anonymous and disappears with the process, so no federation data is left behind. One thread writes
+and many threads read.
 """
 
 import json
@@ -15,8 +16,8 @@ from raflora.cli.web.curves import curve_point, round_seconds, scores_in
 from raflora.cli.web.numbers import told
 from raflora.v1 import status_pb2 as pb
 
-RECENT = 10  # rounds by which the coming ones are guessed
-# Messages as they came: a million of them are kept in half a minute, and few are ever looked at.
+RECENT = 10  # the number of rounds used to estimate the time left
+# Messages are stored serialized: a million of them can be written in 30 s, and few are ever read.
 _TABLES = """
 CREATE TABLE part (
     round INTEGER, client INTEGER,
@@ -30,62 +31,62 @@ CREATE INDEX part_of_client ON part (client, round);
 
 @dataclass
 class Total:
-    """What a client did in all rounds. A round that is counted once more changes nothing."""
+    """A client's totals over all rounds. Counting a round again has no effect."""
 
-    number: int  # of the client, in the order in which they were first seen
-    first_round: int = 0  # with an update; 0: it sent none
+    number: int  # the client's index, in order of first appearance
+    first_round: int = 0  # the first round with an update; 0 if the client sent none
     last_round: int = 0
     updates: int = 0
     bytes: int = 0
     last_evaluation: int = 0
     evaluations: int = 0
-    measure: str = ""  # what the last evaluation's score is called
+    measure: str = ""  # the name of the last evaluation's score
     score: float | None = None
     loss: float | None = None
 
     def count_update(self, number: int, size_bytes: int) -> None:
-        """Of a round that is later than all before, or the last one again."""
+        """Count an update from round `number`, unless that round has already been counted."""
         if number > self.last_round:
             self.first_round = self.first_round or number
             self.last_round, self.updates, self.bytes = number, self.updates + 1, self.bytes + size_bytes
 
     def count_evaluation(self, number: int, metrics: Mapping[str, float]) -> None:
-        """Likewise."""
+        """Count an evaluation from round `number`, unless that round has already been counted."""
         if number > self.last_evaluation:
             self.last_evaluation, self.evaluations = number, self.evaluations + 1
             self.measure, self.score, self.loss = scores_in(metrics)
 
 
 class History:
-    """What is known of the past. Rounds are added in their order, the newest once more when it was evaluated."""
+    """The finished rounds. They are added in order, and the latest is added again after its evaluation."""
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._points: dict[int, str] = {}  # by round, ascending; each as JSON
+        self._points: dict[int, str] = {}  # JSON strings by round, in ascending order
         self._seconds: dict[int, float] = {}
         self._totals: dict[str, Total] = {}
         self._newest = _mark_of(pb.RoundSummary())
-        self.revision = 0  # another after every change
-        # An empty name is SQLite's for a file of its own that nobody else can open, and that is gone with the process.
+        self.revision = 0  # incremented on every change
+        # With an empty name, SQLite creates a private temporary file that disappears with the process.
         self._database = sqlite3.connect("", check_same_thread=False, isolation_level=None)
         self._database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -1000; {_TABLES}")
 
     @property
     def newest(self) -> int:
-        """The last round that was read; 0: none."""
+        """The number of the latest stored round, or 0 if there is none."""
         return self._newest[0]
 
     def has(self, summary: pb.RoundSummary) -> bool:
-        """Whether this round is known as it stands now, with its evaluation."""
+        """Return whether this is the latest stored round and is up to date, including its evaluations."""
         return self._newest == _mark_of(summary)
 
     def is_another_than(self, summary: pb.RoundSummary) -> bool:
-        """Whether the coordinator's past is not the one that is known here: it was restored, or founded anew."""
+        """Return whether the coordinator's history differs from this one, as after a restore or reinitialization."""
         number, digest, _ = self._newest
         return summary.round < number or (summary.round == number and summary.adapter_digest != digest)
 
     def add(self, summary: pb.RoundSummary) -> None:
-        """Keeps a round."""
+        """Store a round, replacing an earlier version of it."""
         point = json.dumps(curve_point(summary), separators=(",", ":"))
         with self._lock:
             self._count(summary)
@@ -98,24 +99,24 @@ class History:
             self.revision += 1
 
     def recent_seconds(self) -> list[float]:
-        """How long the last rounds took."""
+        """Return the durations of the most recent rounds."""
         with self._lock:
             return list(islice(reversed(self._seconds.values()), RECENT))
 
     def points_after(self, number: int) -> str:
-        """The points of all later rounds, as a JSON list."""
+        """Return the chart data of all rounds after `number` as a JSON list."""
         with self._lock:
             return f"[{','.join(point for known, point in self._points.items() if known > number)}]"
 
     def parts_of_round(self, number: int) -> Iterator[dict[str, Any]]:
-        """Who did what in a round, by name."""
+        """Return each client's contribution to a round, sorted by client ID."""
         with self._lock:
             rows = self._database.execute("SELECT * FROM part WHERE round = ?", (number,)).fetchall()
             names = list(self._totals)
         return (_told_part(*row) for row in sorted(rows, key=lambda row: names[row[1]]))
 
     def parts_of_client(self, client_id: str) -> Iterator[dict[str, Any]]:
-        """What a client did, by round."""
+        """Return a client's contributions, sorted by round."""
         with self._lock:
             total = self._totals.get(client_id)
             wanted = (total.number if total else -1,)
@@ -123,7 +124,7 @@ class History:
         return (_told_part(*row) for row in rows)
 
     def total_of(self, client_id: str) -> Total | None:
-        """What it did in all; None: nothing."""
+        """Return a client's totals, or None if it has not contributed."""
         return self._totals.get(client_id)
 
     def _count(self, summary: pb.RoundSummary) -> None:
@@ -148,7 +149,7 @@ class History:
 
 
 def _mark_of(summary: pb.RoundSummary) -> tuple[int, str, int]:
-    """By which a round is told from another, and from itself before its evaluation."""
+    """Return a key that distinguishes rounds, and a round before and after its evaluation."""
     return summary.round, summary.adapter_digest, len(summary.evaluations)
 
 

@@ -1,4 +1,4 @@
-"""Numbers as they travel to the page: what JSON cannot say is null, and nobody needs the tenth digit of a curve."""
+"""Conversion of floats for the dashboard's JSON: rounded to keep responses small, and null if not finite."""
 
 import math
 
@@ -6,5 +6,5 @@ _DIGITS = 5
 
 
 def told(value: float) -> float | None:
-    """A number with five significant digits; None if it is none (a loss that exploded)."""
+    """Round to five significant digits. Return None for NaN or infinity, such as a diverged loss."""
     return float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else None

@@ -1,6 +1,7 @@
-"""The process behind `raflora web`: follows the coordinator and answers browsers. Small, so it loads little.
+"""The HTTP server process behind `raflora web`. It keeps its imports few to use little memory.
 
-python -P -m raflora.cli.web.server SETTINGS, where SETTINGS are those of `Settings` as JSON; no secret stands in them.
+Usage: `python -P -m raflora.cli.web.server SETTINGS`, where SETTINGS is a `Settings` object as JSON. The settings
+contain no secrets.
 """
 
 import asyncio
@@ -29,21 +30,21 @@ from raflora.cli.web.board import Board
 from raflora.cli.web.follower import Follower, Source
 from raflora.common.system.file_stamp import mark_of
 
-MAX_BROWSERS = 200  # answered at one time; who comes beyond is asked to come again by a closed connection
-PATIENCE_SECONDS = 20.0  # with a browser that says nothing
+MAX_BROWSERS = 200  # concurrent requests; further connections are closed, and the browser retries
+PATIENCE_SECONDS = 20.0  # the socket timeout for an idle browser
 _SENT_BYTES = 1 << 18
 _REFUSALS = {
     Verdict.WRONG_NAME: (
         HTTPStatus.MISDIRECTED_REQUEST,
-        "This page is not called so. Start `raflora web` with --url and the address that you typed.",
+        "Unknown host name. Start `raflora web` with --url set to the URL that you entered.",
     ),
-    Verdict.STRANGER: (HTTPStatus.FORBIDDEN, "Another site's page may not read this one."),
+    Verdict.STRANGER: (HTTPStatus.FORBIDDEN, "Cross-origin requests are not allowed."),
     Verdict.LOG_IN: (
         HTTPStatus.UNAUTHORIZED,
-        "Open the address that `raflora web` printed when it started: the login is in it.",
+        "Login required. Open the URL that `raflora web` printed at startup, which includes the login token.",
     ),
 }
-# Everything comes from here, no text ever becomes a program, and nobody may frame the page.
+# Allow only same-origin resources, never evaluate strings as code, and forbid framing.
 _HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -61,26 +62,26 @@ _WEIGHT = re.compile(r"\s*q\s*=\s*(0(?:\.\d*)?|1(?:\.0*)?)\s*")
 
 @dataclass(frozen=True)
 class Settings:
-    """What the verb found out from its flags."""
+    """The server's settings, derived from the flags of `raflora web`."""
 
     host: str
-    port: int  # 0: a free one
-    url: str  # how browsers reach it; empty: by host and port
+    port: int  # 0 picks a free port
+    url: str  # the URL that browsers use; if empty, it is built from host and port
     needs_login: bool
-    certificate: str  # PEM files; empty: plain HTTP
+    certificate: str  # a PEM file, as is `key`; empty for plain HTTP
     key: str
     coordinator: str
-    files: list[str | None] | None  # of the Tls that is shown to the coordinator; None: in the clear
+    files: list[str | None] | None  # the Tls files for the connection to the coordinator; None for no TLS
 
 
 class PageServer(ThreadingHTTPServer):
-    """A thread for each request; connections are short, so a hundred browsers need few."""
+    """An HTTP server with one thread per request. Connections are short, so a hundred browsers need few threads."""
 
     daemon_threads = True
     request_queue_size = 128
 
     def __init__(self, settings: Settings, board: Board, adapters: Adapters) -> None:
-        """Listens. Raises OSError."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         self.address_family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
         super().__init__((settings.host, settings.port), _Handler)
         self.board, self.adapters, self.answers = board, adapters, Answers(board)
@@ -90,41 +91,41 @@ class PageServer(ThreadingHTTPServer):
         self.doors = AccessCheck(
             frozenset({host_of(self.url)}), secrets.token_urlsafe(24) if settings.needs_login else ""
         )
-        self._places = threading.BoundedSemaphore(MAX_BROWSERS)
+        self._slots = threading.BoundedSemaphore(MAX_BROWSERS)
         self._tls = _Papers(Path(settings.certificate), settings.key or None) if settings.certificate else None
 
     @property
     def is_secure(self) -> bool:
-        """Whether browsers speak TLS, with us or with a proxy before us."""
+        """Whether browsers use TLS, either to this server or to a reverse proxy in front of it."""
         return self.url.startswith("https:")
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """As http.server does, while there is a place."""
-        if self._places.acquire(blocking=False):
+        """Start a thread for the request, or close the connection if all slots are in use."""
+        if self._slots.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """In a thread: the handshake too, so that nobody waits for a browser that is slow with it."""
+        """Handle a request in its thread, including the TLS handshake, so that a slow browser blocks no others."""
         try:
             request.settimeout(PATIENCE_SECONDS)
             if self._tls is not None:
                 request = self._tls.newest().wrap_socket(request, server_side=True)
             super().process_request_thread(request, client_address)
         except OSError:
-            self.shutdown_request(request)  # it went away, or does not trust our certificate
+            self.shutdown_request(request)  # the browser disconnected or does not trust the certificate
         finally:
-            self._places.release()
+            self._slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A browser that goes away is no error."""
+        """Report an error, unless the browser merely disconnected."""
         if not isinstance(sys.exc_info()[1], OSError):
             super().handle_error(request, client_address)
 
 
 class _Papers:
-    """The certificate that browsers see; read again when the file is another one."""
+    """The server's TLS context, reloaded when the certificate file changes."""
 
     def __init__(self, certificate: Path, key: str | None) -> None:
         self._certificate, self._key = certificate, key
@@ -133,7 +134,7 @@ class _Papers:
         self._context.load_cert_chain(certificate, key)
 
     def newest(self) -> ssl.SSLContext:
-        """For the next browser; while the new files do not fit together the last good ones stay."""
+        """Return the context for a new connection. Keep the previous one while the new files fail to load."""
         if (mark := mark_of(self._certificate)) != self._mark:
             context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
             with suppress(OSError):
@@ -148,75 +149,75 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = PATIENCE_SECONDS
 
     def do_GET(self) -> None:
-        path, _, asked = self.path.partition("?")
-        query = dict(parse_qsl(asked))
+        path, _, query_string = self.path.partition("?")
+        query = dict(parse_qsl(query_string))
         header = self.headers.get
         is_foreign = header("Sec-Fetch-Site") == "cross-site" and header("Sec-Fetch-Mode") != "navigate"
-        words = header("Host", ""), header("Origin", ""), header("Cookie", ""), query.get("token", "")
-        asking = Asking(*words, is_foreign=is_foreign)
-        doors = self.server.doors
-        match doors.admit(asking):
+        fields = header("Host", ""), header("Origin", ""), header("Cookie", ""), query.get("token", "")
+        request = Asking(*fields, is_foreign=is_foreign)
+        access = self.server.doors
+        match access.admit(request):
             case Verdict.COME_IN if path == "/api/adapter":
                 self._make_adapter(best=query.get("best") == "1")
             case Verdict.COME_IN if path == "/adapter.zip":
                 self._send_adapter(query.get("digest", ""))
             case Verdict.COME_IN:
-                self._send_answer(path, query)
+                self._send_cached(path, query)
             case Verdict.TAKE_THE_COOKIE:
                 secure = "; Secure" if self.server.is_secure else ""
-                cookie = f"{doors.cookie}={doors.token}; Path=/; HttpOnly; SameSite=Lax{secure}"
+                cookie = f"{access.cookie}={access.token}; Path=/; HttpOnly; SameSite=Lax{secure}"
                 self._send(HTTPStatus.SEE_OTHER, b"", {"Set-Cookie": cookie, "Location": "/"})
             case refused:
-                status, sentence = _REFUSALS[refused]
-                self._say(status, sentence)
+                status, message = _REFUSALS[refused]
+                self._send_text(status, message)
 
     do_HEAD = do_GET
 
-    def _send_answer(self, path: str, query: dict[str, str]) -> None:
+    def _send_cached(self, path: str, query: dict[str, str]) -> None:
         edition = self.server.answers.edition(path)
         if not edition:
-            return self._say(HTTPStatus.NOT_FOUND, "There is nothing here.")
-        # How long ago the coordinator last spoke: that grows while the answer stays the same.
+            return self._send_text(HTTPStatus.NOT_FOUND, "Not found.")
+        # The age of the last status goes in a header because it grows while the body stays the same.
         headers = {"Age": str(int(time.monotonic() - self.server.board.heard_at)), "Vary": "Accept-Encoding"}
-        is_packed = wants_gzip(",".join(self.headers.get_all("Accept-Encoding", [])))
-        form = "" if is_packed else "-plain"  # other bytes, so another name
-        if self.headers.get("If-None-Match") == f'"{edition}{form}"':
+        use_gzip = wants_gzip(",".join(self.headers.get_all("Accept-Encoding", [])))
+        suffix = "" if use_gzip else "-plain"  # each encoding needs its own ETag
+        if self.headers.get("If-None-Match") == f'"{edition}{suffix}"':
             return self._send(HTTPStatus.NOT_MODIFIED, b"", headers)
-        answer = self.server.answers.answer(path, query)
-        headers |= {"Content-Type": answer.content_type, "ETag": f'"{answer.edition}{form}"'}
-        if is_packed:
-            return self._send(HTTPStatus.OK, answer.body, headers | {"Content-Encoding": "gzip"})
-        self._send(HTTPStatus.OK, gzip.decompress(answer.body), headers)
+        response = self.server.answers.answer(path, query)
+        headers |= {"Content-Type": response.content_type, "ETag": f'"{response.edition}{suffix}"'}
+        if use_gzip:
+            return self._send(HTTPStatus.OK, response.body, headers | {"Content-Encoding": "gzip"})
+        self._send(HTTPStatus.OK, gzip.decompress(response.body), headers)
 
     def _make_adapter(self, *, best: bool) -> None:
         status = self.server.board.status
         digest = "" if status is None else status.best.digest if best else status.adapter_digest
         if status is None or not digest or not status.last_round.round:
-            return self._say(HTTPStatus.NOT_FOUND, "No adapter is published yet.")
+            return self._send_text(HTTPStatus.NOT_FOUND, "No adapter is published yet.")
         try:
-            made = self.server.adapters.export(digest, status.federation, best=best)
+            export = self.server.adapters.export(digest, status.federation, best=best)
         except NotExported as error:
-            return self._say(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
-        told = {key: made.report[key] for key in ("round", "rank", "base_model", "warnings")}
-        told |= {"digest": made.digest, "name": made.name, "size": made.path.stat().st_size, "load": made.load}
-        self._send(HTTPStatus.OK, json.dumps(told).encode(), {"Content-Type": "application/json"})
+            return self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
+        body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings")}
+        body |= {"digest": export.digest, "name": export.name, "size": export.path.stat().st_size, "load": export.load}
+        self._send(HTTPStatus.OK, json.dumps(body).encode(), {"Content-Type": "application/json"})
 
     def _send_adapter(self, digest: str) -> None:
-        made = self.server.adapters.kept(digest)
-        if made is None:
-            return self._say(HTTPStatus.NOT_FOUND, "This adapter is no longer kept here; load the page again.")
-        with made.path.open("rb") as file:
+        export = self.server.adapters.kept(digest)
+        if export is None:
+            return self._send_text(HTTPStatus.NOT_FOUND, "This download is no longer available. Reload the page.")
+        with export.path.open("rb") as file:
             headers = {
                 "Content-Type": "application/zip",
-                "Content-Disposition": f'attachment; filename="{made.name}"',
-                "Content-Length": str(made.path.stat().st_size),
+                "Content-Disposition": f'attachment; filename="{export.name}"',
+                "Content-Length": str(export.path.stat().st_size),
             }
             self._send(HTTPStatus.OK, b"", headers)
             while self.command != "HEAD" and (part := file.read(_SENT_BYTES)):
                 self.wfile.write(part)
 
-    def _say(self, status: HTTPStatus, sentence: str) -> None:
-        self._send(status, f"{sentence}\n".encode(), {"Content-Type": "text/plain; charset=utf-8"})
+    def _send_text(self, status: HTTPStatus, message: str) -> None:
+        self._send(status, f"{message}\n".encode(), {"Content-Type": "text/plain; charset=utf-8"})
 
     def _send(self, status: HTTPStatus, body: bytes, headers: dict[str, str]) -> None:
         self.send_response(status)
@@ -233,11 +234,25 @@ class _Handler(BaseHTTPRequestHandler):
         super().end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Says nothing: the log would hold every look of everybody."""
+        """Disable the access log, which would record every poll of every browser."""
+
+
+def wants_gzip(accepted: str) -> bool:
+    """Return whether an Accept-Encoding header prefers gzip (RFC 9110, section 12.5.3).
+
+    A client that sends no such header may be a script that cannot decompress, so it gets an uncompressed response.
+    """
+    weights: dict[str, float] = {}
+    for entry in accepted.lower().split(","):
+        coding, has_weight, weight = entry.partition(";")
+        found = _WEIGHT.fullmatch(weight)
+        weights[coding.strip()] = float(found[1]) if found else float(not has_weight)  # a malformed weight counts as 0
+    gzip_weight = max((weights[coding] for coding in _PACKED if coding in weights), default=weights.get("*", 0.0))
+    return gzip_weight > 0 and gzip_weight >= weights.get("identity", 0.0)
 
 
 async def serve(settings: Settings) -> None:
-    """Until SIGTERM or SIGINT. Raises OSError if it cannot listen."""
+    """Serve the dashboard until SIGTERM or SIGINT. Raises OSError if the address cannot be bound."""
     board, source = Board(), Source.of(settings.coordinator, settings.files)
     adapters = Adapters(source)
     following = asyncio.create_task(Follower(source, board).follow())
@@ -256,26 +271,15 @@ async def serve(settings: Settings) -> None:
 
 
 def main() -> int:
-    """The process."""
+    """Run the server with the settings from the command line, and return the exit code."""
     settings = Settings(**json.loads(sys.argv[1]))
     try:
         asyncio.run(serve(settings))
     except OSError as error:
-        print(f"{settings.host}:{settings.port} cannot be listened at: {error.strerror or error}", file=sys.stderr)
+        print(f"cannot listen on {settings.host}:{settings.port}: {error.strerror or error}", file=sys.stderr)
         return 1
     return 0
 
 
 if __name__ == "__main__":
     sys.exit(main())
-
-
-def wants_gzip(accepted: str) -> bool:
-    """Who says nothing may be a script that unpacks nothing, and gets the answer as it is."""
-    weights: dict[str, float] = {}
-    for entry in accepted.lower().split(","):
-        coding, has_weight, weight = entry.partition(";")
-        found = _WEIGHT.fullmatch(weight)
-        weights[coding.strip()] = float(found[1]) if found else float(not has_weight)  # what cannot be read is no wish
-    packed = max((weights[coding] for coding in _PACKED if coding in weights), default=weights.get("*", 0.0))
-    return packed > 0 and packed >= weights.get("identity", 0.0)

@@ -1,4 +1,4 @@
-"""`raflora web`: finds out how the page is to be served, and becomes the small process that serves it."""
+"""`raflora web`: validates the flags, then replaces itself with the dashboard's small server process."""
 
 import json
 import os
@@ -18,68 +18,69 @@ from raflora.common.settings import environment_with
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.common.transport.channel import is_loopback
 
-CERTIFICATE_DAYS = 397.0  # the longest that browsers believe; start the page anew once a year
-_ANYWHERE = frozenset({"0.0.0.0", "::"})  # noqa: S104 - recognised, not chosen
+CERTIFICATE_DAYS = 397.0  # the longest validity that browsers accept; restart the dashboard once a year
+_ANYWHERE = frozenset({"0.0.0.0", "::"})  # noqa: S104 - only compared with --listen, never a default
 
-# glibc's: one heap, for threads come and go with every request, and what is large goes back to the system at once.
+# glibc settings: use one arena, because every request has its own thread, and release large blocks immediately.
 _ALLOCATOR = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_TRIM_THRESHOLD_": "65536"}
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Page:
-    """Where browsers find the page, and how it proves who it is."""
+    """The dashboard's address, certificate and login options."""
 
     listen: str = "127.0.0.1:7071"
-    """HOST:PORT; port 0 takes a free one. Beyond this machine whoever looks needs the login that is printed."""
+    """HOST:PORT to listen on; port 0 picks a free port. A non-loopback address requires the printed login URL."""
     url: str = ""
-    """How browsers reach it, if not by --listen: https://fl.example.org, behind a proxy or a name of your own."""
+    """The URL that browsers use if it differs from --listen, as with a proxy or a DNS name: https://fl.example.org."""
     authority: Path | None = None
-    """What `raflora init` made: the page gets a certificate of that authority."""
+    """The folder created by `raflora init`. Its certificate authority (CA) issues the dashboard's certificate."""
     page_certificate: Path | None = None
-    """PEM: a certificate of yours for the page, with those between it and its authority."""
+    """A PEM file with your own certificate for the dashboard, including any intermediate certificates."""
     page_key: Path | None = None
-    """PEM: the key of that certificate."""
+    """A PEM file with the private key for --page-certificate."""
     login: bool = False
-    """Ask for the login on this machine too, where others have accounts."""
+    """Require the login on loopback too, for example on a machine shared with other users."""
     plain_http: bool = False
-    """No TLS beyond this machine: a proxy in front does that, or the network is yours alone."""
+    """Allow a non-loopback address without TLS. Use this only behind a TLS proxy or on a private network."""
 
 
 def web(*, page: Page = Page(), connection: Connection = Connection()) -> None:
-    """Shows the federation as a page in the browser, live, with all that an observer may see.
+    """Serve a live web dashboard for the federation.
 
-    It runs until Ctrl-C, through restarts of the coordinator. If it ends, nothing else does. More: `raflora docs web`
+    The dashboard shows everything that an observer may see. It runs until Ctrl-C and reconnects when the coordinator
+    restarts. Stopping it does not affect the federation. See `raflora docs monitoring`.
     """
     settings = settings_for(page, connection)
     if page.authority is not None:
         settings = replace(settings, certificate=_issued_by(page.authority, host_of(settings.url)))
     sys.stdout.flush()
-    # What read the flags is larger than what serves the page.
+    # Replace this process, because the CLI uses more memory than the server needs.
     arguments = [sys.executable, "-P", "-m", "raflora.cli.web.server", json.dumps(asdict(settings))]
     os.execve(sys.executable, arguments, environment_with(**_ALLOCATOR))  # noqa: S606 - our own module
 
 
 def settings_for(page: Page, connection: Connection) -> Settings:
-    """What the process needs to know. Raises ConfigError for flags that exclude each other or leave the page open."""
+    """Build the server's settings. Raises ConfigError if the flags conflict or would expose the dashboard."""
     host, _, port = page.listen.rpartition(":")
     host = host.strip("[]")
     if not host or not port.isdigit():
         raise ConfigError(f"--listen {page.listen}: expected HOST:PORT, for example 127.0.0.1:7071")
     if page.url and not host_of(page.url):
-        raise ConfigError(f"--url {page.url}: expected an address such as https://fl.example.org")
+        raise ConfigError(f"--url {page.url}: expected a URL such as https://fl.example.org")
     if (page.page_certificate is None) != (page.page_key is None):
-        raise ConfigError("--page-certificate and --page-key belong together; give both or none")
+        raise ConfigError("--page-certificate and --page-key must be used together; pass both or neither")
     has_tls = page.authority is not None or page.page_certificate is not None
     if has_tls + page.plain_http + (page.authority is not None and page.page_certificate is not None) > 1:
-        raise ConfigError("--authority, --page-certificate and --plain-http exclude each other")
+        raise ConfigError("--authority, --page-certificate and --plain-http are mutually exclusive")
     if page.page_certificate is not None and page.page_key is not None:
         _check_papers(page.page_certificate, page.page_key)
     is_local = is_loopback(page.listen)
     if not is_local and not has_tls and not page.plain_http:
         raise ConfigError(
-            f"--listen {page.listen}: others can reach that. Let the page show a certificate: --authority FOLDER (what "
-            "`raflora init` made) or --page-certificate and --page-key; or say --plain-http if a proxy in front does"
+            f"--listen {page.listen}: a non-loopback address requires TLS; pass --authority FOLDER (created by "
+            "`raflora init`), or --page-certificate and --page-key, or --plain-http if a reverse proxy handles TLS"
         )
     tls = connection.tls
     return Settings(
@@ -103,7 +104,7 @@ def _check_papers(certificate: Path, key: Path) -> None:
 
 
 def _url_of(host: str, port: int, *, has_tls: bool) -> str:
-    """How others reach a page that listens on every address; else the process says it, which knows the port."""
+    """Return the URL for a wildcard address. Otherwise return "", and the server builds it from the bound port."""
     if host not in _ANYWHERE or not port:
         return ""
     return f"{'https' if has_tls else 'http'}://{socket.gethostname()}:{port}"
@@ -114,8 +115,8 @@ def _text(path: Path | None) -> str | None:
 
 
 def _issued_by(folder: Path, host: str) -> str:
-    """A certificate with its key in a file without a name, which the process inherits: the key is on no disk."""
-    from raflora.cli.admin.authority import open_authority  # noqa: PLC0415 - cryptography and SQL, which most pages do without
+    """Issue a certificate and return its path. The server inherits it as an in-memory file, so no key reaches disk."""
+    from raflora.cli.admin.authority import open_authority  # noqa: PLC0415 - loads cryptography and SQL, rarely needed here
     from raflora.coordinator.identity.server_certificates import IssuedCertificates  # noqa: PLC0415
 
     names = dict.fromkeys((host, socket.gethostname(), "localhost", "127.0.0.1"))

@@ -1,4 +1,4 @@
-// Pictures over the rounds, as SVG. All of them point at the same round: the last one, or the one that is picked.
+// SVG charts over rounds. All charts show the values of the same round: the selected one, or the latest by default.
 
 import { el, svg } from "./dom.js";
 
@@ -24,16 +24,16 @@ export function lineChart({ id, title, lines, format, most = Infinity, width, pi
   return figure({ id, title, scale, shapes, legend, format, width, picked, first, last });
 }
 
-// parts: [{name, note, colour, values: [[round, share], ...]}], from below; the shares of a round add up to one.
+// parts: [{name, note, colour, values: [[round, share], ...]}], stacked from the bottom. A round's shares sum to one.
 export function shareChart({ id, title, parts, format, width, picked, first, last }) {
   const rounds = parts.length ? parts[0].values.map(([round]) => round) : [];
-  if (!rounds.length) return empty(title, "No round is finished yet.");
+  if (!rounds.length) return empty(title, "No round has finished yet.");
   const scale = scaleOf({ width, first, last, low: 0, high: 1 });
   const floor = rounds.map(() => 0);
   const shapes = parts.map(({ values, colour }) => {
-    const below = values.map(([round], place) => [scale.x(round), scale.y(floor[place])]);
-    const above = values.map(([round, share], place) => [scale.x(round), scale.y((floor[place] += share ?? 0))]);
-    // Of a single round a block, for a line would have no area.
+    const below = values.map(([round], index) => [scale.x(round), scale.y(floor[index])]);
+    const above = values.map(([round, share], index) => [scale.x(round), scale.y((floor[index] += share ?? 0))]);
+    // Draw a single round as a rectangle, because a line has no area.
     const corners = values.length > 1 ? [...above, ...below.reverse()] : block(width, above[0][1], below[0][1]);
     return svg("path", { class: `area ${colour}`, d: `${path(corners)}Z` });
   });
@@ -46,7 +46,7 @@ const block = (width, top, bottom) => [[LEFT, top], [width - RIGHT, top], [width
 const empty = (title, text) => el("figure", {}, el("figcaption", {}, title), el("p", { class: "faint" }, text));
 
 function figure({ id, title, scale, shapes, legend, format, width, picked, first, last }) {
-  const said = legend.map(({ name, text }) => `${name} ${text}`).join(", ");
+  const summary = legend.map(({ name, text }) => `${name} ${text}`).join(", ");
   const at = picked ?? last;
   const rule = scale.x(at);
   return el(
@@ -57,7 +57,7 @@ function figure({ id, title, scale, shapes, legend, format, width, picked, first
       "svg",
       {
         id, width, height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, tabindex: 0, role: "img",
-        "aria-label": `${title}, rounds ${first} to ${last}. Round ${at}: ${said}. Arrow keys choose a round.`,
+        "aria-label": `${title}, rounds ${first} to ${last}. Round ${at}: ${summary}. Use the arrow keys to select a round.`,
         "data-first": first, "data-last": last, "data-left": scale.x(first), "data-right": scale.x(last),
       },
       axes(scale, format, width, first, last),
@@ -70,15 +70,15 @@ function figure({ id, title, scale, shapes, legend, format, width, picked, first
 }
 
 function axes(scale, format, width, first, last) {
-  const rows = Array.from({ length: TICKS + 1 }, (_, place) => scale.low + ((scale.high - scale.low) * place) / TICKS);
+  const rows = Array.from({ length: TICKS + 1 }, (_, index) => scale.low + ((scale.high - scale.low) * index) / TICKS);
   const columns = [...new Set([first, Math.round((first + last) / 2), last])];
   return [
     rows.map((value) => [
       svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: scale.y(value), y2: scale.y(value) }),
       svg("text", { class: "tick", x: LEFT - 6, y: scale.y(value) + 4, "text-anchor": "end" }, format(value).replace(/\.0+( %)?$/, "$1")),
     ]),
-    columns.map((round, place) => {
-      const anchor = columns.length < 2 ? "middle" : ["start", "middle", "end"][place + (columns.length < 3 && place)];
+    columns.map((round, index) => {
+      const anchor = columns.length < 2 ? "middle" : ["start", "middle", "end"][index + (columns.length < 3 && index)];
       return svg("text", { class: "tick", x: scale.x(round), y: HEIGHT - 6, "text-anchor": anchor }, round);
     }),
   ];
@@ -92,9 +92,9 @@ function scaleOf({ width, first, last, low, high }) {
 }
 
 const round1 = (value) => Math.round(10 * value) / 10;
-const path = (points) => points.map(([x, y], place) => `${place ? "L" : "M"}${x} ${y}`).join("");
+const path = (points) => points.map(([x, y], index) => `${index ? "L" : "M"}${x} ${y}`).join("");
 
-// Ends that leave room for all values and make the ticks numbers that people would write.
+// Return axis limits that contain all values and put the ticks on round numbers.
 function roomy(low, high, most) {
   const span = high - low || Math.abs(high) || 1;
   for (let size = 10 ** Math.floor(Math.log10(span / TICKS)); ; size *= 10) {

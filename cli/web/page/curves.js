@@ -1,31 +1,31 @@
-// From the rounds, as the server tells them, to the lines of the pictures.
+// Conversion of the server's round data to chart series.
 
 import { lineChart, shareChart } from "./chart.js";
 import { count, decimals, measure, percent, ranks } from "./words.js";
 
 export const CHOICES = [["all", "Overall"], ["ranks", "By rank"], ["sites", "By site"]];
 
-// Score and loss beside each other; `by` is one of the choices.
+// Return the score and loss charts, shown side by side. `by` is a key from CHOICES.
 export function scoreCharts(rounds, by, look, whose = "all sites") {
   const scores = linesOf(rounds, by, 1, whose);
   const losses = linesOf(rounds, by, 2, whose);
   const name = measure(rounds.findLast((round) => round.measure)?.measure);
   const charts = [lineChart({ id: "losses", title: "Loss", lines: losses, format: decimals, ...look })];
-  // A language model may have a loss alone.
+  // A language model may report only a loss.
   if (scores.some((line) => line.values.some(([, value]) => value !== null))) {
     charts.unshift(lineChart({ id: "scores", title: name, lines: scores, format: percent, most: 1, ...look }));
   }
   return charts;
 }
 
-// place 1: the share of right answers, 2: the loss, as they stand in [whose, share, loss].
-function linesOf(rounds, by, place, whose) {
+// `field` is an index into [label, score, loss]: 1 selects the score and 2 the loss.
+function linesOf(rounds, by, field, whose) {
   if (by === "all") {
-    const [own, central] = place === 1 ? ["score", "central"] : ["loss", "central_loss"];
+    const [own, central] = field === 1 ? ["score", "central"] : ["loss", "central_loss"];
     return [
       line(whose, "c0", rounds, (round) => round[own]),
       line("operator's data", "c1", rounds, (round) => round[central]),
-      place === 2 && line("in training", "c2", rounds, (round) => round.train_loss),
+      field === 2 && line("training", "c2", rounds, (round) => round.train_loss),
     ].filter((one) => one && one.values.some(([, value]) => value !== null));
   }
   const names = [...new Set(rounds.flatMap((round) => round[by].map(([name]) => name)))];
@@ -33,12 +33,12 @@ function linesOf(rounds, by, place, whose) {
   if (isOrdered) names.sort((one, other) => one - other);
   return names.slice(-8).map((name, index, all) =>
     line(isOrdered ? `rank ${name}` : name, isOrdered ? ordered(index, all.length) : `c${index}`, rounds, (round) =>
-      round[by].find(([known]) => known === name)?.[place] ?? null));
+      round[by].find(([known]) => known === name)?.[field] ?? null));
 }
 
 const line = (name, colour, rounds, of) => ({ name, colour, values: rounds.map((round) => [round.round, of(round)]) });
 
-// Of eight shades those that are far apart.
+// Pick evenly spaced shades from the palette of eight.
 const ordered = (index, length) => `q${length > 1 ? Math.round((7 * index) / (length - 1)) : 4}`;
 
 export function energyChart(rounds, look) {
@@ -49,7 +49,7 @@ export function energyChart(rounds, look) {
     return {
       name: ranks(low, high),
       colour: ordered(index, last.length),
-      note: owners ? `${count(owners)} ${owners === 1 ? "site trains" : "sites train"} it` : `nobody for ${uncovered} rounds`,
+      note: owners ? `trained by ${count(owners)} ${owners === 1 ? "site" : "sites"}` : `not trained for ${uncovered} rounds`,
       values: rounds.map((round) => [round.round, round.energy.find((part) => part[0] === low && part[1] === high)?.[2] ?? 0]),
     };
   });

@@ -1,8 +1,8 @@
-// Elements from plain values. A text only ever becomes a text node, so what a client calls itself is never markup.
+// DOM construction. Strings only ever become text nodes, so a client's name is never interpreted as markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-// Without what would steer the reader's eye: line ends, marks that turn the direction, characters nobody can see.
+// Replace characters that could mislead the reader: line breaks, bidirectional controls and invisible characters.
 export const clean = (text) => String(text).replace(/[\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}]/gu, "\uFFFD");
 
 export const el = (tag, attributes = {}, ...children) => filled(document.createElement(tag), attributes, children);
@@ -24,15 +24,15 @@ function filled(element, attributes, children) {
   return element;
 }
 
-// A sentence whose commands stand between backticks.
+// Render a sentence, with the parts between backticks as code.
 export const said = (sentence) =>
-  String(sentence).split("`").map((part, place) => (place % 2 ? el("code", {}, part) : part));
+  String(sentence).split("`").map((part, index) => (index % 2 ? el("code", {}, part) : part));
 
-// Makes what is shown like what is wanted and touches nothing else: focus, selection and scrolling stay.
+// Patch the DOM to match the wanted nodes, changing only what differs, to preserve focus, selection and scrolling.
 export function show(parent, ...wanted) {
   const nodes = wanted.flat(Infinity).filter((node) => node instanceof Node);
-  nodes.forEach((node, place) => {
-    const old = parent.childNodes[place];
+  nodes.forEach((node, index) => {
+    const old = parent.childNodes[index];
     if (!old) parent.append(node);
     else if (!isLike(old, node)) old.replaceWith(node);
     else if (node.nodeType === Node.TEXT_NODE) old.data === node.data || (old.data = node.data);
@@ -45,8 +45,8 @@ const isLike = (old, node) => old.nodeName === node.nodeName && (old.id || "") =
 
 function match(old, node) {
   for (const { name } of [...old.attributes]) {
-    const isReaders = name === "open" && old.nodeName === "DETAILS";
-    if (!node.hasAttribute(name) && !isReaders) old.removeAttribute(name);
+    const isUserState = name === "open" && old.nodeName === "DETAILS";
+    if (!node.hasAttribute(name) && !isUserState) old.removeAttribute(name);
   }
   for (const { name, value } of node.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);

@@ -1,4 +1,4 @@
-// Sites and rounds: all of them, and one with everything that is known of it.
+// The list and detail pages for sites and rounds.
 
 import { energyChart, scoreCharts } from "./curves.js";
 import { el } from "./dom.js";
@@ -7,14 +7,14 @@ import { bytes, capital, count, counted, decimals, known, measure, metric, NOTHI
 
 const FIRST_ROWS = 200;
 
-// columns: [[heading, is a number], ...]; rows: lists of cells, of which the first names the row.
+// columns: [[heading, is numeric], ...]. rows: lists of cells, where the first cell is the row header.
 export function table(columns, rows, { all = true } = {}) {
   const shown = all ? rows : rows.slice(0, FIRST_ROWS);
   return [
     el("div", { class: "scroll" }, el("table", {},
       el("thead", {}, el("tr", {}, columns.map(([name, isNumber]) => el("th", { scope: "col", class: isNumber ? "number" : null }, name)))),
-      el("tbody", {}, shown.map((cells) => el("tr", {}, cells.map((cell, place) =>
-        el(place ? "td" : "th", { scope: place ? null : "row", class: columns[place][1] ? "number" : null }, cell))))))),
+      el("tbody", {}, shown.map((cells) => el("tr", {}, cells.map((cell, index) =>
+        el(index ? "td" : "th", { scope: index ? null : "row", class: columns[index][1] ? "number" : null }, cell))))))),
     shown.length < rows.length && el("button", { type: "button", id: "show-all", "data-all": "1" }, `Show all ${count(rows.length)}`),
   ];
 }
@@ -29,7 +29,7 @@ export function sitesView({ sites, filter, all }) {
     { class: "card", id: "sites" },
     el("h1", {}, "Sites"),
     el("p", { class: "find" }, el("label", {}, "Find ", el("input", { type: "search", id: "filter", autocomplete: "off" })), el("span", {}, counted(found.length, "site"))),
-    sites.length === 0 && el("p", { class: "faint" }, "Nobody has joined yet."),
+    sites.length === 0 && el("p", { class: "faint" }, "No site has joined yet."),
     table(
       [["Site"], ...scores.map(([name]) => [name, true]), ["State"], ["Rank", true], ["Examples", true], ["Rounds", true], ["Device"], ["Last failure"]],
       found.map((site) => [siteLink(site.id), ...scores.map(([, of]) => of(site)), membership(site), site.rank, count(site.examples), count(site.updates ?? 0), site.device, el("span", { class: "failure" }, site.failure)]),
@@ -38,7 +38,8 @@ export function sitesView({ sites, filter, all }) {
   );
 }
 
-// What the sites' last evaluations say: [heading, site => text]; a language model may have a loss alone, or nobody any.
+// Return the column for the sites' last evaluations as [[heading, site => text]]. It shows the loss if there is no
+// score, as may happen with a language model, and is omitted if there is no loss either.
 function measured(sites) {
   const name = sites.find((site) => site.measure)?.measure;
   if (name) return [[measure(name), (site) => percent(site.score)]];
@@ -66,40 +67,40 @@ export function siteView({ sites, parts, id, rounds, look }) {
       site.failure && el("p", { class: "failure" }, `Last failure: ${site.failure}`),
       facts([
         ["State", membership(site)],
-        ["Organisation", el("bdi", {}, site.organisation || NOTHING)],
-        ["Trains at rank", `${site.rank} of the ${site.max_rank} that it can`],
-        site.rank_reason && ["Why this rank", capital(site.rank_reason)],
+        ["Organization", el("bdi", {}, site.organisation || NOTHING)],
+        ["Training rank", `${site.rank} (maximum ${site.max_rank})`],
+        site.rank_reason && ["Reason for this rank", capital(site.rank_reason)],
         ["Examples", count(site.examples)],
-        ["Differential privacy", site.claimed_epsilon > 0 ? `Claimed by the site: epsilon ${site.claimed_epsilon}, delta ${site.claimed_delta}, for each of its records` : "None claimed"],
+        ["Differential privacy", site.claimed_epsilon > 0 ? `Claimed by the site: epsilon ${site.claimed_epsilon}, delta ${site.claimed_delta}, per record` : "None claimed"],
         ["Device", site.memory_bytes ? `${site.device}, ${bytes(site.memory_bytes)}` : site.device],
-        site.gain && ["Gained over training alone", gainWords(site.gain)],
-        site.speed > 0 && ["Speed", `${decimals(site.speed)} examples a second`],
-        ["Each round", `${bytes(site.download_bytes)} down, ${bytes(site.upload_bytes)} up`],
+        site.gain && ["Gain over local-only training", gainWords(site.gain)],
+        site.speed > 0 && ["Speed", `${decimals(site.speed)} examples per second`],
+        ["Traffic per round", `${bytes(site.download_bytes)} down, ${bytes(site.upload_bytes)} up`],
         ["Version", site.version],
       ])),
     evaluated.length > 0 && el("section", { class: "card", id: "site-curves" },
-      el("h2", {}, "How the adapter does there"), el("div", { class: "pair" }, scoreCharts(pointsOf(evaluated), "all", look(2), "this site"))),
+      el("h2", {}, "Evaluation at this site"), el("div", { class: "pair" }, scoreCharts(pointsOf(evaluated), "all", look(2), "this site"))),
     el("section", { class: "card", id: "left" },
       el("h2", {}, "What left this site"),
-      el("p", {}, `${counted(sent.length, "update")} (${bytes(sum(sent, "bytes"))} of trained LoRA factors) and ${counted(evaluated.length, "evaluation")} (numbers only). `,
-        "Records never leave a site. Its own list, egress.jsonl, has the same digests."),
+      el("p", {}, `${counted(sent.length, "update")} (${bytes(sum(sent, "bytes"))} of trained LoRA factors) and ${counted(evaluated.length, "evaluation")} (metrics only). `,
+        "Data records never leave a site. The site's egress log, egress.jsonl, lists the same digests."),
       table(
-        [["Round"], ["Rank", true], ["Examples", true], ["Sent", true], ["Took", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],
+        [["Round"], ["Rank", true], ["Examples", true], ["Sent", true], ["Duration", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],
         parts.toReversed().map((part) => [roundLink(part.round), ...partCells(part)]),
       )),
   ];
 }
 
-// As the site says it, of its own held-out records.
+// Format the gain that a site reports, measured on its own test split.
 function gainWords({ alone, together, home, give_or_take: giveOrTake, kept }) {
   const difference = 100 * ((kept === "together" ? together : home) - alone);
-  return `${difference < 0 ? "−" : "+"}${Math.abs(difference).toFixed(1)} points, give or take ${(100 * giveOrTake).toFixed(1)}: ` +
-    `alone ${percent(alone)}, with the federation ${percent(together)}, trained on at home ${percent(home)}`;
+  return `${difference < 0 ? "−" : "+"}${Math.abs(difference).toFixed(1)} ± ${(100 * giveOrTake).toFixed(1)} points: ` +
+    `local-only ${percent(alone)}, federated ${percent(together)}, personalized ${percent(home)}`;
 }
 
 const sum = (parts, name) => parts.reduce((total, part) => total + part[name], 0);
 
-// A site's own evaluations in the form of the rounds', so that the same pictures show them.
+// Convert a site's evaluations to the format of round data, so that the same charts can show them.
 const pointsOf = (parts) => parts.map((part) => {
   const name = ["accuracy", "exact_match", "f1"].find((known) => known in part.metrics) ?? "";
   return { round: part.round, measure: name, score: part.metrics[name] ?? null, loss: part.metrics.eval_loss ?? null, train_loss: part.train_loss, central: null, central_loss: null };
@@ -114,7 +115,7 @@ function partCells(part) {
   ];
 }
 
-const clippedWords = (where, times) => `, clipped: it changed ${where} ${count(Math.round(times))} times as much as is usual`;
+const clippedWords = (where, times) => `, clipped: the change to ${where} was ${count(Math.round(times))} times the typical change`;
 
 const roundLink = (number) => el("a", { href: `#/round/${number}` }, number);
 
@@ -124,9 +125,9 @@ export function roundsView({ rounds, all }) {
     "section",
     { class: "card", id: "rounds" },
     el("h1", {}, "Rounds"),
-    rounds.length === 0 && el("p", { class: "faint" }, "No round is finished yet."),
+    rounds.length === 0 && el("p", { class: "faint" }, "No round has finished yet."),
     table(
-      [["Round"], [name, true], ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Merging", true], ["Evaluation", true]],
+      [["Round"], [name, true], ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
       rounds.toReversed().map((round) => [
         roundLink(round.round), percent(round.score), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
       { all },
@@ -137,7 +138,7 @@ export function roundsView({ rounds, all }) {
 export function roundView({ rounds, parts, number, look, all }) {
   const round = rounds.find((one) => one.round === number);
   if (!parts) return loading();
-  if (!round) return el("p", {}, `Round ${number} is not finished.`);
+  if (!round) return el("p", {}, `Round ${number} has not finished.`);
   return [
     el("section", { class: "card", id: "round" },
       el("p", { class: "crumb" }, el("a", { href: "#/rounds" }, "Rounds")),
@@ -146,16 +147,16 @@ export function roundView({ rounds, parts, number, look, all }) {
         [measure(round.measure), percent(round.score)],
         ["Loss", decimals(round.loss)],
         ["Updates", `${count(round.updates)} from ${count(round.examples)} examples`],
-        ["Took", `${seconds(round.seconds.reduce((total, one) => total + one, 0))}, of which merging ${seconds(round.seconds[1])}`],
+        ["Duration", `${seconds(round.seconds.reduce((total, one) => total + one, 0))}, including ${seconds(round.seconds[1])} of aggregation`],
         round.attempts > 1 && ["Attempts", round.attempts],
         ["Learning rate", round.learning_rate],
         ["Effective rank", round.effective_rank],
         ["Adapter, SHA-256", el("code", {}, round.digest)],
       ])),
     el("section", { class: "card", id: "parts" },
-      el("h2", {}, "Who contributed what"),
+      el("h2", {}, "Contributions"),
       table(
-        [["Site"], ["Rank", true], ["Examples", true], ["Sent", true], ["Took", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],
+        [["Site"], ["Rank", true], ["Examples", true], ["Sent", true], ["Duration", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],
         parts.map((part) => [siteLink(part.id), ...partCells(part)]),
         { all },
       )),

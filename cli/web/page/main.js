@@ -1,4 +1,4 @@
-// Asks the server for what is new, and draws the page that the address names. What was known stays when nobody answers.
+// Polls the server and renders the view that the URL names. The last data stays visible if the server is unreachable.
 
 import { clean, el, show } from "./dom.js";
 import { roundsView, roundView, siteView, sitesView } from "./lists.js";
@@ -7,18 +7,18 @@ import { adapterView, recordView } from "./papers.js";
 import { capital, seconds } from "./words.js";
 
 const PAUSE_MS = 2000;
-const HIDDEN_PAUSE_MS = 15000; // where nobody looks
-const SAID_MS = 2000; // how long a button says what it did
-const GAP = 24; // between two pictures, as style.css has it
+const HIDDEN_PAUSE_MS = 15000; // the polling interval while the tab is hidden
+const SAID_MS = 2000; // how long a button shows its confirmation
+const GAP = 24; // between two charts; must match style.css
 
 const known = {
   glance: null, trouble: "", heardAt: 0, past: "", revision: -1, rounds: [],
   sites: null, parts: {}, adapters: {}, by: "all", picked: null, filter: "", all: false,
 };
-const answers = new Map(); // the newest of each kind: {address, edition, content}
+const answers = new Map(); // the latest response of each endpoint: {address, edition, content}
 const main = document.getElementById("main");
 
-// What is at the address now; the server sends it only if it is not what it sent before.
+// Fetch JSON with a conditional request, so that the server sends the body only if it has changed.
 async function ask(address) {
   const kind = address.split("?")[0];
   const last = answers.get(kind);
@@ -39,7 +39,7 @@ async function look() {
     if (now.past !== known.past || now.revision !== known.revision) await readRounds(now);
     await readForPage();
   } catch (error) {
-    known.trouble = error instanceof TypeError ? "The server of this page does not answer; `raflora web` starts it." : error.message;
+    known.trouble = error instanceof TypeError ? "The dashboard server is not responding. Start it with `raflora web`." : error.message;
   }
   draw();
   setTimeout(look, document.hidden ? HIDDEN_PAUSE_MS : PAUSE_MS);
@@ -47,7 +47,7 @@ async function look() {
 
 async function readRounds({ past, revision }) {
   if (past !== known.past) Object.assign(known, { rounds: [], parts: {}, sites: null, adapters: {}, picked: null });
-  // The newest once more: it may have been evaluated meanwhile.
+  // Fetch the latest round again, because it may have been evaluated since.
   const after = Math.max(0, (known.rounds.at(-1)?.round ?? 0) - 1);
   const fresh = await ask(`/api/rounds?after=${after}`);
   known.rounds = [...known.rounds.filter((round) => round.round <= after), ...fresh];
@@ -65,14 +65,14 @@ async function readForPage() {
   if (page === "adapter") readAdapters();
 }
 
-// Once a visit, beside everything else: who asks first waits until the file is made.
+// Request the exports once per visit, in the background: the first request waits until the file is ready.
 function readAdapters() {
   if (!known.glance?.finished_rounds || known.adapters.areAsked) return;
   const adapters = (known.adapters = { areAsked: true });
   for (const [which, query] of [["newest", ""], ...(known.glance.best ? [["best", "?best=1"]] : [])]) {
     fetch(`/api/adapter${query}`)
       .then(async (response) => (response.ok ? response.json() : { error: (await response.text()).trim() }))
-      .catch(() => ({ error: "The server of this page does not answer." }))
+      .catch(() => ({ error: "The dashboard server is not responding." }))
       .then((found) => {
         adapters[which] = found;
         draw();
@@ -83,9 +83,9 @@ function readAdapters() {
 function draw() {
   const [page, name] = place();
   drawTrouble();
-  if (!known.glance) return known.trouble && show(main, el("p", { class: "faint" }, "Nothing is known yet. This page tries again by itself."));
+  if (!known.glance) return known.trouble && show(main, el("p", { class: "faint" }, "No data yet. The dashboard retries automatically."));
   document.getElementById("federation").textContent = clean(known.glance.federation);
-  document.title = `${known.trouble ? "No answer" : clean(known.glance.verdict.words)} · ${clean(known.glance.federation)}`;
+  document.title = `${known.trouble ? "Disconnected" : clean(known.glance.verdict.words)} · ${clean(known.glance.federation)}`;
   for (const link of document.querySelectorAll("nav a")) {
     const own = link.hash.slice(2);
     if (own === page || own === `${page}s`) link.setAttribute("aria-current", "page");
@@ -101,10 +101,10 @@ function draw() {
   say(`${known.glance.verdict.words}. Round ${known.glance.round}.`);
 }
 
-// Pictures are as wide as there is room; the number is of those beside each other.
-function pictureLook(beside) {
+// Return the layout of charts that fill the available width with the given number of columns.
+function pictureLook(columns) {
   const room = Math.min(main.clientWidth, 1180) - 2 * GAP;
-  const width = Math.max(260, Math.floor(room < 700 || beside === 1 ? room : (room - GAP) / beside));
+  const width = Math.max(260, Math.floor(room < 700 || columns === 1 ? room : (room - GAP) / columns));
   const [first, last] = [known.rounds[0]?.round ?? 1, known.rounds.at(-1)?.round ?? 1];
   return { width, first, last, picked: known.picked };
 }
@@ -113,19 +113,19 @@ function drawTrouble() {
   const line = document.getElementById("trouble");
   const age = seconds((performance.now() - known.heardAt) / 1000);
   const why = capital(known.trouble.replace(/[.]?$/, known.trouble && "."));
-  const text = why && known.glance ? `${why} What you see is ${age} old.` : why;
+  const text = why && known.glance ? `${why} The data shown is ${age} old.` : why;
   line.hidden = !text;
   line.textContent = clean(text);
 }
 
-// For who listens: only what is new.
+// Announce a text to screen readers, but only if it has changed.
 function say(text) {
   const line = document.getElementById("said");
   if (line.textContent !== text) line.textContent = text;
 }
 
-function pick(picture, round) {
-  const { first, last } = picture.dataset;
+function pick(chart, round) {
+  const { first, last } = chart.dataset;
   const wanted = round === null ? null : Math.min(Number(last), Math.max(Number(first), round));
   if (wanted === known.picked) return;
   known.picked = wanted;
@@ -133,24 +133,24 @@ function pick(picture, round) {
 }
 
 document.addEventListener("pointermove", (event) => {
-  const picture = event.target.closest?.("svg[data-first]");
-  if (!picture) return;
-  const { first, last, left, right } = picture.dataset;
-  const share = (event.clientX - picture.getBoundingClientRect().left - left) / (right - left || 1);
-  pick(picture, Math.round(Number(first) + share * (last - first)));
+  const chart = event.target.closest?.("svg[data-first]");
+  if (!chart) return;
+  const { first, last, left, right } = chart.dataset;
+  const share = (event.clientX - chart.getBoundingClientRect().left - left) / (right - left || 1);
+  pick(chart, Math.round(Number(first) + share * (last - first)));
 });
 
 document.addEventListener("pointerout", (event) => {
-  const picture = event.target.closest?.("svg[data-first]");
-  if (picture && !picture.contains(event.relatedTarget)) pick(picture, null);
+  const chart = event.target.closest?.("svg[data-first]");
+  if (chart && !chart.contains(event.relatedTarget)) pick(chart, null);
 });
 
 document.addEventListener("keydown", (event) => {
   const step = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-  const picture = event.target.closest?.("svg[data-first]");
-  if (!picture || !(step || event.key === "Escape")) return;
+  const chart = event.target.closest?.("svg[data-first]");
+  if (!chart || !(step || event.key === "Escape")) return;
   event.preventDefault();
-  pick(picture, step ? (known.picked ?? Number(picture.dataset.last)) + step : null);
+  pick(chart, step ? (known.picked ?? Number(chart.dataset.last)) + step : null);
 });
 
 document.addEventListener("click", (event) => {
@@ -162,11 +162,11 @@ document.addEventListener("click", (event) => {
   if (by || all) draw();
 });
 
-// Browsers keep their clipboard from pages without TLS; what is selected can be copied everywhere.
+// The Clipboard API is unavailable without TLS, so fall back to copying a selection, which works everywhere.
 async function copy(button) {
   const lines = [...button.parentElement.querySelectorAll("pre code")].map((line) => line.textContent).join("\n");
   const isCopied = await (navigator.clipboard?.writeText(lines).then(() => true, () => false)) || copySelected(lines);
-  button.textContent = isCopied ? "Copied" : "Select it, then copy";
+  button.textContent = isCopied ? "Copied" : "Select and copy manually";
   say(button.textContent);
   setTimeout(() => (button.textContent = "Copy"), SAID_MS);
 }
@@ -191,7 +191,7 @@ document.addEventListener("input", (event) => {
 window.addEventListener("resize", draw);
 window.addEventListener("hashchange", async () => {
   Object.assign(known, { all: false, filter: "", picked: null, adapters: {} });
-  await readForPage().catch(() => {}); // the next look says what is wrong
+  await readForPage().catch(() => {}); // the next poll reports the error
   draw();
   main.focus({ preventScroll: true });
   window.scrollTo(0, 0);

@@ -1,4 +1,4 @@
-// The first page: is it going well, who does what, how long still, and what needs a look.
+// The overview page: overall health, client activity, the estimated time left and warnings.
 
 import { CHOICES, energyChart, scoreCharts } from "./curves.js";
 import { el, said } from "./dom.js";
@@ -28,11 +28,11 @@ function verdict(glance, isOld) {
     el("p", { class: "lead" }, said(capital(glance.explanation))),
     el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
-      ["Still to go", kind === "done" ? "nothing" : glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
+      ["Time left", kind === "done" ? "none" : glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
       glance.deadline_seconds > 0 && ["This round ends within", seconds(glance.deadline_seconds)],
-      kind !== "done" && ["Sites here", `${count(glance.connected)} of ${count(glance.known)}`],
+      kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
       glance.best && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
-      glance.gains && ["Gained over training alone", `${glance.gains.mean < 0 ? "−" : "+"}${Math.abs(100 * glance.gains.mean).toFixed(1)} points on average; ${glance.gains.better} of ${counted(glance.gains.sites, "site")} better off, ${glance.gains.worse} worse off${glance.gains.silent ? `, ${glance.gains.silent} more did not say` : ""}`],
+      glance.gains && ["Gain over local-only training", `${glance.gains.mean < 0 ? "−" : "+"}${Math.abs(100 * glance.gains.mean).toFixed(1)} points on average; ${glance.gains.better} of ${counted(glance.gains.sites, "site")} better off, ${glance.gains.worse} worse off${glance.gains.silent ? `, ${glance.gains.silent} more did not report` : ""}`],
     ]),
   );
 }
@@ -45,7 +45,7 @@ function warnings(found) {
   return el(
     "section",
     { class: "card warnings", id: "warnings" },
-    el("h2", {}, "Needs a look"),
+    el("h2", {}, "Needs attention"),
     el("ul", {}, found.map(({ text, advice }) => el("li", {}, said(capital(text)), advice && el("p", { class: "advice" }, said(advice))))),
   );
 }
@@ -60,7 +60,7 @@ function curves(state) {
   );
 }
 
-const WORDS = { working: "at work", waiting: "not begun", done: "done" };
+const WORDS = { working: "working", waiting: "not started", done: "done" };
 
 function openRound(glance) {
   const total = Object.values(glance.states).reduce((sum, number) => sum + number, 0);
@@ -69,12 +69,12 @@ function openRound(glance) {
   return el(
     "section",
     { class: "card", id: "open" },
-    el("h2", {}, `Round ${glance.round} now`, el("span", { class: "faint" }, ` ${summary}`)),
+    el("h2", {}, `Round ${glance.round} progress`, el("span", { class: "faint" }, ` ${summary}`)),
     el("div", { class: "scroll" }, el("table", {},
-      el("thead", {}, el("tr", {}, ["Site", "Rank", "Doing", "Steps", "Loss", "Last heard"].map((name, place) =>
-        el("th", { scope: "col", class: place === 1 || place > 3 ? "number" : null }, name)))),
+      el("thead", {}, el("tr", {}, ["Site", "Rank", "Activity", "Steps", "Loss", "Last seen"].map((name, index) =>
+        el("th", { scope: "col", class: index === 1 || index > 3 ? "number" : null }, name)))),
       el("tbody", {}, glance.sites.map(siteRow)))),
-    hidden > 0 && el("p", { class: "faint" }, `and ${count(hidden)} more; those that need a look stand first`),
+    hidden > 0 && el("p", { class: "faint" }, `and ${count(hidden)} more; sites that need attention are listed first`),
   );
 }
 
@@ -109,10 +109,10 @@ function about(glance) {
       ["Base model", el("bdi", {}, glance.base_model)],
       ["Task", glance.task.replaceAll("-", " ")],
       ["Method", `${glance.method}, global rank ${glance.global_rank}`],
-      ["Adapter bytes", `${bytes(glance.bytes_received)} received, ${bytes(glance.bytes_sent)} sent`],
+      ["Adapter traffic", `${bytes(glance.bytes_received)} received, ${bytes(glance.bytes_sent)} sent`],
       ["Disk", `${bytes(glance.disk_bytes)} used, ${bytes(glance.disk_free_bytes)} free`],
       ["Coordinator", `${glance.version}, up ${seconds(glance.uptime_seconds)}`],
-      glance.outdated && ["Older workers", el("bdi", {}, glance.outdated)],
+      glance.outdated && ["Outdated workers", el("bdi", {}, glance.outdated)],
     ]),
     glance.security && el("p", { class: isOpen ? "failure" : "faint" }, `Connections: ${glance.security}`),
   );

@@ -1,4 +1,4 @@
-// Numbers as people read them. What does not exist is a dash.
+// Formatting of numbers for display. A missing value is shown as a dash.
 
 export const NOTHING = "–";
 export const known = (value) => value !== null && value !== undefined;
@@ -16,12 +16,12 @@ export function seconds(value) {
 export function bytes(value) {
   if (!known(value)) return NOTHING;
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  let place = 0;
-  while (value >= 1024 && place < units.length - 1) {
+  let unit = 0;
+  while (value >= 1024 && unit < units.length - 1) {
     value /= 1024;
-    place += 1;
+    unit += 1;
   }
-  return `${place ? value.toFixed(1) : value} ${units[place]}`;
+  return `${unit ? value.toFixed(1) : value} ${units[unit]}`;
 }
 
 export const percent = (share) => (known(share) ? `${(100 * share).toFixed(1)} %` : NOTHING);
@@ -31,7 +31,7 @@ export const count = (value) => (known(value) ? value.toLocaleString("en") : NOT
 export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const ranks = (low, high) => (high > low + 1 ? `ranks ${low + 1}–${high}` : `rank ${high}`);
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-// The name of a measure ("exact_match") as a heading.
+// Format a metric name ("exact_match") as a heading.
 export const measure = (name) => capital((name || "accuracy").replaceAll("_", " "));
-// One metric as its name wants it: a share in percent, anything else in decimals.
+// Format a metric by its name: a fraction such as accuracy as a percentage, anything else as a decimal.
 export const metric = (name, value) => (/accuracy|match|^f1$|precision|recall/.test(name) ? percent(value) : decimals(value));
