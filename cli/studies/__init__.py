@@ -1,1 +1,1 @@
-"""`raflora simulate` and `raflora compare`: experiments from their settings to their tables."""
+"""`raflora simulate` and `raflora compare`: the commands that run experiments and report their results."""

@@ -1,6 +1,6 @@
-"""Which experiment a command line means: a file, or one that comes with the package by its name.
+"""Resolution of the experiment on a command line, given as a file or as the name of a built-in experiment.
 
-Reads settings only; torch is never loaded here.
+This module only reads settings and never imports torch.
 """
 
 import math
@@ -18,15 +18,15 @@ from raflora.simulation.schedule import first_plans
 BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
 
-# Of one optimizer step on one core, measured once on a busy machine: an order of magnitude, not a promise.
+# Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
 _SECONDS_A_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
-_SECONDS_A_TASK = 0.05  # whatever the steps: setting up the Trainer
-_CLASSIC_EXAMPLES = 10_000  # of a data set whose size is not known before it is read
+_SECONDS_A_TASK = 0.05  # the fixed cost of setting up the Trainer
+_CLASSIC_EXAMPLES = 10_000  # assumed for a dataset whose size is unknown until it is read
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """What of an experiment is to be run, beyond its file."""
+    """The command-line options that change an experiment's settings."""
 
     seeds: tuple[int, ...] = ()
     arms: tuple[str, ...] = ()
@@ -36,11 +36,11 @@ class Wanted:
 
 @dataclass(frozen=True)
 class Chosen:
-    """An experiment, and where its file lies."""
+    """An experiment's settings and the folder that contains its file."""
 
     config: ExperimentConfig
     folder: Path
-    decided: tuple[str, ...] = ()  # keys that the command line or the environment has decided
+    decided: tuple[str, ...] = ()  # keys set by the command line or the environment
 
     @property
     def on_cpu(self) -> "Chosen":
@@ -50,23 +50,23 @@ class Chosen:
 
 
 def built_in_names() -> tuple[str, ...]:
-    """Of the experiments that come with the package."""
+    """Return the names of the built-in experiments."""
     return tuple(sorted(path.stem for path in BUILT_IN.glob("*.toml")))
 
 
 def file_of(name: str) -> Path:
-    """The file that a path or a name means. Raises ConfigError."""
+    """Return the experiment file for a path or a built-in name. Raises ConfigError if there is none."""
     path = Path(name)
     if path.is_file():
         return path
     if name in built_in_names():
         return BUILT_IN / f"{name}.toml"
     known = ", ".join(built_in_names())
-    raise ConfigError(f"{name}: there is no such file, and no experiment of that name comes with raflora ({known})")
+    raise ConfigError(f"{name}: no such file or built-in experiment; the built-in experiments are {known}")
 
 
 def choose(name: str, wanted: Wanted = Wanted()) -> Chosen:
-    """The experiment with everything that the command line changes. Raises ConfigError."""
+    """Load an experiment and apply the command-line options. Raises ConfigError if the result is invalid."""
     path = file_of(name)
     config = load_settings(ExperimentConfig, path, overrides=wanted.overrides)
     changes: dict[str, object] = {}
@@ -84,51 +84,51 @@ def choose(name: str, wanted: Wanted = Wanted()) -> Chosen:
         changes["data"] = config.data.model_dump() | {"folder": wanted.data.absolute()}
     try:
         config = ExperimentConfig.model_validate(config.model_dump() | changes)
-        first_plans(config)  # an arm's own settings are looked at here, before anything is loaded
+        first_plans(config)  # validate each arm's settings before anything is loaded
     except ValidationError as error:
         raise ConfigError(f"{path}: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
     decided = (*environment_keys(), *changes, *(override.partition("=")[0] for override in wanted.overrides))
     for key in ("training.learning_rate", "training.decay"):
         if key in decided and config.tuning.decides_every_rate:
             raise ConfigError(
-                f'{key}: every arm of {path.stem} runs at what its tuning chooses; add --set "tuning.learning_rates=[]"'
+                f'{key}: every arm of {path.stem} uses the value chosen by tuning; add --set "tuning.learning_rates=[]"'
             )
     return Chosen(config, path.absolute().parent, decided)
 
 
 def check_files(chosen: Chosen) -> None:
-    """Raises ConfigError, with what to do, if a file of the data is not there; a hub's data set is not asked for."""
-    from raflora.simulation.data.text_data import DataPlace  # noqa: PLC0415 - loads the trainer's side
+    """Raise ConfigError if a local data file is missing. Datasets on the Hugging Face Hub are not checked."""
+    from raflora.simulation.data.text_data import DataPlace  # noqa: PLC0415 - imports the trainer's modules
     from raflora.worker.readers.reading import FILE_KINDS, kind_of  # noqa: PLC0415
 
     for arm in chosen.config.arms:
-        seen = chosen.config.for_arm(arm)
-        place = DataPlace(seen.data, chosen.folder)
-        named: dict[str, str | Path | None] = {"data.train": seen.data.train, "data.test": seen.data.test}
+        config = chosen.config.for_arm(arm)
+        place = DataPlace(config.data, chosen.folder)
+        named: dict[str, str | Path | None] = {"data.train": config.data.train, "data.test": config.data.test}
         files = (*FILE_KINDS, ".zip")
         named = {key: name for key, name in named.items() if kind_of(str(name)) in files}
-        named |= {"data.labels_file": seen.data.labels_file, "clients.groups_file": seen.clients.groups_file}
+        named |= {"data.labels_file": config.data.labels_file, "clients.groups_file": config.clients.groups_file}
         for key, name in named.items():
             try:
                 if name is not None:
                     place.find(Path(name), key)
             except ConfigError as error:
-                raise ConfigError(f"{error}; name the folder with --data (`raflora docs results`: Data)") from None
+                raise ConfigError(f"{error}; pass the folder with --data (see `raflora docs datasets`)") from None
 
 
 def number_of_runs(experiment: ExperimentConfig) -> int:
-    """All stages together; those of "best" that equal one of "same" are counted, too."""
+    """Count the runs of all stages, including "best" runs that are identical to a "same" run."""
     best = len(experiment.arms) * len(experiment.seeds) if experiment.tuning.learning_rates else 0
     return len(first_plans(experiment)) + best
 
 
 def jobs_for(experiment: ExperimentConfig) -> int:
-    """Processes where nobody says how many: one a core that this process may use, no more than there are runs."""
+    """Return the default number of processes: one per available CPU core, and at most one per run."""
     return max(1, min(len(os.sched_getaffinity(0)), number_of_runs(experiment)))
 
 
 def rough_seconds(experiment: ExperimentConfig) -> float:
-    """About how long all runs take one after the other on one core; texts that must be encoded come on top."""
+    """Estimate the time for all runs in sequence on one CPU core, excluding the time to encode texts."""
     model, data, clients, training = experiment.model, experiment.data, experiment.clients, experiment.training
     if model.task == "causal-lm":
         kind = "language"

@@ -1,4 +1,4 @@
-"""`raflora compare`: what an experiment's arms came to, as a table, one HTML page and pictures."""
+"""`raflora compare`: a comparison of an experiment's arms, as a table, an HTML report and plots."""
 
 import json
 import platform
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 from rich.console import Console
@@ -18,6 +18,7 @@ from raflora.cli.studies.simulate import (
     Cache,
     Data,
     Jobs,
+    OutputFormat,
     Overrides,
     Ray,
     Seeds,
@@ -39,10 +40,13 @@ if TYPE_CHECKING:
 REPORT_FILE = "report.html"
 PICTURES_FOLDER = "pictures"
 
+Experiment = Annotated[str, Parameter(help="Results folders, experiment files or names of built-in experiments.")]
+Baseline = Annotated[str, Parameter(help="The arm to compare against. Default: the FlexLoRA arm, or the first arm.")]
+
 
 @dataclass(frozen=True)
 class _Compared:
-    """An experiment with its results, and where they lie."""
+    """An experiment, its results and the folder that contains them."""
 
     experiment: "ExperimentConfig"
     outcome: "ExperimentOutcome"
@@ -51,11 +55,11 @@ class _Compared:
 
 
 def compare(
-    *experiments: str,
-    baseline: Annotated[str, Parameter(help="The arm that others are compared with; else FlexLoRA's average.")] = "",
-    out: Annotated[Path | None, Parameter(help="The page, or a folder for it; else the results' folder.")] = None,
-    png: Annotated[Path | None, Parameter(help="Where the pictures go; else pictures/ beside the page.")] = None,
-    results: Annotated[Path | None, Parameter(help="Where an experiment is simulated; else runs/NAME.")] = None,
+    *experiments: Experiment,
+    baseline: Baseline = "",
+    out: Annotated[Path | None, Parameter(help="The report's file or folder. Default: the results folder.")] = None,
+    png: Annotated[Path | None, Parameter(help="The folder for plots. Default: pictures/ next to the report.")] = None,
+    results: Annotated[Path | None, Parameter(help="The results folder of a simulation. Default: runs/NAME.")] = None,
     jobs: Jobs = None,
     ray: Ray = "",
     data: Data = None,
@@ -63,32 +67,34 @@ def compare(
     arms: Arms = (),
     set_: Overrides = (),
     cache: Cache = CACHE,
-    format: Literal["text", "json"] = "text",
+    format: OutputFormat = "text",
 ) -> int:
-    """Compares the arms of an experiment: a table, one HTML page that opens anywhere, and pictures.
+    """Compare an experiment's arms in tables and plots.
 
-    Each EXPERIMENT is a folder that `raflora simulate` wrote, or an experiment's file or name, which is simulated
-    first (into runs/NAME, with the options of `raflora simulate`; the exit code is 1 if a run failed). Tables show
-    mean, standard deviation and number of seeds, at the global rank and at the clients' own ranks, and each arm's
-    difference to --baseline, paired by seed.
+    Prints a table and writes a self-contained HTML report and PNG plots. Each EXPERIMENT is a folder written by
+    `raflora simulate`, or an experiment's file or name. A file or name is simulated first, into runs/NAME and with the
+    options of `raflora simulate`; the exit code is 1 if a run fails.
+
+    The tables show the mean, standard deviation and number of seeds, at the global rank and at the clients' own ranks,
+    and each arm's difference from --baseline, paired by seed.
     """
     if not experiments:
-        raise ConfigError("raflora compare: name a results folder, an experiment's file or its name")
+        raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")
     if len(experiments) > 1 and not (out is None and png is None and results is None):
-        raise ConfigError(f"--out, --png and --results are for one experiment, but {len(experiments)} are named")
+        raise ConfigError(f"--out, --png and --results require a single experiment, but {len(experiments)} were given")
     if find_spec("matplotlib") is None:
         raise ConfigError('raflora compare needs matplotlib: pip install "raflora[science]"')
     out = out / REPORT_FILE if out is not None and out.is_dir() else out
     _check_places(out, png)
     console = stdout_console() if format == "text" else stderr_console()
-    told, failed = [], False
+    summaries, failed = [], False
     for name in experiments:
         if Path(name).is_dir():
             others = (results, jobs, data)
             if seeds or arms or set_ or ray or any(each is not None for each in others) or cache != CACHE:
                 raise ConfigError(
-                    f"{name}: holds results; --results, --jobs, --ray, --data, --seeds, --arms, --set and --cache are "
-                    "for what is to be simulated"
+                    f"{name}: is a results folder; --results, --jobs, --ray, --data, --seeds, --arms, --set and "
+                    "--cache apply only to an experiment that is simulated first"
                 )
             compared = _read(Path(name), baseline)
         else:
@@ -98,22 +104,22 @@ def compare(
             folder = results or RESULTS / chosen.config.name
             outcome = carry_out(chosen, folder, cache, jobs, console, ray=ray)
             compared = _Compared(chosen.config, outcome, folder, baseline)
-        page = out or compared.folder / REPORT_FILE
-        pictures = png or page.parent / PICTURES_FOLDER
-        _write(compared, page, pictures)
-        told.append(_told(compared, page, pictures, console))
+        report = out or compared.folder / REPORT_FILE
+        plots = png or report.parent / PICTURES_FOLDER
+        _write(compared, report, plots)
+        summaries.append(_told(compared, report, plots, console))
         failed = failed or bool(compared.outcome.failures)
     if format == "json":
-        print(json.dumps(told[0] if len(told) == 1 else told, allow_nan=False))
+        print(json.dumps(summaries[0] if len(summaries) == 1 else summaries, allow_nan=False))
     return ExitCode.FAILED if failed else ExitCode.OK
 
 
 def _check_places(out: Path | None, png: Path | None) -> None:
-    """Raises ConfigError for a folder that cannot be: what is written at the end is refused before hours of work."""
+    """Raise ConfigError if a file is in the way of an output folder, before hours are spent on the simulation."""
     for option, folder in (("--out", out and out.parent), ("--png", png)):
         files = [each for each in (folder, *folder.parents) if each.is_file()] if folder else []
         if files:
-            raise ConfigError(f"{option}: {files[0]} is a file, and a folder is needed there; name another place")
+            raise ConfigError(f"{option}: {files[0]} is a file, but a folder is needed; choose another path")
 
 
 def _read(folder: Path, baseline: str) -> _Compared:
@@ -122,7 +128,7 @@ def _read(folder: Path, baseline: str) -> _Compared:
     experiment, outcome = read_outcome(folder)
     _check_baseline(experiment, baseline)
     if not outcome.results.runs:
-        raise ConfigError(f"{folder}: no run is finished yet; `raflora simulate` goes on where it was")
+        raise ConfigError(f"{folder}: no run has finished yet; resume the experiment with `raflora simulate`")
     return _Compared(experiment, outcome, folder, baseline)
 
 
@@ -132,8 +138,8 @@ def _check_baseline(experiment: "ExperimentConfig", baseline: str) -> None:
         raise ConfigError(f"--baseline {baseline}: the arms of {experiment.name} are {', '.join(names)}")
 
 
-def _write(compared: _Compared, page: Path, pictures: Path) -> None:
-    """The page and the pictures."""
+def _write(compared: _Compared, page: Path, plots: Path) -> None:
+    """Write the HTML report and the plots."""
     from raflora.simulation.report.figures import draw_all  # noqa: PLC0415 - matplotlib
     from raflora.simulation.report.plotting import write_png  # noqa: PLC0415
     from raflora.simulation.report.render import ExperimentReport, render  # noqa: PLC0415
@@ -153,18 +159,18 @@ def _write(compared: _Compared, page: Path, pictures: Path) -> None:
     page.write_text(render(report), encoding="utf-8")
     stages = {run.key.stage for run in outcome.results.runs} - {TUNING}
     for stage in sorted(stages):
-        for picture in draw_all(outcome.results.of_stage(stage), [arm.name for arm in experiment.arms]):
-            write_png(picture, pictures / f"{stage}-{picture.name}.png")
+        for plot in draw_all(outcome.results.of_stage(stage), [arm.name for arm in experiment.arms]):
+            write_png(plot, plots / f"{stage}-{plot.name}.png")
 
 
-def _told(compared: _Compared, page: Path, pictures: Path, console: Console) -> dict[str, Any]:
-    """Shows it, and returns it for machines."""
+def _told(compared: _Compared, page: Path, plots: Path, console: Console) -> dict[str, Any]:
+    """Print the comparison, and return it as data for the JSON output."""
     from raflora.cli.studies.tables import findings_screen, outcome_json, outcome_screen  # noqa: PLC0415
 
     console.print(outcome_screen(compared.experiment, compared.outcome, compared.baseline))
     console.print(findings_screen(compared.experiment, compared.outcome, compared.baseline))
     if compared.outcome.failures:
         console.print(failures_text(compared.outcome))
-    console.print(f"\nReport:   {page}\nPictures: {pictures}", soft_wrap=True)
-    files = {"folder": str(compared.folder), "report": str(page), "pictures": str(pictures)}
+    console.print(f"\nReport: {page}\nPlots:  {plots}", soft_wrap=True)
+    files = {"folder": str(compared.folder), "report": str(page), "pictures": str(plots)}
     return files | outcome_json(compared.experiment, compared.outcome, compared.baseline)

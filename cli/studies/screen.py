@@ -1,6 +1,7 @@
-"""How far a simulation is: bars that move on a terminal; elsewhere a line for each finished run, and one a minute.
+"""The progress display of a simulation.
 
-An Audience of the runner; knows rich, knows neither processes nor files.
+A terminal shows live progress bars. Other outputs get one line per finished run and a progress line every minute. The
+runner reports to the display through callbacks; this module handles no processes or files.
 """
 
 import math
@@ -25,12 +26,12 @@ from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 _PER_SECOND = 4
 _NAME_WIDTH = 44
 _STEP_BAR_WIDTH = 20
-_TELL_SECONDS = 60.0  # between two lines of a log that say how far the runs are
-_MOST_NAMED = 3  # runs on such a line
+_TELL_SECONDS = 60.0  # the interval between progress lines without a terminal
+_MOST_NAMED = 3  # the maximum number of runs named in a progress line
 
 
 class SimulationScreen(LiveScreen):
-    """Use as a context: it gives the terminal back."""
+    """A simulation's progress display. Use it as a context manager, which restores the terminal on exit."""
 
     def __init__(self, console: Console, now: Callable[[], float] = time.monotonic) -> None:
         self._progress = Progress(
@@ -45,62 +46,60 @@ class SimulationScreen(LiveScreen):
         self._runs = self._progress.add_task("runs", total=0, left="", visible=False)
         self._running: dict[RunKey, tuple[RunPlan, RunProgress | None]] = {}
         self._done = 0
-        self._wanted = 0
-        self._inherited = 0.0  # of `_wanted`: what an earlier call had played of runs that go on
+        self._total = 0
+        self._inherited = 0.0  # the progress, in runs, that took no time here: resumed or skipped rounds
         self._now = now
-        self._started = self._told_at = now()
-        self._told_percent = -1
+        self._started = self._reported_at = now()
+        self._reported_quarter = -1
         self._nodes: Mapping[str, NodeView] = {}
         self._sizes: Mapping[str, int] = {}
-        self._moves = console.is_terminal  # asked once: rich looks into the environment each time
-        live = Live(
-            console=console, refresh_per_second=_PER_SECOND, transient=True, get_renderable=self._region_as_it_is
-        )
+        self._is_terminal = console.is_terminal  # cached, because rich reads the environment on every access
+        live = Live(console=console, refresh_per_second=_PER_SECOND, transient=True, get_renderable=self._render)
         super().__init__(console, live)
 
     def say(self, line: str | Text) -> None:
-        """A line that stays."""
+        """Print a permanent line."""
         self._console.print(line, soft_wrap=True)
         self._console.file.flush()
 
     def planned(self, plans: Sequence[RunPlan], already: int) -> None:
-        """What is to be done now."""
-        kept = f", {already} of them finished before" if already else ""
-        self.say(f"{counted(len(plans), 'run')}{kept}")
-        self._wanted += len(plans) - already
-        self._progress.update(self._runs, total=self._wanted, visible=self._wanted > 0)
+        """Add planned runs to the total. `already` of them were finished by an earlier invocation."""
+        resumed = f", {already} of them already finished" if already else ""
+        self.say(f"{counted(len(plans), 'run')}{resumed}")
+        self._total += len(plans) - already
+        self._progress.update(self._runs, total=self._total, visible=self._total > 0)
 
     def preparing(self, done: int, total: int) -> None:
-        """On a terminal a bar; elsewhere a line at the start and one every quarter."""
+        """Show the encoding progress: a bar on a terminal, otherwise a line at the start and at every quarter."""
         self._progress.update(self._encoding, completed=done, total=total or None, visible=True)
         if total:
             self._progress.update(self._encoding, description="encoding records")
         quarter = 4 * done // total if total else -1
-        if not self._moves and (not total or quarter != self._told_percent):
+        if not self._is_terminal and (not total or quarter != self._reported_quarter):
             self.say(f"... encoding records, {done} of {total}" if total else "... preparing model and data")
-        self._told_percent = quarter
+        self._reported_quarter = quarter
 
     def started(self, plan: RunPlan) -> None:
-        """A new line among those that move."""
+        """Add a run to the live display."""
         if not self._running and not self._done:
-            self._started = self._told_at = self._now()
+            self._started = self._reported_at = self._now()
         self._progress.update(self._encoding, visible=False)
         self._running[plan.key] = plan, None
 
     def moved(self, plan: RunPlan, progress: RunProgress) -> None:
-        """Its line; without a terminal now and then one about all of them."""
+        """Update a run's progress. Without a terminal, periodically print a line for all runs."""
         if self._running[plan.key][1] is None:
             self._inherited += _part(replace(progress, clients_done=0))
         self._running[plan.key] = plan, progress
-        if not self._moves and self._now() - self._told_at >= _TELL_SECONDS:
-            self.say(self._so_far())
-            self._told_at = self._now()
+        if not self._is_terminal and self._now() - self._reported_at >= _TELL_SECONDS:
+            self.say(self._progress_line())
+            self._reported_at = self._now()
 
     def finished(self, plan: RunPlan, row: RunRow, accuracy: float) -> None:
-        """A line that stays, and one less that moves."""
+        """Print a run's result and remove the run from the live display."""
         self._end(plan)
         reached = f"{_measure(plan)} {percent(accuracy)}" if math.isfinite(accuracy) else "accuracy not measured"
-        of = f"[{self._done}/{self._wanted}]"
+        of = f"[{self._done}/{self._total}]"
         line = Text.assemble((of, "dim"), f" {plain(name_of(plan))}: ", (reached, "bold green"))
         line.append(f", {row.rounds} rounds in {human_seconds(row.seconds)}")
         if row.status != FINISHED:
@@ -108,13 +107,13 @@ class SimulationScreen(LiveScreen):
         self.say(line)
 
     def failed(self, plan: RunPlan, sentence: str) -> None:
-        """Likewise."""
-        self._inherited += 1 - _part(self._running.get(plan.key, (plan, None))[1])  # nobody played the rest
+        """Print a run's error and remove the run from the live display."""
+        self._inherited += 1 - _part(self._running.get(plan.key, (plan, None))[1])  # the remaining rounds were skipped
         self._end(plan)
         self.say(Text(f"{plain(name_of(plan))}: failed: {plain(sentence)}", style="red"))
 
     def staffed(self, nodes: Mapping[str, NodeView]) -> None:
-        """A line that stays whenever machines come or go; on a terminal also how many devices are at work."""
+        """Print the nodes whenever they change. A terminal also shows how many devices are busy."""
         sizes = {node: view.devices for node, view in nodes.items()}
         if nodes and sizes != self._sizes:
             all_of = ", ".join(f"{plain(node)} ({counted(view.devices, view.kind)})" for node, view in nodes.items())
@@ -123,7 +122,7 @@ class SimulationScreen(LiveScreen):
         self._nodes = nodes
 
     def warned(self, sentence: str) -> None:
-        """A line that stays, and the cursor, which nobody would give back if this process were ended."""
+        """Print a warning and show the cursor, which would stay hidden if this process were killed."""
         self.say(Text(plain(sentence), style="yellow"))
         self._console.show_cursor()
 
@@ -132,30 +131,30 @@ class SimulationScreen(LiveScreen):
         self._done += 1
         self._progress.update(self._runs, completed=self._done)
 
-    def _region_as_it_is(self) -> Group:
-        """Asked for as often as it is drawn, in the thread that draws."""
+    def _render(self) -> Group:
+        """Build the live display. The rendering thread calls this method on every refresh."""
         self._progress.update(self._runs, left=self._time_left())
         lines = Table.grid(padding=(0, 2))
         for plan, progress in tuple(self._running.values()):
             lines.add_row(*_running_line(plan, progress))
         for node, view in self._nodes.items():
-            lines.add_row(Text(f"  {plain(node)}"), Text(f"{view.busy} of {counted(view.devices, view.kind)} at work"))
+            lines.add_row(Text(f"  {plain(node)}"), Text(f"{view.busy} of {counted(view.devices, view.kind)} busy"))
         return Group(self._progress, lines)
 
-    def _so_far(self) -> str:
-        """ "... 1 of 6 runs done, about 9 min 5 s left; raflora, seed 0: round 12/30; flora, seed 0: round 9/30"."""
+    def _progress_line(self) -> str:
+        """Return a line such as "... 1 of 6 runs done, about 9 min 5 s left; raflora, seed 0: round 12/30"."""
         left = self._time_left()
         runs = [f"{plain(name_of(plan))}: {_stage(progress)}" for plan, progress in self._running.values()]
         more = [f"{len(runs) - _MOST_NAMED} more"] if len(runs) > _MOST_NAMED else []
-        so_far = f"... {self._done} of {counted(self._wanted, 'run')} done{left and f', {left}'}"
+        so_far = f"... {self._done} of {counted(self._total, 'run')} done{left and f', {left}'}"
         return "; ".join([so_far, *runs[:_MOST_NAMED], *more])
 
     def _time_left(self) -> str:
-        """From what was done since the start, of finished runs and of those that go on."""
+        """Estimate the time left from the progress of finished and active runs since the start."""
         done = self._done + sum(_part(progress) for _, progress in tuple(self._running.values()))
         if done <= self._inherited:
             return ""
-        left = (self._now() - self._started) / (done - self._inherited) * max(0.0, self._wanted - done)
+        left = (self._now() - self._started) / (done - self._inherited) * max(0.0, self._total - done)
         return f"about {human_seconds(round(left))} left"
 
 
@@ -164,7 +163,7 @@ def _measure(plan: RunPlan) -> str:
 
 
 def _part(progress: RunProgress | None) -> float:
-    """How much of a run is done, in [0, 1]."""
+    """Return the completed fraction of a run, in [0, 1]."""
     if progress is None or not progress.num_rounds:
         return 0.0
     of_round = progress.clients_done / progress.clients if progress.clients else 0.0

@@ -1,4 +1,4 @@
-"""What a simulation came to, as rich tables and as JSON. Pure: rows in, renderables and plain values out."""
+"""Simulation results as rich tables and as JSON. All functions are pure."""
 
 import math
 from collections.abc import Sequence
@@ -23,13 +23,13 @@ from raflora.simulation.report.tables import decimals, points, runs_text, share,
 from raflora.simulation.runner import ExperimentOutcome, missing_runs, name_of
 from raflora.simulation.schedule import BEST
 
-_MOST_FINDINGS = 12  # lines on a screen; the page has them all
-# What goes first where a terminal is narrow; the arm, its accuracies and its runs stay.
+_MOST_FINDINGS = 12  # in the terminal; the HTML report lists all findings
+# The order in which columns are dropped in a narrow terminal. The arm, its accuracies and its runs always stay.
 _FIRST_TO_GO = ("effective rank", "rho", "down", "above r1", "own over", "over")
 
 
 def outcome_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, baseline: str = "") -> Group:
-    """One table a stage and setting."""
+    """Render one table per stage and setting."""
     parts: list[RenderableType] = []
     for stage in stages_of(outcome.results, experiment, baseline):
         parts += [Text(), Text(stage.title, style="bold")]
@@ -38,17 +38,17 @@ def outcome_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, bas
                 parts.append(Text(f"\n{plain(group.title)}"))
             parts.append(ArmsTable(group))
         if gains := summarise_gains(outcome.results.of_stage(stage.name)):
-            parts += [Text("\nDoes it pay for each client? On its own test records", style="bold"), _gains(gains)]
+            parts += [Text("\nGain over local-only training, on each client's test split", style="bold"), _gains(gains)]
     if parts and experiment.accuracy_is:
         parts.append(Text(f"accuracy: {experiment.accuracy_is}", style="dim"))
     if not parts:
-        parts.append(Text("\nOnly tuning runs are finished: there is nothing to compare yet.", style="yellow"))
+        parts.append(Text("\nOnly tuning runs have finished, so there is nothing to compare yet.", style="yellow"))
     return Group(*parts)
 
 
 def _gains(summaries: Sequence[GainSummary]) -> Table:
     table = open_table()
-    for heading in ("arm", "alone %", "together %", "home %", "kept %", "gained", "worse off than alone"):
+    for heading in ("arm", "local %", "global %", "personalized %", "kept %", "gain", "worse than local"):
         table.add_column(heading, justify="left" if heading == "arm" else "right")
     for each in summaries:
         accuracies = (each.alone, each.together, each.home, each.kept)
@@ -56,13 +56,13 @@ def _gains(summaries: Sequence[GainSummary]) -> Table:
             Text(plain(each.arm), "bold"),
             *(Text(points(spread.mean)) for spread in accuracies),
             Text(signed_points(each.gained.mean)),
-            Text(f"together {points(each.worse_together.mean)} %, kept {points(each.worse_kept.mean)} %"),
+            Text(f"global {points(each.worse_together.mean)} %, kept {points(each.worse_kept.mean)} %"),
         )
     return table
 
 
 def findings_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, baseline: str = "") -> Group:
-    """What speaks against raFLoRA and what for it, of the last stage; a dozen lines at most."""
+    """Render up to a dozen findings of the last stage, against and in favor of raFLoRA."""
     stages = stages_of(outcome.results, experiment, baseline)
     if not stages:
         return Group()
@@ -73,18 +73,18 @@ def findings_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, ba
         for each in shown
     ]
     if len(shown) < len(found):
-        lines.append(Text(f"  and {len(found) - len(shown)} more on the page of `raflora compare`", style="dim"))
-    return Group(Text(), Text("What these rows show, the unflattering first", style="bold"), *lines)
+        lines.append(Text(f"  and {len(found) - len(shown)} more in the report of `raflora compare`", style="dim"))
+    return Group(Text(), Text("Findings (those against raFLoRA first)", style="bold"), *lines)
 
 
 @dataclass(frozen=True)
 class ArmsTable:
-    """One row an arm, everything over seeds; as many columns as there is room for, and a line that names the rest."""
+    """A table with one row per arm, summarized over seeds. Columns that do not fit are named below the table."""
 
     group: ArmGroup
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """As rich asks for it."""
+        """Render the table for the available width."""
         columns = _columns(self.group)
         left_out = []
         for name in _FIRST_TO_GO:
@@ -102,7 +102,7 @@ class ArmsTable:
             table.add_row(*cells)
         yield table
         if left_out:
-            yield Text(f"no room for: {', '.join(left_out)}", style="dim")
+            yield Text(f"hidden to fit the terminal: {', '.join(left_out)}", style="dim")
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class _Column:
 
     @property
     def width(self) -> int:
-        """Unwrapped cells; a heading may wrap between its words."""
+        """The minimum width. Cells never wrap, but a heading may wrap between words."""
         words = self.heading.split() if self.name != "arm" else [self.heading]
         return max(map(cell_len, (*words, *(cell.plain for cell in self.cells))))
 
@@ -127,13 +127,13 @@ def _columns(group: ArmGroup) -> list[_Column]:
         _Column("accuracy", "accuracy %", [Text(spread_text(each.accuracy, points)) for each in arms]),
         _Column(
             "over",
-            f"over {plain(group.baseline)}",
+            f"vs. {plain(group.baseline)}",
             [Text(spread_text(gap.difference, signed_points) if gap else "") for gap in over],
         ),
         _Column("own rank", "own rank %", [Text(spread_text(each.own_ranks, points)) for each in arms]),
         _Column(
             "own over",
-            f"own rank over {plain(group.baseline)}",
+            f"own rank vs. {plain(group.baseline)}",
             [Text(spread_text(gap.at_own_ranks, signed_points) if gap else "") for gap in over],
         ),
         _Column("rho", "rho", [Text("" if each.is_reference else decimals(each.rho.mean, 3)) for each in arms]),
@@ -155,7 +155,7 @@ def _bytes(size: float) -> str:
 
 
 def outcome_json(experiment: ExperimentConfig, outcome: ExperimentOutcome, baseline: str = "") -> dict[str, Any]:
-    """The same numbers, and whatever the table leaves out; what was not measured is null."""
+    """Return the results as JSON data, including the details that the tables omit. Unmeasured values are None."""
     stages = []
     for stage in stages_of(outcome.results, experiment, baseline):
         found = findings_of(stage.summaries, outcome.choices if stage.name == BEST else ())
@@ -193,7 +193,7 @@ def outcome_json(experiment: ExperimentConfig, outcome: ExperimentOutcome, basel
 
 
 def _finite(value: Any) -> Any:
-    """JSON knows neither nan nor infinity."""
+    """Replace NaN and infinity with None recursively, because JSON cannot represent them."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, dict):
