@@ -1,5 +1,7 @@
-"""Freezes the wire: python proto/release.py writes raflora/v1/released.binpb, which tests/test_wire.py holds the
-.proto files against. Run it when a version is released, never to silence that test.
+"""Records the released wire format in raflora/v1/released.binpb.
+
+tests/test_wire.py checks the .proto files against that file. Run `python proto/release.py` when you release a version,
+never to silence the test.
 """
 
 import os
@@ -12,7 +14,7 @@ RELEASED = PROTO / "raflora/v1/released.binpb"
 
 
 def release() -> None:
-    """Writes the descriptor set of every .proto file."""
+    """Write the descriptor set of all .proto files."""
     install_generator()
     files = sorted(str(path.relative_to(PROTO)) for path in PROTO.glob("raflora/v1/*.proto"))
     command = [sys.executable, "-m", "grpc_tools.protoc", f"--proto_path={PROTO}"]

@@ -1,11 +1,13 @@
-"""Writes the folder of a GSM8K federation: data and settings of five sites; with --tiny a model small enough for a CPU.
+"""Prepare the data and settings of a GSM8K federation with five sites.
 
     python prepare.py OUT [--data FOLDER] [--tiny]
 
---data names a folder with train.jsonl and test.jsonl of GSM8K ("question", "answer"); without it the data set is
-fetched from the hub (openai/gsm8k). With --tiny and no --data problems in GSM8K's form are made up. The tiny model
-has LLaMA's architecture and random weights: it shows that everything works and learns the form of the answers, but no
-arithmetic.
+--data is a folder with GSM8K's train.jsonl and test.jsonl (fields "question" and "answer"). By default, the dataset is
+downloaded from the Hugging Face Hub (openai/gsm8k).
+
+--tiny creates a model that is small enough for a CPU, with LLaMA's architecture and random weights. Without --data, it
+also generates synthetic problems in GSM8K's format. The tiny model shows that the pipeline works. It learns the format
+of the answers, but no arithmetic.
 """
 
 import argparse
@@ -19,12 +21,12 @@ from typing import Any
 
 HERE = Path(__file__).resolve().parent
 RANKS = (8, 16, 32, 48, 64)
-SHARES = (5, 2, 1, 1, 1)  # of the training data: most of it lies where the GPUs are small
+SHARES = (5, 2, 1, 1, 1)  # of the training data; the sites with small GPUs hold most of it
 SEED = 0
 TINY_TRAIN, TINY_TEST = 600, 60
 TINY_RANKS = (2, 4, 8, 12, 16)
 TINY_STEPS, TINY_TOKENS = 300, 64
-TINY_LENGTH = 512  # tokens that the tiny model reads; GSM8K's own problems need most of them
+TINY_LENGTH = 512  # the tiny model's context length; real GSM8K problems need most of it
 VOCABULARY = 512
 NAMES = ("Ada", "Bob", "Eve", "Mia", "Tom", "Zoe")
 THINGS = ("apples", "books", "cards", "eggs", "pens", "stamps")
@@ -33,26 +35,26 @@ Record = dict[str, str]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Writes the folder and says how to go on."""
+    """Write the output folder and print the command that runs the federation."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("out", type=Path, help="a new folder")
+    parser.add_argument("out", type=Path, help="the output folder, which must not exist")
     parser.add_argument("--data", type=Path, help="a folder with train.jsonl and test.jsonl")
-    parser.add_argument("--tiny", action="store_true", help="a random model of LLaMA's architecture, for a CPU")
-    given = parser.parse_args(arguments)
-    out: Path = given.out
+    parser.add_argument("--tiny", action="store_true", help="use a tiny random LLaMA model, for a CPU")
+    args = parser.parse_args(arguments)
+    out: Path = args.out
     if out.exists():
-        parser.error(f"{out} exists already; name a new folder")
-    train, test = _records(given.data, tiny=given.tiny)
+        parser.error(f"{out} already exists; choose a new folder")
+    train, test = _records(args.data, tiny=args.tiny)
     out.mkdir(parents=True)
-    model = _tiny_model(out / "model", train) if given.tiny else None
+    model = _tiny_model(out / "model", train) if args.tiny else None
     _write(out / "test.jsonl", test)
     parts = _parts(train)
     for number, part in enumerate(parts, start=1):
         _write(out / f"site-{number}.jsonl", part)
         _site(out, number, model)
     _federation(out, model)
-    print(f"{out}: {sum(map(len, parts))} training and {len(test)} test problems, sites of {[len(p) for p in parts]}")
-    print("Run all of it here:")
+    print(f"{out}: {sum(map(len, parts))} training and {len(test)} test problems, site sizes {[len(p) for p in parts]}")
+    print("Run the federation on this machine:")
     print(f"  raflora local {out}/federation.toml {out}/site-*.toml --logs {out}/logs --export-to {out}/adapter")
     return 0
 
@@ -64,7 +66,7 @@ def _records(folder: Path | None, *, tiny: bool) -> tuple[list[Record], list[Rec
         problems = list(_problems(TINY_TRAIN + TINY_TEST))
         train, test = problems[:TINY_TRAIN], problems[TINY_TRAIN:]
     else:
-        import datasets  # noqa: PLC0415 - seconds, and not needed for files
+        import datasets  # noqa: PLC0415 - slow to import, and not needed for local files
 
         found = datasets.load_dataset("openai/gsm8k", "main")
         train, test = (list(found[name]) for name in ("train", "test"))
@@ -72,12 +74,12 @@ def _records(folder: Path | None, *, tiny: bool) -> tuple[list[Record], list[Rec
 
 
 def _problems(count: int) -> Iterator[Record]:
-    """Problems in the form of GSM8K: a text, a calculation in steps, "#### " and a number."""
-    chance = random.Random(SEED)  # noqa: S311 - examples, not secrets
+    """Generate problems in GSM8K's format: a question, and a worked solution that ends with "#### " and a number."""
+    rng = random.Random(SEED)  # noqa: S311 - examples, not secrets
     for _ in range(count):
-        name, thing = chance.choice(NAMES), chance.choice(THINGS)
-        first, second = chance.randrange(2, 40), chance.randrange(2, 40)
-        if chance.random() < 0.5:
+        name, thing = rng.choice(NAMES), rng.choice(THINGS)
+        first, second = rng.randrange(2, 40), rng.randrange(2, 40)
+        if rng.random() < 0.5:
             question = f"{name} has {first} {thing} and buys {second} more. How many {thing} does {name} have?"
             answer, sign = first + second, "+"
         else:
@@ -89,9 +91,9 @@ def _problems(count: int) -> Iterator[Record]:
 
 
 def _parts(train: Sequence[Record]) -> list[list[Record]]:
-    """Every problem at one site, in the shares above."""
+    """Split the problems among the sites in the proportions of SHARES."""
     order = list(train)
-    random.Random(SEED).shuffle(order)  # noqa: S311 - a division of data, not a secret
+    random.Random(SEED).shuffle(order)  # noqa: S311 - a data split, not a secret
     parts, begin = [], 0
     for number in range(len(SHARES)):
         end = len(order) * sum(SHARES[: number + 1]) // sum(SHARES)
@@ -135,18 +137,18 @@ def _federation(out: Path, model: Path | None) -> None:
 
 
 def _changed(toml: str, changes: dict[str, object]) -> str:
-    """The settings with other values for these keys, each of which stands in them once."""
+    """Replace the values of the given keys in a TOML text. Each key must occur exactly once."""
     for key, value in changes.items():
         line = f"{key} = {json.dumps(value)}"
         toml, count = re.subn(rf"^{key} = .*$", lambda _, line=line: line, toml, flags=re.MULTILINE)
         if count != 1:
-            raise SystemExit(f"{key}: stands {count} times in the settings, expected once")
+            raise SystemExit(f"{key}: occurs {count} times in the settings, expected once")
     return toml
 
 
 def _tiny_model(folder: Path, train: Sequence[Record]) -> Path:
-    """LLaMA's architecture with random weights (0.2 M parameters) and a tokenizer learnt from the problems."""
-    import torch  # noqa: PLC0415 - seconds that the large variant does not need
+    """Save a tiny LLaMA model (0.2 M parameters) and a tokenizer trained on the problems."""
+    import torch  # noqa: PLC0415 - slow to import, and only needed for --tiny
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers  # noqa: PLC0415
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast  # noqa: PLC0415
 
@@ -184,26 +186,26 @@ def _tiny_model(folder: Path, train: Sequence[Record]) -> Path:
 
 
 def _pretrain(model: Any, texts: Sequence[list[int]]) -> None:
-    """A quarter of a minute of next-token training on the questions: a base that knows the words and no answer."""
+    """Pretrain on the questions for about 15 seconds, so that the base model knows the words but not the answers."""
     import torch  # noqa: PLC0415
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    chance = random.Random(SEED)  # noqa: S311
+    rng = random.Random(SEED)  # noqa: S311
     for step in range(TINY_STEPS):
-        rows = [torch.tensor(text) for text in chance.choices(texts, k=16)]
+        rows = [torch.tensor(text) for text in rng.choices(texts, k=16)]
         ids = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True)
-        there = torch.nn.utils.rnn.pad_sequence([torch.ones_like(row) for row in rows], batch_first=True)
-        loss = model(input_ids=ids, attention_mask=there, labels=ids.masked_fill(there == 0, -100)).loss
+        mask = torch.nn.utils.rnn.pad_sequence([torch.ones_like(row) for row in rows], batch_first=True)
+        loss = model(input_ids=ids, attention_mask=mask, labels=ids.masked_fill(mask == 0, -100)).loss
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         if sys.stderr.isatty() or (step + 1) % 100 == 0:
             end = "\n" if (step + 1) % 100 == 0 else "\r"
-            print(f"making the tiny model: step {step + 1}/{TINY_STEPS}, loss {loss:.2f}", end=end, file=sys.stderr)
+            print(f"pretraining tiny model: step {step + 1}/{TINY_STEPS}, loss {loss:.2f}", end=end, file=sys.stderr)
 
 
 def _read(path: Path) -> list[Record]:
-    with path.open(encoding="utf-8") as file:  # splitlines would also split within a text, at Unicode's separators
+    with path.open(encoding="utf-8") as file:  # splitlines() would also split at Unicode separators inside a text
         return [json.loads(line) for line in file if line.strip()]
 
 

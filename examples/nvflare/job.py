@@ -1,4 +1,4 @@
-"""FLARE's FedAvg with raFLoRA's aggregation, on this machine: python job.py FOLDER."""
+"""NVIDIA FLARE's FedAvg with raFLoRA's aggregation, simulated on this machine. Usage: python job.py FOLDER."""
 
 import sys
 from pathlib import Path
@@ -17,9 +17,9 @@ recipe = FedAvgRecipe(
     min_clients=2,
     num_rounds=3,
     train_script="client.py",
-    server_expected_format=ExchangeFormat.PYTORCH,  # as numbers FLARE would expect back what has a site's own shape
+    server_expected_format=ExchangeFormat.PYTORCH,  # with NumPy, FLARE would expect the site's own shapes back
     aggregator=RankAware(GLOBAL_RANK, str(folder / "adapter")),
 )
 set_per_site_config(recipe, {"large": {"train_args": "--rank 8"}, "small": {"train_args": "--rank 2"}})
 run = recipe.execute(SimEnv(clients=["large", "small"], workspace_root=str(folder / "flare")))
-print(f"the adapter is in {folder / 'adapter'}; FLARE's own results in {run.get_result()}")
+print(f"the adapter is in {folder / 'adapter'}; FLARE's results are in {run.get_result()}")

@@ -1,4 +1,4 @@
-"""Drugs and doses in prescriptions, with a loss of one's own: python entities.py SITE SETTINGS [MODEL]."""
+"""Named-entity recognition of drugs and doses with a custom loss. Usage: python entities.py SITE SETTINGS [MODEL]."""
 
 import random
 import sys
@@ -24,27 +24,27 @@ base = sys.argv[3] if len(sys.argv) > 3 else "sentence-transformers/all-MiniLM-L
 tokenizer = AutoTokenizer.from_pretrained(base)
 
 
-def prescription(draw: random.Random) -> dict[str, list[int]]:
-    """Some words, a drug and its dose; the label of a word stands at its first token."""
-    words = [(word, "O") for word in draw.choices(WORDS, k=draw.randint(3, 8))]
-    words += [(draw.choice(DRUGS), "B-DRUG"), (str(draw.randint(1, 900)), "B-DOSE"), ("mg", "I-DOSE")]
+def prescription(rng: random.Random) -> dict[str, list[int]]:
+    """Generate random words followed by a drug and its dose. Only the first token of each word is labeled."""
+    words = [(word, "O") for word in rng.choices(WORDS, k=rng.randint(3, 8))]
+    words += [(rng.choice(DRUGS), "B-DRUG"), (str(rng.randint(1, 900)), "B-DOSE"), ("mg", "I-DOSE")]
     tokens = tokenizer([word for word, _ in words], is_split_into_words=True)
-    places = tokens.word_ids()
-    firsts = [place is not None and place != before for before, place in zip([None, *places], places, strict=False)]
-    labels = [TAGS.index(words[p][1]) if first else -100 for p, first in zip(places, firsts, strict=True)]
+    word_ids = tokens.word_ids()
+    is_first = [i is not None and i != previous for previous, i in zip([None, *word_ids], word_ids, strict=False)]
+    labels = [TAGS.index(words[i][1]) if first else -100 for i, first in zip(word_ids, is_first, strict=True)]
     return {"input_ids": tokens["input_ids"], "attention_mask": tokens["attention_mask"], "labels": labels}
 
 
-def own_loss(outputs, labels, num_items_in_batch=None):  # noqa: ANN001, ANN201, ARG001 - as transformers calls it
-    """Most words are no entity: what is one counts four times."""
+def own_loss(outputs, labels, num_items_in_batch=None):  # noqa: ANN001, ANN201, ARG001 - transformers' signature
+    """Compute the cross-entropy with entity tokens weighted four times, because most words are not entities."""
     weight = torch.tensor([1.0, 4.0, 4.0, 4.0])
     return torch.nn.functional.cross_entropy(outputs.logits.flatten(0, 1), labels.flatten(), weight=weight)
 
 
 def entities_found(prediction):  # noqa: ANN001, ANN201
-    """F1 by whole entities."""
-    found, true = prediction.predictions.argmax(-1), prediction.label_ids
-    tags = [[[TAGS[t] for t in row[kept]] for row, kept in zip(side, true >= 0, strict=True)] for side in (true, found)]
+    """Compute the entity-level F1 score."""
+    pred, true = prediction.predictions.argmax(-1), prediction.label_ids
+    tags = [[[TAGS[t] for t in row[mask]] for row, mask in zip(ids, true >= 0, strict=True)] for ids in (true, pred)]
     return {"f1": Evaluator(*tags, tags=["DRUG", "DOSE"], loader="list").evaluate()["overall"]["strict"].f1}
 
 
@@ -57,5 +57,5 @@ trainer = Trainer(
     compute_loss_func=own_loss,
     compute_metrics=entities_found,
 )
-raflora.federate(trainer, settings)  # in the place of trainer.train()
-print(f"site {site_number}: {trainer.evaluate()['eval_f1']:.1%} of the entities with the last adapter")
+raflora.federate(trainer, settings)  # replaces trainer.train()
+print(f"site {site_number}: F1 {trainer.evaluate()['eval_f1']:.1%} with the final adapter")

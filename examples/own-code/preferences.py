@@ -1,4 +1,4 @@
-"""Preference tuning with trl: python preferences.py SITE SETTINGS [MODEL]."""
+"""Direct preference optimization (DPO) with TRL. Usage: python preferences.py SITE SETTINGS [MODEL]."""
 
 import sys
 
@@ -23,7 +23,7 @@ pairs = [
     for verb in ("What about", "Do you like", "Shall we talk about", "Any thoughts on")
 ]
 model = AutoModelForCausalLM.from_pretrained(base)
-layers = ["c_attn"] if hasattr(model, "transformer") else ["q_proj"]  # those of the federation
+layers = ["c_attn"] if hasattr(model, "transformer") else ["q_proj"]  # must match the federation's target modules
 
 trainer = DPOTrainer(
     model=model,
@@ -32,9 +32,9 @@ trainer = DPOTrainer(
     ),
     train_dataset=Dataset.from_list(pairs),
     processing_class=tokenizer,
-    peft_config=LoraConfig(r=4, target_modules=layers, task_type="CAUSAL_LM"),  # the federation decides on the rank
+    peft_config=LoraConfig(r=4, target_modules=layers, task_type="CAUSAL_LM"),  # the federation overrides the rank
 )
 raflora.federate(trainer, settings)
 trainer.save_model(f"{settings}.adapter")
 margin = next(entry["rewards/margins"] for entry in reversed(trainer.state.log_history) if "rewards/margins" in entry)
-print(f"site {site_number}: polite answers are preferred by {margin:.2f}")
+print(f"site {site_number}: the reward margin for polite answers is {margin:.2f}")

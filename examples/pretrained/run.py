@@ -1,9 +1,10 @@
-"""A real pretrained model, fine-tuned by five sites on this machine: each has other data and another LoRA rank.
+"""Fine-tune a pretrained model at five sites on this machine, each with different data and a different LoRA rank.
 
     python run.py {pictures,texts,entities,json} --data FOLDER [--out runs/TASK]
 
-FOLDER is laid out as README.md says. OUT gets the settings of coordinator and sites, ready to be changed and run again
-with `raflora local`, the adapter as a PEFT folder and result.png; at the end a few answers stand side by side.
+See docs/how-to/datasets.md for how to prepare FOLDER. The script writes the adapter as a PEFT folder, the plot
+result.png, and the settings of the coordinator and the sites to OUT. You can edit the settings and run them again with
+`raflora local`. At the end, the script prints a few predictions from before and after fine-tuning.
 """
 
 import argparse
@@ -24,7 +25,7 @@ RANKS = (4, 8, 16, 32, 64)
 PATIENCE_SECONDS = 5.0
 SEED, ALPHA, SHOWN = 0, 0.5, 5
 PIXELS = 98
-PRODUCTS = (  # of a LLaMA's layer
+PRODUCTS = (  # the linear projections of a LLaMA layer
     *(f"self_attn.{name}_proj" for name in "qkvo"),
     *(f"mlp.{name}_proj" for name in ("gate", "up", "down")),
 )
@@ -33,19 +34,19 @@ Record = dict[str, Any]
 
 @dataclass(frozen=True)
 class Task:
-    """What differs from one task to the next."""
+    """The model, data and training settings of one task."""
 
-    kind: str  # as federation.toml calls it
+    kind: str  # model.task in federation.toml
     model: str
-    layers: tuple[str, ...]  # that get LoRA: of the last layer or two, so the others run once for each record
-    heads: tuple[str, ...]  # new ones, trained whole
-    answer: str  # the column with what is to be learnt
-    divided_by: str  # the column in which the sites are unlike
+    layers: tuple[str, ...]  # LoRA targets in the last layers only, so that earlier layers run once per record
+    heads: tuple[str, ...]  # new modules that are fully trained
+    answer: str  # the target column
+    divided_by: str  # the column whose distribution differs between sites
     records: int
-    data: Mapping[str, object]  # how a site reads its records
+    data: Mapping[str, object]  # the sites' [data] settings
     training: Mapping[str, object]
-    most_values: int = 0  # in an answer; 0: as many as there are
-    asked: Mapping[str, Any] = field(default_factory=dict)  # of transformers' pipeline
+    most_values: int = 0  # the maximum number of slot values in an answer; 0 for no limit
+    asked: Mapping[str, Any] = field(default_factory=dict)  # arguments for the transformers pipeline
 
 
 TASKS = {
@@ -101,35 +102,35 @@ TASKS = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Prepares, federates, shows."""
+    """Prepare the data and settings, run the federation and show the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("task", choices=TASKS)
+    parser.add_argument("task", choices=TASKS, help="the task to fine-tune for")
     parser.add_argument("--data", type=Path, required=True, help="a folder with cifar10/images.zip or snips/")
-    parser.add_argument("--out", type=Path, help="a new folder (runs/TASK)")
-    parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--model", help="another one with the same layers: a folder or a hub id")
-    given = parser.parse_args(arguments)
-    task, out = TASKS[given.task], given.out or Path("runs") / given.task
-    task = replace(task, model=given.model or task.model)
+    parser.add_argument("--out", type=Path, help="the output folder, which must not exist (default: runs/TASK)")
+    parser.add_argument("--rounds", type=int, default=8, help="the number of rounds (default: %(default)s)")
+    parser.add_argument("--model", help="a different base model with the same layers: a folder or a Hub ID")
+    args = parser.parse_args(arguments)
+    task, out = TASKS[args.task], args.out or Path("runs") / args.task
+    task = replace(task, model=args.model or task.model)
     if out.exists():
-        parser.error(f"{out} exists already; name a new folder with --out")
-    wanted = given.data / ("cifar10/images.zip" if given.task == "pictures" else "snips/train.jsonl")
-    if not wanted.is_file():
-        parser.error(f"{wanted} is not there; the section Data of docs/results.md says how to make it")
-    train, test = (list(records_of(task, given.data, part)) for part in ("train", "test"))
+        parser.error(f"{out} already exists; choose a new folder with --out")
+    required = args.data / ("cifar10/images.zip" if args.task == "pictures" else "snips/train.jsonl")
+    if not required.is_file():
+        parser.error(f"{required} does not exist; see docs/how-to/datasets.md for how to create it")
+    train, test = (list(records_of(task, args.data, part)) for part in ("train", "test"))
     labels = labels_of(task, train)
     write_sites(out, task, train[:: max(1, len(train) // task.records)])
-    write_federation(out, task, labels, given.rounds)
+    write_federation(out, task, labels, args.rounds)
     scores, sites = federate(out)
-    draw(out / "result.png", given.task, scores, sites)
+    draw(out / "result.png", args.task, scores, sites)
     show_answers(task, labels, out / "adapter", test[:: max(1, len(test) // SHOWN)][:SHOWN])
-    print(f"\nPicture: {out}/result.png")
-    print(f"Again, with other settings: raflora local {out}/federation.toml {out}/site-*.toml")
+    print(f"\nPlot: {out}/result.png")
+    print(f"To run again with edited settings: raflora local {out}/federation.toml {out}/site-*.toml")
     return 0
 
 
 def records_of(task: Task, folder: Path, part: str) -> Iterator[Record]:
-    """The part's records; a picture's file as bytes."""
+    """Yield the records of a split, with image files as bytes."""
     if task.kind != "image-classification":
         lines = (folder / "snips" / f"{part}.jsonl").read_text(encoding="utf-8").splitlines()
         most = task.most_values
@@ -142,7 +143,7 @@ def records_of(task: Task, folder: Path, part: str) -> Iterator[Record]:
 
 
 def labels_of(task: Task, train: Sequence[Record]) -> list[str]:
-    """The classes; of entities their tags, of a language model none."""
+    """Return the class names, the BIO tags for NER, or an empty list for a language model."""
     if task.kind == "causal-lm":
         return []
     if task.kind != "token-classification":
@@ -152,7 +153,7 @@ def labels_of(task: Task, train: Sequence[Record]) -> list[str]:
 
 
 def write_sites(out: Path, task: Task, records: Sequence[Record]) -> None:
-    """Each site's records and worker.toml."""
+    """Split the records among the sites, and write each site's data and worker settings."""
     names = sorted({record[task.divided_by] for record in records})
     parts = dirichlet_partition(
         [names.index(record[task.divided_by]) for record in records], len(RANKS), alpha=ALPHA, seed=SEED, at_least=50
@@ -169,7 +170,7 @@ def write_sites(out: Path, task: Task, records: Sequence[Record]) -> None:
             site.mkdir(parents=True)
             (site / "train.jsonl").write_text("".join(json.dumps(record) + "\n" for record in own), encoding="utf-8")
         train = site if task.kind == "image-classification" else site / "train.jsonl"
-        # Without an adapter of the site's own, which would take as long again.
+        # Turn off personalization, which would double the run time.
         top = {"name": site.name, "rank": rank, "state_dir": f"{site}/state", "threads": 1, "home": "off"}
         sections = {
             "coordinator": {"address": "127.0.0.1:7070"},
@@ -180,7 +181,7 @@ def write_sites(out: Path, task: Task, records: Sequence[Record]) -> None:
 
 
 def write_federation(out: Path, task: Task, labels: Sequence[str], rounds: int) -> None:
-    """The coordinator's settings."""
+    """Write the coordinator's settings."""
     sections = {
         "server": {"listen": "127.0.0.1:7070"},
         "model": {"base_model": task.model, "task": task.kind, "labels": list(labels)},
@@ -199,7 +200,7 @@ def write_federation(out: Path, task: Task, labels: Sequence[str], rounds: int) 
 
 
 def toml_of(top: Mapping[str, object], sections: Mapping[str, Mapping[str, object]]) -> str:
-    """Texts, numbers and lists look in TOML as in JSON."""
+    """Format settings as TOML, which writes strings, numbers and lists as JSON does."""
     lines = [f"{key} = {json.dumps(value)}" for key, value in top.items()]
     for name, values in sections.items():
         lines += ["", f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in values.items())]
@@ -207,7 +208,7 @@ def toml_of(top: Mapping[str, object], sections: Mapping[str, Mapping[str, objec
 
 
 def federate(out: Path) -> tuple[dict[int, float], list[Record]]:
-    """Runs coordinator and workers; the score after each round, in % or a loss, and each site's at the end."""
+    """Run the federation. Return each round's score (a percentage or a loss) and each site's final results."""
     command = [sys.executable, "-m", "raflora.cli.main", "local", f"{out}/federation.toml"]
     command += [*map(str, sorted(out.glob("site-*.toml"))), "--logs", f"{out}/logs", "--export-to", f"{out}/adapter"]
     with subprocess.Popen([*command, "--format", "json"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as running:
@@ -219,60 +220,58 @@ def federate(out: Path) -> tuple[dict[int, float], list[Record]]:
                 print(line.decode(), end="", flush=True)
                 if found := re.match(r"round +(\d+)/.*?  (?:accuracy|f1|loss) ([\d.]+)", line.decode()):
                     scores[int(found[1])] = float(found[2])
-            told = running.stdout.read()
+            output = running.stdout.read()
         except KeyboardInterrupt:
             with suppress(subprocess.TimeoutExpired):
-                running.wait(PATIENCE_SECONDS)  # a terminal has interrupted it, too
+                running.wait(PATIENCE_SECONDS)  # in a terminal, the subprocess has also received Ctrl-C
             running.terminate()
             raise SystemExit(130) from None
     if running.returncode:
         raise SystemExit(running.returncode)
-    return scores, json.loads(told)["sites"]
+    return scores, json.loads(output)["sites"]
 
 
 def draw(path: Path, title: str, scores: Mapping[int, float], sites: Sequence[Record]) -> None:
-    """How good the adapter became, and what each site has of it."""
-    from matplotlib.figure import Figure  # noqa: PLC0415 - a second
+    """Plot the overall score per round and each site's final score."""
+    from matplotlib.figure import Figure  # noqa: PLC0415 - slow to import
 
     measure = next(name for name in ("accuracy", "f1", "whole_answers") if name in sites[0]["metrics"])
     figure = Figure(figsize=(9, 3.5), layout="constrained")
     left, right = figure.subplots(1, 2)
     left.plot(list(scores), list(scores.values()), marker="o")
     left.set(title=f"{title}: all sites", xlabel="round")
-    left.set_ylabel("loss of a token" if measure == "whole_answers" else f"{measure}, %")
+    left.set_ylabel("loss per token" if measure == "whole_answers" else f"{measure}, %")
     right.bar([f"rank {site['rank']}" for site in sites], [100 * site["metrics"][measure] for site in sites])
-    right.set(title="each site on its own held-out records", ylim=(0, 100), ylabel=f"{measure.replace('_', ' ')}, %")
+    right.set(title="each site on its own test split", ylim=(0, 100), ylabel=f"{measure.replace('_', ' ')}, %")
     figure.savefig(path, dpi=150)
 
 
 def show_answers(task: Task, labels: Sequence[str], adapter: Path, records: Sequence[Record]) -> None:
-    """The model's answers to records that nobody trained on, before and after."""
-    from peft import PeftModel  # noqa: PLC0415 - seconds
+    """Print the model's predictions for unseen records, before and after fine-tuning."""
+    from peft import PeftModel  # noqa: PLC0415 - slow to import
 
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
     from raflora.worker.trainer.tasks.kinds import task_named  # noqa: PLC0415
 
     silence_libraries()
-    named = {"id2label": dict(enumerate(labels)), "ignore_mismatched_sizes": True} if labels else {}
+    options = {"id2label": dict(enumerate(labels)), "ignore_mismatched_sizes": True} if labels else {}
 
     def answers(trained: bool) -> list[str]:
-        model = task_named(task.kind).auto_class.from_pretrained(task.model, dtype="float32", **named)
+        model = task_named(task.kind).auto_class.from_pretrained(task.model, dtype="float32", **options)
         if trained:
             model = PeftModel.from_pretrained(model, adapter).merge_and_unload()
-        return [asked(record) for asked in [asking(task, model)] for record in records]
+        return [predict(record) for predict in [asking(task, model)] for record in records]
 
     for record, before, after in zip(records, answers(trained=False), answers(trained=True), strict=True):
-        right = record[task.answer]
+        label = record[task.answer]
+        print(f"\n{record.get('text', 'an image')}\n  label   {label if isinstance(label, str) else json.dumps(label)}")
         print(
-            f"\n{record.get('text', 'a picture')}\n  right   {right if isinstance(right, str) else json.dumps(right)}"
-        )
-        print(
-            *(f"  {when}  {' '.join(said.split())}" for when, said in (("before", before), ("after ", after))), sep="\n"
+            *(f"  {when}  {' '.join(text.split())}" for when, text in (("before", before), ("after ", after))), sep="\n"
         )
 
 
 def asking(task: Task, model: Any) -> Any:
-    """A function from a record to what the model says."""
+    """Return a function that maps a record to the model's prediction."""
     import io  # noqa: PLC0415
 
     from PIL import Image  # noqa: PLC0415
@@ -280,8 +279,8 @@ def asking(task: Task, model: Any) -> Any:
 
     if task.kind == "image-classification":
         size = {"size": {"shortest_edge": PIXELS}, "crop_size": {"height": PIXELS, "width": PIXELS}}
-        eyes = pipeline(task.kind, model, image_processor=AutoImageProcessor.from_pretrained(task.model, **size))
-        return lambda record: eyes(Image.open(io.BytesIO(record["image"])), **task.asked)[0]["label"]
+        classify = pipeline(task.kind, model, image_processor=AutoImageProcessor.from_pretrained(task.model, **size))
+        return lambda record: classify(Image.open(io.BytesIO(record["image"])), **task.asked)[0]["label"]
     kind = {"causal-lm": "text-generation", "sequence-classification": "text-classification"}.get(task.kind, task.kind)
     reader = pipeline(kind, model, tokenizer=AutoTokenizer.from_pretrained(task.model))
     if task.kind == "causal-lm":

@@ -1,10 +1,12 @@
-"""Writes the folder of a CIFAR-100 federation: data and settings of the sites; with --tiny all of it for a CPU.
+"""Prepare the data and settings of a CIFAR-100 federation with five sites.
 
     python prepare.py OUT [--alpha 0.5] [--tiny]
 
-The data set is fetched from the hub (uoft-cs/cifar100) and divided among five sites: of each class the shares are drawn
-from Dirichlet(alpha), so that every site sees other classes often. With --tiny ten classes of made-up images (a colour
-and stripes of a direction) stand in for it, and a ViT with random weights for the model.
+The dataset is downloaded from the Hugging Face Hub (uoft-cs/cifar100). Each class is split among the sites in
+proportions drawn from Dirichlet(alpha), so every site has a different class distribution.
+
+--tiny prepares a variant that runs on a CPU. It uses a ViT with random weights and ten classes of synthetic images,
+each defined by a color and a stripe direction.
 """
 
 import argparse
@@ -36,36 +38,36 @@ COLOURS = {
 STRIPES = ("upright", "level")
 TINY_CLASSES = tuple(f"{colour} {stripes}" for colour in COLOURS for stripes in STRIPES)
 
-Data = tuple[list[bytes], list[int]]  # PNG, class
+Data = tuple[list[bytes], list[int]]  # PNG files, class indices
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Writes the folder and says how to go on."""
+    """Write the output folder and print the command that runs the federation."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("out", type=Path, help="a new folder")
-    parser.add_argument("--alpha", type=float, default=0.5, help="of the division; small: few classes a site")
-    parser.add_argument("--tiny", action="store_true", help="made-up images and a random model, for a CPU")
-    given = parser.parse_args(arguments)
-    out: Path = given.out
+    parser.add_argument("out", type=Path, help="the output folder, which must not exist")
+    parser.add_argument("--alpha", type=float, default=0.5, help="Dirichlet alpha; lower gives fewer classes per site")
+    parser.add_argument("--tiny", action="store_true", help="use synthetic images and a random model, for a CPU")
+    args = parser.parse_args(arguments)
+    out: Path = args.out
     if out.exists():
-        parser.error(f"{out} exists already; name a new folder")
-    names, train, test = _tiny_data() if given.tiny else _cifar100()
+        parser.error(f"{out} already exists; choose a new folder")
+    names, train, test = _tiny_data() if args.tiny else _cifar100()
     out.mkdir(parents=True)
-    model = _tiny_model(out / "model") if given.tiny else None
-    parts = dirichlet_partition(train[1], len(RANKS), alpha=given.alpha, seed=SEED, at_least=10)
+    model = _tiny_model(out / "model") if args.tiny else None
+    parts = dirichlet_partition(train[1], len(RANKS), alpha=args.alpha, seed=SEED, at_least=10)
     _write(out / "test.parquet", names, test, range(len(test[1])))
     for number, part in enumerate(parts, start=1):
         _write(out / f"site-{number}.parquet", names, train, [int(index) for index in part])
         _site(out, number, model)
     _federation(out, names, model)
-    print(f"{out}: {len(train[1])} training and {len(test[1])} test images, sites of {[len(part) for part in parts]}")
-    print("Run all of it here:")
+    print(f"{out}: {len(train[1])} training and {len(test[1])} test images, site sizes {[len(part) for part in parts]}")
+    print("Run the federation on this machine:")
     print(f"  raflora local {out}/federation.toml {out}/site-*.toml --logs {out}/logs --export-to {out}/adapter")
     return 0
 
 
 def _cifar100() -> tuple[tuple[str, ...], Data, Data]:
-    import datasets  # noqa: PLC0415 - seconds, and not needed for --tiny
+    import datasets  # noqa: PLC0415 - slow to import, and not needed for --tiny
 
     found = datasets.load_dataset("uoft-cs/cifar100")
     names = tuple(found["train"].features["fine_label"].names)
@@ -75,14 +77,14 @@ def _cifar100() -> tuple[tuple[str, ...], Data, Data]:
 
 
 def _tiny_data() -> tuple[tuple[str, ...], Data, Data]:
-    chance = np.random.Generator(np.random.PCG64(SEED))
+    rng = np.random.Generator(np.random.PCG64(SEED))
     images: list[bytes] = []
-    classes = [int(kind) for kind in chance.integers(len(TINY_CLASSES), size=TINY_TRAIN + TINY_TEST)]
+    classes = [int(kind) for kind in rng.integers(len(TINY_CLASSES), size=TINY_TRAIN + TINY_TEST)]
     for kind in classes:
         colour = np.array(list(COLOURS.values())[kind // len(STRIPES)], dtype=np.float64)
-        wave = np.sin(np.arange(TINY_SIZE) * chance.uniform(1.2, 2.0) + chance.uniform(0, 6))
+        wave = np.sin(np.arange(TINY_SIZE) * rng.uniform(1.2, 2.0) + rng.uniform(0, 6))
         pattern = np.tile(wave, (TINY_SIZE, 1)) if kind % len(STRIPES) == 0 else np.tile(wave[:, None], (1, TINY_SIZE))
-        pixels = colour * (1 + 0.4 * pattern[..., None]) + chance.normal(0, 20, (TINY_SIZE, TINY_SIZE, 3))
+        pixels = colour * (1 + 0.4 * pattern[..., None]) + rng.normal(0, 20, (TINY_SIZE, TINY_SIZE, 3))
         images.append(_png(pixels.clip(0, 255).astype(np.uint8)))
     train, test = (images[:TINY_TRAIN], classes[:TINY_TRAIN]), (images[TINY_TRAIN:], classes[TINY_TRAIN:])
     return TINY_CLASSES, train, test
@@ -95,8 +97,8 @@ def _png(pixels: np.ndarray) -> bytes:
 
 
 def _tiny_model(folder: Path) -> Path:
-    """ViT's architecture with random weights."""
-    import torch  # noqa: PLC0415 - seconds that the large variant does not need
+    """Save a small ViT with random weights."""
+    import torch  # noqa: PLC0415 - slow to import, and only needed for --tiny
     from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessorPil  # noqa: PLC0415
 
     torch.manual_seed(SEED)
@@ -147,12 +149,12 @@ def _federation(out: Path, names: Sequence[str], model: Path | None) -> None:
 
 
 def _changed(toml: str, changes: dict[str, object]) -> str:
-    """The settings with other values for these keys, each of which stands in them once."""
+    """Replace the values of the given keys in a TOML text. Each key must occur exactly once."""
     for key, value in changes.items():
         line = f"{key} = {json.dumps(value)}"
         toml, count = re.subn(rf"^{key} = .*$", lambda _, line=line: line, toml, flags=re.MULTILINE)
         if count != 1:
-            raise SystemExit(f"{key}: stands {count} times in the settings, expected once")
+            raise SystemExit(f"{key}: occurs {count} times in the settings, expected once")
     return toml
 
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Builds both images and runs the federation of docker-compose.yml to its end, then looks at what it left behind.
+# Builds both images, runs the federation in docker-compose.yml to completion, and checks the results.
 #
 #   tests/compose/run.sh             needs Docker and Compose (v2, or docker-compose 1.29)
-#   WORKERS=8 tests/compose/run.sh   another number of workers; 5 unless given
+#   WORKERS=8 tests/compose/run.sh   set the number of workers (default: 5)
 #   BUILD_FLAGS=--network=host ...   flags for `docker build`
-#   KEEP=1 ...                       leave containers and volumes for a look
+#   KEEP=1 ...                       keep the containers and volumes for inspection
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -74,7 +74,7 @@ echo "== all workers ended with 0"
 in_coordinator raflora health || fail "the coordinator no longer answers"
 [[ $(in_coordinator raflora status --format json) == *'"security": "mutual TLS: '* ]] ||
   fail "the status does not say that connections are mutual TLS"
-# `raflora health` has just been answered: what is refused here is the connection in the clear, and it must say so.
+# `raflora health` just succeeded, so this call can only fail because it does not use TLS. The error must say so.
 if in_clear=$(in_coordinator raflora health --coordinator coordinator:7070 --insecure 2>&1); then
   fail "a call in the clear was answered: $in_clear"
 fi

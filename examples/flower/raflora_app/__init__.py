@@ -1,1 +1,1 @@
-"""A Flower app whose clients train adapters of unequal ranks."""
+"""A Flower app whose clients train LoRA adapters of different ranks."""

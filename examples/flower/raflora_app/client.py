@@ -1,4 +1,4 @@
-"""A site: trains the rank that it can afford."""
+"""The Flower client, which trains an adapter of the rank that fits its hardware."""
 
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
@@ -12,12 +12,12 @@ app = ClientApp()
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
-    """The first directions of the global adapter, trained on this site's data."""
-    rank = int(context.node_config["rank"])  # flower-supernode --node-config "rank=2": what fits this site's GPU
+    """Train the leading ranks of the global adapter on this site's data."""
+    rank = int(context.node_config["rank"])  # choose it to fit the GPU: flower-supernode --node-config "rank=2"
     model = adapted(rank)
     received = message.content["arrays"].to_torch_state_dict()
-    cut = {key: value[:rank] if "lora_A" in key else value[:, :rank] for key, value in received.items()}
-    set_peft_model_state_dict(model, cut)
+    sliced = {key: value[:rank] if "lora_A" in key else value[:, :rank] for key, value in received.items()}
+    set_peft_model_state_dict(model, sliced)
     x = torch.randn(64, 16, generator=torch.Generator().manual_seed(context.node_id % 1000))
     optimizer = torch.optim.Adam((p for p in model.parameters() if p.requires_grad), lr=0.02)
     for _ in range(30):

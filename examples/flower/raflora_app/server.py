@@ -1,4 +1,4 @@
-"""Flower's FedAvg, but for the average: raflora.merge takes adapters of unequal ranks."""
+"""Flower's FedAvg strategy with its average replaced by `raflora.merge`, which accepts adapters of different ranks."""
 
 from collections.abc import Iterable
 
@@ -14,14 +14,14 @@ app = ServerApp()
 
 
 class RankAware(FedAvg):
-    """Merges what every site trained, rank index by rank index."""
+    """A strategy that aggregates the sites' adapters separately for each rank index."""
 
     merged: raflora.MergedAdapter | None = None
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """The next global adapter."""
+        """Aggregate the replies into the next global adapter."""
         valid, _ = self._check_and_log_replies(replies, is_train=True)
         if not valid:
             return None, None
@@ -40,8 +40,8 @@ class RankAware(FedAvg):
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """The whole run."""
+    """Run all rounds and save the final adapter."""
     strategy = RankAware(fraction_evaluate=0.0, min_train_nodes=2, min_available_nodes=2)
-    first = ArrayRecord(get_peft_model_state_dict(adapted(GLOBAL_RANK)))
-    strategy.start(grid=grid, initial_arrays=first, num_rounds=int(context.run_config["num-server-rounds"]))
+    initial = ArrayRecord(get_peft_model_state_dict(adapted(GLOBAL_RANK)))
+    strategy.start(grid=grid, initial_arrays=initial, num_rounds=int(context.run_config["num-server-rounds"]))
     strategy.merged.save(str(context.run_config["folder"]))
