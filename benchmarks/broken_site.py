@@ -16,7 +16,7 @@ import numpy as np
 
 from benchmarks.common.processes import set_up
 from benchmarks.common.report import print_table
-from raflora.cli.studies.chosen import Wanted, choose
+from raflora.cli.studies.chosen import ExperimentOptions, resolve_experiment
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.merging import report_from_json
@@ -25,7 +25,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import TorchWork, load_work
 from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare
-from raflora.simulation.engine.play import play
+from raflora.simulation.engine.play import execute_on_model
 from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.results import read_results
 from raflora.simulation.schedule import first_plans
@@ -78,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     set_up()
     rows = []
     for name in given.experiments:
-        chosen = choose(name, Wanted(data=given.data, overrides=tuple(given.set)))
+        chosen = resolve_experiment(name, ExperimentOptions(data=given.data, overrides=tuple(given.set)))
         experiment = chosen.config.model_copy(update={"seeds": chosen.config.seeds[:1], "arms": (_ARM,)})
         with tempfile.TemporaryDirectory() as folder:
             files = Files(chosen.folder, Path("runs/cache").absolute(), Path(folder) / "base")
@@ -112,7 +112,7 @@ def _played(
     experiment: ExperimentConfig, prepared: PreparedExperiment, folder: Path, work: TorchWork | BrokenWork
 ) -> Played:
     (plan,) = first_plans(experiment.model_copy(update={"tuning": type(experiment.tuning)()}))
-    run = play(plan, prepared, folder, work=work)
+    run = execute_on_model(plan, prepared, folder, work=work)
     measured = [row.accuracy for row in read_results(folder).accuracy if row.rank == run.global_rank]
     journal = SqlJournal(f"sqlite:///{folder / 'journal.sqlite'}")
     try:

@@ -34,7 +34,7 @@ from benchmarks.common.stand_in import layers_of
 from benchmarks.common.turns import Median, Turn, cpu_ratio, take_turns, timed
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encoded_pieces
-from raflora.common.lora.core_matrix import with_idle_cores
+from raflora.common.lora.core_matrix import with_zero_cores
 from raflora.coordinator.config import (
     AdapterConfig,
     AggregationConfig,
@@ -49,7 +49,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import make_pool, merge
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, StepCost, load_bench, measure
+from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, StepCost, load_dry_run_setup, measure
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 
@@ -117,7 +117,7 @@ def step_costs(width: int, turns: int) -> dict[Core, list[StepCost]]:
             data=DataConfig(train="none", max_length=64),
         )
         order = ModelOrder("causal-lm", (), ("q_proj", "v_proj"), (), SITE_RANK, 0)
-        bench = load_bench(config, order)
+        bench = load_dry_run_setup(config, order)
     run = DryRun("", order, lora_rank=SITE_RANK, micro_batch=4, steps=WARM_UP_STEPS + 4)
 
     def run_of(core: Core) -> DryRun:
@@ -168,7 +168,7 @@ def uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
     def trained(own: int) -> Adapter:
         if not manifest.trains_core:
             slice_ = trained_adapter(first, own, rng)
-            return shaken(with_idle_cores(slice_, rank)) if manifest.core_beside else slice_
+            return shaken(with_zero_cores(slice_, rank)) if manifest.core_beside else slice_
         return shaken(first)
 
     def shaken(adapter: Adapter) -> Adapter:

@@ -25,7 +25,7 @@ from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
-from raflora.worker.trainer.model.frozen_part import RECORD, Recalling, equally_long, run_frozen
+from raflora.worker.trainer.model.frozen_part import RECORD, CachedActivationCollator, batches_by_length, run_frozen
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -78,7 +78,7 @@ def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[fl
     pixels = torch.rand(RECORDS, 3, PIXELS, PIXELS, generator=torch.Generator().manual_seed(0))
     examples: list[Example] = [{"pixel_values": one, "labels": n % CLASSES} for n, one in enumerate(pixels)]
     kept: dict[int, Any] = {}
-    for numbers in equally_long(examples):
+    for numbers in batches_by_length(examples):
         kept.update(zip(numbers, run_frozen(model, _collate([examples[n] for n in numbers])), strict=True))
     numbered = [{**example, RECORD: number} for number, example in enumerate(examples)]
     gc.collect()
@@ -86,7 +86,7 @@ def _turns(folder: Path, trained: int, turns: int) -> tuple[list[float], list[fl
     taken = take_turns(
         {
             "whole": partial(_seconds, model, examples, _collate),
-            "kept": partial(_seconds, model, numbered, Recalling(model, _collate, kept)),
+            "kept": partial(_seconds, model, numbered, CachedActivationCollator(model, _collate, kept)),
         },
         turns,
     )

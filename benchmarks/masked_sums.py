@@ -19,10 +19,10 @@ from benchmarks.rounds.ours import RoundKind, our_rounds
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
 from raflora.common.lora.codec import Layout, encode
 from raflora.common.secure_aggregation.crypto import public_of
-from raflora.common.secure_aggregation.messages import read_opening, read_shares
+from raflora.common.secure_aggregation.messages import read_revealed_shares, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.coordinator.aggregation.masked import MaskedInputs, mean_change
-from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, open_sum, share
+from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector
 
 TURNS = 5
@@ -90,8 +90,8 @@ def _prepared(folder: Path) -> _LargeSum:
     openings = {}
     for name in arrived:
         ready = agree_on_sharers(shared[name], roster, names)
-        _, opening = open_sum(ready, roster, {peer: messages[peer].sealed[name] for peer in names}, arrived)
-        openings[name] = read_opening(opening.to_bytes(), roster, names, arrived, name)
+        _, opening = reveal_shares(ready, roster, {peer: messages[peer].sealed[name] for peer in names}, arrived)
+        openings[name] = read_revealed_shares(opening.to_bytes(), roster, names, arrived, name)
     digests = {name: message.seed_digests for name, message in messages.items()}
     return _LargeSum(roster, first, trained, MaskedInputs(roster, digests, dict.fromkeys(arrived, vector), openings))
 

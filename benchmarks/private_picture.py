@@ -14,7 +14,7 @@ import numpy as np
 from matplotlib.ticker import PercentFormatter
 
 from raflora.cli.planning.budget_costs import BATCH, RANK, STEPS, BudgetCost, costs_in, rows_in
-from raflora.cli.planning.private import expected_gain, noises_of
+from raflora.cli.planning.private import expected_gain, noise_multipliers
 from raflora.simulation.report.plotting import INK, PAPER, new_figure, styles_for
 from raflora.worker.config import PrivacyPolicy
 
@@ -28,7 +28,7 @@ def main(path: str) -> None:
     figure, (axis,) = new_figure(8.0, 4.2)
     for sites, style in zip(SITES, styles_for([str(sites) for sites in SITES], []).values(), strict=True):
         for epsilon, dashes in EPSILONS.items():
-            noise = noises_of(PrivacyPolicy(epsilon=epsilon), BATCH, dict.fromkeys(RECORDS, STEPS))
+            noise = noise_multipliers(PrivacyPolicy(epsilon=epsilon), BATCH, dict.fromkeys(RECORDS, STEPS))
             expected = [expected_gain([n] * sites, BATCH, {n: STEPS}, noise) for n in RECORDS]
             axis.plot(
                 RECORDS, expected, color=style.colour, linestyle=dashes, label=f"{sites} sites, epsilon {epsilon:g}"

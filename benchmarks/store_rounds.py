@@ -28,9 +28,9 @@ from raflora.common.errors import RafloraError
 from raflora.common.lora.codec import Layout, encode
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Outcome, Task
-from raflora.worker.transport.downloads import Slices
+from raflora.worker.transport.downloads import SliceCache
 from raflora.worker.transport.object_store import Transfers
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 from raflora.worker.transport.uploads import Upload, send
 
 RANK, SIDE = 16, 768
@@ -72,7 +72,7 @@ class RoundCost:
     repeated_calls: int  # calls that clients had to retry
 
 
-class _Contact(Contact):
+class _Contact(Retrier):
     """A counter of unanswered calls."""
 
     losses = 0
@@ -117,7 +117,7 @@ class _Round:
     async def _work(self, site: _Site, task: Task, payload: Payload) -> None:
         """Leaves the site with a place."""
         async with self._places:
-            await Slices(site.client.home / "fetched", site.transfers, site.contact).fetch(task.adapter)
+            await SliceCache(site.client.home / "fetched", site.transfers, site.contact).fetch(task.adapter)
         self.fetching_seconds = time.monotonic() - self._began_at
         await self._have_fetched.wait()
         await self._places.acquire()

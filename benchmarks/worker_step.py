@@ -33,7 +33,7 @@ from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, Bench, load_bench, measure
+from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, DryRunSetup, load_dry_run_setup, measure
 from raflora.worker.trainer.model.adapter import write_adapter
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
@@ -85,7 +85,7 @@ def measured(given: argparse.Namespace, quantization: str, folder: Path) -> Iter
         model=ModelConfig.model_validate({**settings, "offline": True}),
         data=DataConfig(train="none", max_length=given.tokens),
     )
-    bench = load_bench(config, _order(max(given.ranks)))
+    bench = load_dry_run_setup(config, _order(max(given.ranks)))
     for rank in given.ranks:
         yield _cost(given, quantization, bench, folder, rank)
 
@@ -94,9 +94,9 @@ def _order(rank: int) -> ModelOrder:
     return ModelOrder("causal-lm", (), TARGETS, (), rank, 0)
 
 
-def _cost(given: argparse.Namespace, quantization: str, bench: Bench, folder: Path, rank: int) -> StepCost:
+def _cost(given: argparse.Namespace, quantization: str, bench: DryRunSetup, folder: Path, rank: int) -> StepCost:
     run = DryRun("", _order(rank), lora_rank=rank, micro_batch=given.batch, steps=given.steps + WARM_UP_STEPS)
-    runs: dict[str, tuple[Bench, DryRun]] = {"ours": (bench, run), "private": (replace(bench, clip=1.0), run)}
+    runs: dict[str, tuple[DryRunSetup, DryRun]] = {"ours": (bench, run), "private": (replace(bench, clip=1.0), run)}
     if ranks_above := max(given.ranks) - rank:
         runs["whole"] = (bench, replace(run, frozen_ranks=ranks_above))
     swap_seconds = _swap_seconds(bench, rank)
@@ -123,12 +123,12 @@ def _cost(given: argparse.Namespace, quantization: str, bench: Bench, folder: Pa
     )
 
 
-def _step_seconds(bench: Bench, run: DryRun) -> float:
+def _step_seconds(bench: DryRunSetup, run: DryRun) -> float:
     return measure(bench, run, lambda *_: None).seconds
 
 
 def bare_loop(
-    given: argparse.Namespace, quantization: str, folder: Path, rank: int, bench: Bench
+    given: argparse.Namespace, quantization: str, folder: Path, rank: int, bench: DryRunSetup
 ) -> Callable[[], float]:
     """Build a separate PEFT model. The returned function trains it and returns the median step time."""
     from peft import LoraConfig, get_peft_model  # noqa: PLC0415 - after worker.trainer, which quietens what it imports
@@ -181,7 +181,7 @@ def _base(given: argparse.Namespace, quantization: str, folder: Path) -> Any:
     )
 
 
-def _swap_seconds(bench: Bench, rank: int) -> float:
+def _swap_seconds(bench: DryRunSetup, rank: int) -> float:
     """Return the median time to switch the live adapter from another rank to this one."""
     adapter, other = (initial_adapter(bench.model.spec, r, 0) for r in (rank, max(1, rank // 2)))
     seconds: list[float] = []

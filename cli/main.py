@@ -20,7 +20,7 @@ from cyclopts import App, CycloptsError, Group, MissingArgumentError, Parameter,
 from rich.console import Console
 from rich.text import Text
 
-from raflora.cli.support.errors import ExitCode, exit_code_of, sentence_of
+from raflora.cli.support.errors import ExitCode, error_message, exit_code_of
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import RafloraError
 from raflora.common.settings import quiet_grpc_core
@@ -106,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         more = f"`raflora {command} --help` lists the options." if command else "`raflora --help` lists the commands."
         return _report_error(f"{error} {more}", ExitCode.USAGE)
     except RafloraError as error:
-        return _report_error(sentence_of(error), exit_code_of(error))
+        return _report_error(error_message(error), exit_code_of(error))
     except BrokenPipeError:
         # The reader (head, less) has exited, so discard what the interpreter flushes at shutdown.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -363,7 +363,7 @@ class JournalConflict(RafloraError):
     reason = "journal_conflict"
 
 
-class NotFirst(JournalConflict):
+class NotLeader(JournalConflict):
     """Raised when a coordinator is no longer the leader or cannot confirm that it is. It may restart as a standby."""
 
     reason = "not_first"

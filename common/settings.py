@@ -26,7 +26,7 @@ DATA_VARIABLE = "RAFLORA_DATA"
 FAILPOINTS_VARIABLE = "RAFLORA_FAILPOINTS"
 TRAINERS_VARIABLE = "RAFLORA_TRAINERS"
 SITE_VARIABLE = "RAFLORA_SITE"
-ANEW_VARIABLE = "RAFLORA_ANEW"
+RESTART_VARIABLE = "RAFLORA_ANEW"
 DEFAULT_ADDRESS = "127.0.0.1:7070"
 _SEPARATOR = "__"
 # The variables in which launchers pass a process's rank, the world size and the local rank.
@@ -101,10 +101,10 @@ def environment_with(**changes: str) -> dict[str, str]:
 
     raFLoRA's settings are removed: they may include a join token or a database password, and no child reads them.
     """
-    return {**{name: text for name, text in os.environ.items() if not _is_ours_alone(name)}, **changes}
+    return {**{name: text for name, text in os.environ.items() if not _is_private_setting(name)}, **changes}
 
 
-def environment_alone(**changes: str) -> dict[str, str]:
+def environment_without_launcher(**changes: str) -> dict[str, str]:
     """Return `environment_with` minus launcher variables, so that the child does not join a process group."""
     return {name: text for name, text in environment_with(**changes).items() if not _LAUNCHED.fullmatch(name)}
 
@@ -114,22 +114,22 @@ def environment_for_sites(trainers: Path | None) -> dict[str, str]:
     return {**os.environ, TRAINERS_VARIABLE: str(trainers or "")}
 
 
-def trainers_nursery(environ: Mapping[str, str] | None = None) -> Path | None:
+def trainer_fork_server(environ: Mapping[str, str] | None = None) -> Path | None:
     """Return the socket of the trainers' fork server, or None at a real site, where trainers start normally."""
     environment = os.environ if environ is None else environ
     socket = environment.get(TRAINERS_VARIABLE)
     return Path(socket) if socket else None
 
 
-def environment_anew() -> dict[str, str]:
+def environment_for_restart() -> dict[str, str]:
     """Return the environment for re-executing the command in this process, with a marker for the restart."""
-    return {**os.environ, ANEW_VARIABLE: "1"}
+    return {**os.environ, RESTART_VARIABLE: "1"}
 
 
-def take_anew(environ: MutableMapping[str, str] | None = None) -> bool:
+def take_restart_marker(environ: MutableMapping[str, str] | None = None) -> bool:
     """Return whether this process was restarted, and remove the marker so that children do not inherit it."""
     environment = os.environ if environ is None else environ
-    return bool(environment.pop(ANEW_VARIABLE, ""))
+    return bool(environment.pop(RESTART_VARIABLE, ""))
 
 
 def take_site(environ: MutableMapping[str, str] | None = None) -> str:
@@ -161,7 +161,7 @@ def replace_environment(environment: Mapping[str, str]) -> None:
 
 
 @dataclass(frozen=True)
-class Launched:
+class LaunchContext:
     """This process's position in a process group, as set by its launcher."""
 
     rank: int
@@ -174,14 +174,14 @@ class Launched:
     is_foreign: bool  # whether accelerate is configured for DeepSpeed or Megatron
 
 
-def take_launch(environ: MutableMapping[str, str] | None = None) -> Launched:
+def take_launch(environ: MutableMapping[str, str] | None = None) -> LaunchContext:
     """Read the launcher's variables and remove them from the environment, so that no library acts on them.
 
     Raises ConfigError naming the variable that is missing.
     """
     environment = os.environ if environ is None else environ
     try:
-        launched = Launched(
+        launched = LaunchContext(
             rank=int(_first(environment, _RANK)),
             size=int(_first(environment, _SIZE)),
             local_rank=int(_first(environment, _LOCAL_RANK)),
@@ -199,7 +199,7 @@ def take_launch(environ: MutableMapping[str, str] | None = None) -> Launched:
 
 
 @contextmanager
-def telling_deepspeed(accelerator: str, number: int) -> Iterator[None]:
+def deepspeed_environment(accelerator: str, number: int) -> Iterator[None]:
     """Temporarily set the variables that give DeepSpeed the accelerator type and this process's device index.
 
     They are restored on exit, because accelerate would otherwise treat this process as part of a process group.
@@ -231,7 +231,7 @@ def _first(environment: Mapping[str, str], names: tuple[str, ...]) -> str:
     )
 
 
-def _is_ours_alone(name: str) -> bool:
+def _is_private_setting(name: str) -> bool:
     return name.startswith(ENVIRONMENT_PREFIX) or name == IDENTITY_VARIABLE
 
 
@@ -310,7 +310,7 @@ def no_hub_kernels() -> None:
     os.environ["USE_HUB_KERNELS"] = "NO"
 
 
-def unsay_hub_kernels() -> None:
+def unset_hub_kernels() -> None:
     """Unset USE_HUB_KERNELS while a model drops its Hub kernels, which it does only if they are allowed."""
     os.environ.pop("USE_HUB_KERNELS", None)
 

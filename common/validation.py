@@ -16,10 +16,10 @@ def validate(model: type[Content], content: object, where: str, sources: Mapping
     try:
         return model.model_validate(content)
     except ValidationError as error:
-        raise ConfigError(explained(error, where, model, sources)) from None
+        raise ConfigError(format_errors(error, where, model, sources)) from None
 
 
-def explained(
+def format_errors(
     error: ValidationError, where: str, model: type[BaseModel], sources: Mapping[str, str] | None = None
 ) -> str:
     """Format one line per problem: the key's source (`where` unless it is in `sources`), the key and the error."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 _ANY = ""  # not a valid client ID; waiters under this key wake on every change
 
 
-class Changes:
+class ChangeNotifier:
     """A version counter for the state that callers can wait on. Use it from one event loop only."""
 
     def __init__(self) -> None:

@@ -20,13 +20,13 @@ from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.federation.state import RankPolicy
-from raflora.coordinator.tasks import Task, metric_by_loss, refusal_of_labels
+from raflora.coordinator.tasks import Task, default_loss_metric, labels_error
 
 Rank = Annotated[int, Field(ge=1, le=4096)]
 Share = Annotated[float, Field(gt=0, le=1)]
 MAX_CERTIFICATE_DAYS = 398.0
 
-WHY_REFUSED: Mapping[str, str] = {
+UNSUPPORTED_LORA_OPTIONS: Mapping[str, str] = {
     "r": "each client trains at its own rank: set global_rank for the global adapter and [ranks] for the clients",
     "lora_dropout": "this is a training setting: set lora_dropout under [training]",
     "use_rslora": 'for rsLoRA, set scaling = "alpha_over_sqrt_rank" and lora_alpha',
@@ -48,9 +48,9 @@ WHY_REFUSED: Mapping[str, str] = {
 }
 
 
-def refusal_of(keys: Iterable[str]) -> str:
+def explain_unsupported_options(keys: Iterable[str]) -> str:
     """Return an explanation for each key that is an unsupported `LoraConfig` option, or an empty string."""
-    return "; ".join(f"{key}: {WHY_REFUSED[key]}" for key in keys if key in WHY_REFUSED)
+    return "; ".join(f"{key}: {UNSUPPORTED_LORA_OPTIONS[key]}" for key in keys if key in UNSUPPORTED_LORA_OPTIONS)
 
 
 class TlsConfig(Section):
@@ -111,7 +111,7 @@ class BaseModelConfig(Section):
 
     @model_validator(mode="after")
     def _validate_labels(self) -> "BaseModelConfig":
-        if refused := refusal_of_labels(self.task, self.labels):
+        if refused := labels_error(self.task, self.labels):
             raise ValueError(refused)
         return self
 
@@ -154,7 +154,7 @@ class AdapterConfig(Section):
     @model_validator(mode="before")
     @classmethod
     def _reject_unsupported_peft_options(cls, content: Any) -> Any:
-        if refused := refusal_of(content if isinstance(content, dict) else ()):
+        if refused := explain_unsupported_options(content if isinstance(content, dict) else ()):
             raise ValueError(refused)
         return content
 
@@ -213,7 +213,7 @@ class RankRule(Section):
     """LoRA rank assigned to matching clients."""
 
 
-_LEVELLED = (RankPolicy.CYCLE, RankPolicy.HARDWARE)
+_POLICIES_WITH_LEVELS = (RankPolicy.CYCLE, RankPolicy.HARDWARE)
 MAX_RANK_LEVELS = 64  # the most that workers accept
 
 
@@ -237,13 +237,13 @@ class RanksConfig(Section):
     def _validate_policy(self) -> "RanksConfig":
         if self.policy is RankPolicy.TABLE and not self.table:
             raise ValueError("policy 'table' needs at least one [[ranks.table]] entry")
-        if self.policy in _LEVELLED and not self.levels:
+        if self.policy in _POLICIES_WITH_LEVELS and not self.levels:
             raise ValueError(f"policy '{self.policy.value}' needs levels, for example [2, 4, 8]")
         if len(set(self.levels)) > MAX_RANK_LEVELS:
             raise ValueError(f"{len(set(self.levels))} different levels; workers accept at most {MAX_RANK_LEVELS}")
         if self.table and self.policy is not RankPolicy.TABLE:
             raise ValueError(f"a table is for policy 'table', but the policy is '{self.policy.value}'")
-        if self.levels and self.policy not in _LEVELLED:
+        if self.levels and self.policy not in _POLICIES_WITH_LEVELS:
             raise ValueError(f"levels are for the policies cycle and hardware, but the policy is '{self.policy.value}'")
         return self
 
@@ -361,7 +361,7 @@ class EvaluationConfig(Section):
         if self.metric:
             return self.metric
         if self.method == "loss":
-            return metric_by_loss(task)
+            return default_loss_metric(task)
         return "exact_match" if self.method == "generation" else "accuracy"
 
     def is_larger_better(self, task: str) -> bool:

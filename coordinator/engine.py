@@ -16,9 +16,9 @@ from typing import ParamSpec
 
 import structlog
 
-from raflora.common.errors import JournalConflict, NotFirst, RafloraError, StorageFailed, TooBusy, Unavailable
+from raflora.common.errors import JournalConflict, NotLeader, RafloraError, StorageFailed, TooBusy, Unavailable
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.changes import Changes
+from raflora.coordinator.changes import ChangeNotifier
 from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.events import ClientJoined, Event, RoundOpened, StepOpened
 from raflora.coordinator.federation.requests import NoteSilence, Request, Tick
@@ -32,14 +32,14 @@ MAX_QUEUE = 1024
 MAX_BATCH = 64  # requests that share one commit
 # Event loop iterations during which in-flight calls can still join a batch. They take 0.1 ms when idle. A commit takes
 # 1 ms or more, and without batching one of two workers that finish together would wait for two commits.
-_GATHERING_TURNS = 10
+_BATCHING_ITERATIONS = 10
 SNAPSHOT_EVERY = 500  # minimum number of events between snapshots; a restart replays the events after the last one
 # Large states are snapshotted less often, or the bytes written per round would be quadratic in the cohort size.
 # Replaying one event takes about as long as reading this many bytes of a snapshot.
 SNAPSHOT_BYTES_PER_EVENT = 2000
-_LONGEST_NAP_SECONDS = 5.0
+_MAX_IDLE_SECONDS = 5.0
 _FULL_DISK_PAUSE_SECONDS = 0.5  # keeps overdue events from being retried in a busy loop
-_ASKED_AGAIN_SECONDS = 120.0  # workers back off for at most 30 seconds, and a call can take as long
+_RETRY_WINDOW_SECONDS = 120.0  # workers back off for at most 30 seconds, and a call can take as long
 
 P = ParamSpec("P")
 
@@ -62,7 +62,7 @@ class FederationClock:
 
 
 @dataclass
-class _Waiting:
+class _PendingRequest:
     request: Request
     answer: asyncio.Future[Transition] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
@@ -87,8 +87,8 @@ class Engine:
         self._clock = clock(at)
         self._started_at = self._clock.now()
         self._snapshot_due_at = self._sequence + SNAPSHOT_EVERY
-        self._queue: asyncio.Queue[_Waiting] = asyncio.Queue(MAX_QUEUE)
-        self._changes = Changes()
+        self._queue: asyncio.Queue[_PendingRequest] = asyncio.Queue(MAX_QUEUE)
+        self._changes = ChangeNotifier()
         self._heard_at: dict[str, float] = {}
         self._unheard: set[str] = set()
         # Every active client has been heard from since this time, and no lost client has.
@@ -96,7 +96,7 @@ class Engine:
         self._full_at = -inf
         self._has_ended = False
         self._failure: StorageFailed | None = None
-        self.not_first: NotFirst | None = None  # the root cause, if the engine stopped because leadership was lost
+        self.not_first: NotLeader | None = None  # the root cause, if the engine stopped because leadership was lost
         # Every request waits for a commit, so commits get a dedicated thread and never queue behind slow work.
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="journal")
 
@@ -125,11 +125,11 @@ class Engine:
 
         Raises a typed error if the request is rejected, and Unavailable if the engine stops before it responds.
         """
-        waiting = _Waiting(request)
+        waiting = _PendingRequest(request)
         if not self._has_ended:
             await self._queue.put(waiting)
         if self._has_ended:
-            _refuse(waiting, _ending())
+            _refuse(waiting, _shutdown_error())
         return await waiting.answer
 
     @property
@@ -183,13 +183,13 @@ class Engine:
     @property
     def lacks_room(self) -> bool:
         """Whether storage was full recently enough that a rejected client may not have retried yet."""
-        return self.now - self._full_at <= _ASKED_AGAIN_SECONDS
+        return self.now - self._full_at <= _RETRY_WINDOW_SECONDS
 
     def end_with(self, failure: StorageFailed) -> None:
         """Make `run` raise `failure`. Any task that detects a storage failure calls this to stop the coordinator."""
         self._failure = self._failure or failure
         with suppress(asyncio.QueueFull):  # a full queue wakes the engine anyway
-            self._queue.put_nowait(_Waiting(Tick()))
+            self._queue.put_nowait(_PendingRequest(Tick()))
 
     async def run(self) -> None:
         """Process requests until canceled. Any error is fatal, because the state must always match the journal."""
@@ -197,7 +197,7 @@ class Engine:
         self._heard_at |= dict.fromkeys(self._unheard, self.now)  # downtime does not count as client silence
         for command in pending(self.state):
             self._start_command(command)
-        batch = [_Waiting(Tick())]
+        batch = [_PendingRequest(Tick())]
         try:
             while self._failure is None:
                 await self._process_batch(batch)
@@ -209,22 +209,22 @@ class Engine:
             self._reject_pending(batch)
             await asyncio.to_thread(self._writer.shutdown)  # lets a commit in progress finish
 
-    async def _gather(self, batch: list[_Waiting]) -> None:
+    async def _gather(self, batch: list[_PendingRequest]) -> None:
         """Fill an empty batch in place, so that the caller can still answer its requests after a cancellation."""
         try:
             async with asyncio.timeout(self._idle_seconds()):
                 batch.append(await self._queue.get())
         except TimeoutError:
-            batch.append(_Waiting(Tick()))
-        for _ in range(_GATHERING_TURNS):
+            batch.append(_PendingRequest(Tick()))
+        for _ in range(_BATCHING_ITERATIONS):
             await asyncio.sleep(0)
         while len(batch) < MAX_BATCH and not self._queue.empty():
             batch.append(self._queue.get_nowait())
-        batch += [_Waiting(silence) for silence in self._liveness_requests()]
+        batch += [_PendingRequest(silence) for silence in self._liveness_requests()]
 
     def _idle_seconds(self) -> float:
         deadline = next_deadline(self.state)
-        timeout = _LONGEST_NAP_SECONDS if deadline is None else min(deadline - self.now, _LONGEST_NAP_SECONDS)
+        timeout = _MAX_IDLE_SECONDS if deadline is None else min(deadline - self.now, _MAX_IDLE_SECONDS)
         if self.state.rules is not None:
             timeout = min(timeout, self.state.rules.lease_ttl_seconds / 4)
         return max(timeout, 0.01)
@@ -248,11 +248,11 @@ class Engine:
         # A yielded request may be rejected, or made obsolete by a call before it is recorded, so scan again next time.
         self._all_heard_since = -inf if found else heard_since
 
-    async def _process_batch(self, batch: list[_Waiting]) -> None:
+    async def _process_batch(self, batch: list[_PendingRequest]) -> None:
         """Apply a batch of requests, commit it as one transaction, start the resulting commands and respond."""
         before = state = self.state
         events: list[Event] = []
-        answers: list[tuple[_Waiting, Transition]] = []
+        answers: list[tuple[_PendingRequest, Transition]] = []
         now = self.now
         for waiting in batch:
             try:
@@ -285,7 +285,7 @@ class Engine:
         entries = [entry_of(event, self._sequence + 1 + i, now) for i, event in enumerate(events)]
         try:
             await self._write(self._journal.append, self._federation, entries)
-        except NotFirst:
+        except NotLeader:
             raise
         except JournalConflict:
             log.error("another coordinator writes to this journal; ending")
@@ -318,15 +318,15 @@ class Engine:
     async def _write(self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
             await asyncio.get_running_loop().run_in_executor(self._writer, partial(work, *args, **kwargs))
-        except NotFirst as error:
+        except NotLeader as error:
             self.not_first = error
             raise
 
-    def _reject_pending(self, batch: list[_Waiting]) -> None:
+    def _reject_pending(self, batch: list[_PendingRequest]) -> None:
         while not self._queue.empty():
             batch.append(self._queue.get_nowait())
         for waiting in batch:
-            _refuse(waiting, _ending())
+            _refuse(waiting, _shutdown_error())
 
 
 def _client_of(event: Event) -> str:
@@ -334,11 +334,11 @@ def _client_of(event: Event) -> str:
     return event.client.client_id if isinstance(event, ClientJoined) else getattr(event, "client_id", "")
 
 
-def _refuse(waiting: _Waiting, error: RafloraError) -> None:
+def _refuse(waiting: _PendingRequest, error: RafloraError) -> None:
     if not waiting.answer.done():
         waiting.answer.set_exception(error)
         waiting.answer.exception()  # avoids asyncio's "never retrieved" warning if the caller has disconnected
 
 
-def _ending() -> Unavailable:
+def _shutdown_error() -> Unavailable:
     return Unavailable("the coordinator is shutting down; retry when it is back")

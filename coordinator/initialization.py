@@ -27,7 +27,7 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
-from raflora.coordinator.federation.requests import Found
+from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file
 from raflora.coordinator.slices import Slices
@@ -35,11 +35,11 @@ from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.delivery import Deliveries
 from raflora.coordinator.stores.disk import Disk, DiskLimits
 from raflora.coordinator.stores.uploads import UploadSpool
-from raflora.coordinator.worker_requirements import check_core, check_download, check_masked, check_ranks
+from raflora.coordinator.worker_requirements import check_core, check_download, check_ranks, check_secure_aggregation
 
 _SPEC_KEY = "adapter.spec"
-ROOM_PAUSE_SECONDS = 1.0  # initial backoff when the disk is full or the journal is locked; doubles with each retry
-MAX_ROOM_PAUSE_SECONDS = 30.0
+STORAGE_RETRY_SECONDS = 1.0  # initial backoff when the disk is full or the journal is locked; doubles with each retry
+MAX_STORAGE_RETRY_SECONDS = 30.0
 _STORE_THREADS = 16  # each can block on the object store for a minute
 
 P = ParamSpec("P")
@@ -108,7 +108,7 @@ class CoordinatorContext:
                 return
             check_base_model(self.config.model.base_model_digest, base_model_digest, whose)
             manifest = Manifest.of(self.config, spec, base_model_digest)
-            request = await self.on_disk(found, manifest, self.blobs)
+            request = await self.on_disk(store_initial_state, manifest, self.blobs)
             reach("federation.founding")
             transition = await self.engine.submit(request)
             reach("federation.founded")
@@ -154,7 +154,7 @@ class CoordinatorContext:
 
     async def when_there_is_room(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run the work, retrying while the disk is full or the journal is locked. The status reports the delay."""
-        pause = ROOM_PAUSE_SECONDS
+        pause = STORAGE_RETRY_SECONDS
         try:
             while True:
                 try:
@@ -165,7 +165,7 @@ class CoordinatorContext:
                     self.obstacle = f"{what}: {error}"
                     log.error("waiting for storage", what=what, why=str(error), pause_seconds=pause)
                 await asyncio.sleep(pause)
-                pause = min(2 * pause, MAX_ROOM_PAUSE_SECONDS)
+                pause = min(2 * pause, MAX_STORAGE_RETRY_SECONDS)
         finally:
             self.obstacle = ""
 
@@ -241,7 +241,7 @@ def check_settings(config: CoordinatorConfig) -> None:
         check_core(config.adapter.download, config.aggregation.options)
     check_ranks(config)
     if config.aggregation.masked:
-        check_masked(config)
+        check_secure_aggregation(config)
 
 
 def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:
@@ -258,13 +258,13 @@ def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:
     return spec, digest
 
 
-def found(manifest: Manifest, blobs: BlobStore) -> Found:
+def store_initial_state(manifest: Manifest, blobs: BlobStore) -> Initialize:
     """Store the manifest and the initial adapter durably. Raises ConfigError if the global rank does not fit."""
     try:
         adapter = manifest.first_adapter()
     except WrongRank as error:
         raise ConfigError(f"adapter.global_rank in the coordinator's settings: {error}") from None
-    return Found(manifest.rules, blobs.put(manifest.content), blobs.put(encode(adapter)))
+    return Initialize(manifest.rules, blobs.put(manifest.content), blobs.put(encode(adapter)))
 
 
 def check_base_model(expected: str, found_digest: str, whose: str) -> None:

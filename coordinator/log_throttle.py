@@ -2,14 +2,14 @@
 
 import math
 
-QUIET_SECONDS = 60.0
+THROTTLE_SECONDS = 60.0
 MAX_REMEMBERED = 1000
 
 
 class LogThrottle:
     """A counter of suppressed log messages for a bounded number of topics."""
 
-    def __init__(self, seconds: float = QUIET_SECONDS, most: int = MAX_REMEMBERED) -> None:
+    def __init__(self, seconds: float = THROTTLE_SECONDS, most: int = MAX_REMEMBERED) -> None:
         self._seconds = seconds
         self._max_topics = most
         # Topic -> (time it was last logged, messages suppressed since), oldest first.

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, digest_of
-from raflora.common.lora.core_matrix import balanced, core_spec, initial_cores, taught_spec
+from raflora.common.lora.core_matrix import balanced, core_spec, initial_cores, slice_and_core_spec
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
@@ -33,12 +33,12 @@ from raflora.coordinator.config import (
     RoundsConfig,
     TrainingConfig,
 )
-from raflora.coordinator.federation.state import Rules, Stopping
+from raflora.coordinator.federation.state import Rules, StoppingRules
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
 _LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
-_NOT_PART = {  # settings that do not affect the numerical results
+_EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
     "adapter": {"spec"},
     "model": {"base_model_digest"},  # the manifest records the actual digest
@@ -58,7 +58,7 @@ _NOT_PART = {  # settings that do not affect the numerical results
 }
 
 # Settings that older manifests lack. They are omitted at these values, so that an older federation keeps its digest.
-_UNTOLD: Mapping[tuple[str, str], Any] = {
+_OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "download"): "slice",
     ("adapter", "core"): False,
     ("aggregation", "masked"): False,
@@ -159,7 +159,7 @@ class Manifest:
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
-        return taught_spec(self.spec, self.core_beside) if self.core_beside else self.trained_spec
+        return slice_and_core_spec(self.spec, self.core_beside) if self.core_beside else self.trained_spec
 
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update at this rank."""
@@ -268,7 +268,7 @@ class Manifest:
         """
         again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
-        return plan_by(
+        return build_plan(
             self.training,
             learning_rate=self.learning_rate(round_number, num_rounds=num_rounds),
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
@@ -281,7 +281,7 @@ class Manifest:
         return rules_of(self)
 
 
-def plan_by(training: TrainingConfig, *, learning_rate: float, seed: int, freezes_lora_A: bool) -> TrainingPlan:
+def build_plan(training: TrainingConfig, *, learning_rate: float, seed: int, freezes_lora_A: bool) -> TrainingPlan:
     """Build one client's training plan for one round from these settings."""
     return TrainingPlan(
         learning_rate=learning_rate,
@@ -321,7 +321,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         memory_share=ranks.memory_share,
         masks_updates=source.aggregation.masked,
         trains_core=make_method(source.aggregation.options).trains_core,
-        stopping=Stopping(
+        stopping=StoppingRules(
             metric=metric,
             is_larger_better=evaluation.is_larger_better(source.model.task),
             is_central=evaluation.source == "central",
@@ -348,7 +348,9 @@ def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
     before, now = _frozen_settings(manifest), _frozen_settings(config)
     for section, settings in now.items():
         for key in {**before[section], **settings}:
-            value, found = (side.get(key, _UNTOLD.get((section, key))) for side in (settings, before[section]))
+            value, found = (
+                side.get(key, _OMITTED_DEFAULTS.get((section, key))) for side in (settings, before[section])
+            )
             if found != value and (section, key) not in _MAY_CHANGE:
                 raise ConfigError(
                     f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
@@ -394,6 +396,8 @@ def read_spec_file(path: Path) -> tuple[AdapterSpec, str]:
 def _frozen_settings(source: Manifest | CoordinatorConfig) -> dict[str, dict[str, Any]]:
     frozen = {}
     for name in _FROZEN_SECTIONS:
-        settings = getattr(source, name).model_dump(mode="json", exclude=_NOT_PART.get(name))
-        frozen[name] = {key: value for key, value in settings.items() if value != _UNTOLD.get((name, key), ...)}
+        settings = getattr(source, name).model_dump(mode="json", exclude=_EXCLUDED_SETTINGS.get(name))
+        frozen[name] = {
+            key: value for key, value in settings.items() if value != _OMITTED_DEFAULTS.get((name, key), ...)
+        }
     return frozen

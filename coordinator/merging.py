@@ -22,12 +22,12 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.report import RoundReport
 from raflora.coordinator.aggregation.round import (
-    Aggregated,
     AggregationInput,
     AggregationJob,
-    Run,
+    AggregationResult,
+    MapFunction,
     aggregate,
-    initialise_pool,
+    initialize_pool,
 )
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import RoundRecord
@@ -97,7 +97,7 @@ def make_pool(processes: int) -> Executor:
     if processes == 0:
         return ThreadPoolExecutor(min(MAX_THREADS, os.cpu_count() or 1), thread_name_prefix="merge")
     context = multiprocessing.get_context("spawn")
-    return ProcessPoolExecutor(processes, mp_context=context, initializer=initialise_pool)
+    return ProcessPoolExecutor(processes, mp_context=context, initializer=initialize_pool)
 
 
 def merge(
@@ -117,7 +117,7 @@ def merge(
     started, train_loss = time.perf_counter(), None
     try:
         if command.masked is None:
-            aggregated = _merge_open(command, manifest, levels, blobs, pool, rule=rule)
+            aggregated = _aggregate_unmasked(command, manifest, levels, blobs, pool, rule=rule)
         else:
             aggregated, train_loss = merge_masked(command, command.masked, manifest, levels, blobs)
     except np.linalg.LinAlgError as error:
@@ -142,7 +142,7 @@ def merge(
     return MergedRound(aggregated.adapter, digest, report, seconds, train_loss)
 
 
-def _merge_open(
+def _aggregate_unmasked(
     command: Aggregate,
     manifest: Manifest,
     levels: tuple[int, ...],
@@ -150,7 +150,7 @@ def _merge_open(
     pool: Executor,
     *,
     rule: ChangeRule | None,
-) -> Aggregated:
+) -> AggregationResult:
     digests = [command.previous_digest, *(c.update.digest for c in command.inputs)]
     paths = {digest: blobs.open(digest) for digest in digests}
     job = AggregationJob(
@@ -181,7 +181,7 @@ def _merge_open(
             verified.result()  # a corrupt input takes precedence, because it explains any other error
 
 
-def _run_of(job: AggregationJob, pool: Executor) -> Run:
+def _run_of(job: AggregationJob, pool: Executor) -> MapFunction:
     """Return the map function for the modules. Small jobs use one thread, since more would contend for the GIL."""
     directions = sum(entry.rank for entry in job.inputs)
     is_small = isinstance(pool, ThreadPoolExecutor) and directions <= _FEW_DIRECTIONS

@@ -20,7 +20,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.slices import published_form, read_global_adapter
 
-_LOOK_SECONDS = 60.0  # an upper bound; any state change ends the wait
+_MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
 
 log = structlog.get_logger()
 
@@ -101,7 +101,7 @@ class Publisher:
         """Sweep whenever a round is retried, since the last attempt's uploads may fill the disk. Runs until stopped."""
         engine, version, swept = self._foundation.engine, -1, 1
         while not engine.is_stopping:
-            version = await engine.wait_for_change(version, _LOOK_SECONDS)
+            version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
             attempt = engine.state.attempt
             if (attempt > 1 and attempt != swept) or self._foundation.blobs.is_behind:
                 await self.sweep_if_possible()
@@ -120,7 +120,7 @@ class Publisher:
             return
         engine, version, exported = self._foundation.engine, -1, ""
         while not engine.is_stopping:
-            version = await engine.wait_for_change(version, _LOOK_SECONDS)
+            version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
             best = engine.state.best
             if best is None or best.adapter_digest == exported or self._foundation.manifest is None:
                 continue

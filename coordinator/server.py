@@ -16,12 +16,12 @@ import structlog
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from raflora.common.errors import ConfigError, NotFirst, TooBusy, Unavailable
+from raflora.common.errors import ConfigError, NotLeader, TooBusy, Unavailable
 from raflora.common.system.processes import most_connections
 from raflora.common.transport.channel import Keepalive, rotating_server_credentials, server_options
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.failover.server_standby import Quarters, Waiting, unless
-from raflora.coordinator.failover.standby import Place
+from raflora.coordinator.failover.server_standby import LeaderCandidate, LeaderResources, unless_stopped
+from raflora.coordinator.failover.standby import Leadership
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.initialization import check_settings
@@ -35,7 +35,7 @@ from raflora.coordinator.servicers.admin import AdminServicer
 from raflora.coordinator.servicers.federation import FederationServicer
 from raflora.coordinator.servicers.identity import IdentityServicer
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
-from raflora.coordinator.servicers.metrics import Meter, show_metrics
+from raflora.coordinator.servicers.metrics import MetricsCollector, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.bucket import REST_SECONDS, Bucket
@@ -45,7 +45,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.coordinator.stores.owner import Owner, claim_state_folder
 from raflora.coordinator.stores.replay import replay
-from raflora.coordinator.watching.narrator import narrate
+from raflora.coordinator.watching.narrator import log_progress
 from raflora.coordinator.watching.tracking import track, trackers_of
 from raflora.v1 import (
     admin_pb2,
@@ -99,9 +99,9 @@ async def run_coordinator(
     check_settings(config)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="disk"))
     security = security_of(config.server, wall_clock)
-    given = _Given(security, on_published, on_best, on_listening)
+    given = _RunOptions(security, on_published, on_best, on_listening)
     if config.store.journal and sqlite_file(config.store.journal) is None:
-        await _run_when_first(config, given)
+        await _run_as_leader(config, given)
         return
     with lock_state_folder(config.state_dir):
         journal_url = config.store.journal or f"sqlite:///{config.state_dir / 'journal.sqlite'}"
@@ -109,7 +109,7 @@ async def run_coordinator(
 
 
 @dataclass(frozen=True)
-class _Given:
+class _RunOptions:
     """The parts of a run that do not depend on its storage: authentication and callbacks."""
 
     security: Security
@@ -119,11 +119,11 @@ class _Given:
     stopping: asyncio.Event | None = None  # set up early when the coordinator has to wait for the leader lock
 
 
-async def _run_when_first(config: CoordinatorConfig, given: _Given) -> None:
+async def _run_as_leader(config: CoordinatorConfig, given: _RunOptions) -> None:
     journal, stopping = SqlJournal(config.store.journal), _stop_on_signals()
     given = replace(given, stopping=stopping)
     try:
-        waiting = Waiting(config, journal, lambda server: _bind(server, config.server.listen, given.security))
+        waiting = LeaderCandidate(config, journal, lambda server: _bind(server, config.server.listen, given.security))
         async with waiting.first_place(stopping) as resources:
             if resources is None:
                 return
@@ -134,22 +134,22 @@ async def _run_when_first(config: CoordinatorConfig, given: _Given) -> None:
                 await _run(config, given, resources.folder, lambda: journal, resources)
             finally:
                 cleanup.cancel()
-    except (NotFirst, TooBusy, Unavailable) as error:
+    except (NotLeader, TooBusy, Unavailable) as error:
         if stopping.is_set():
             return  # shutting down anyway, so no restart is needed
-        if isinstance(error, NotFirst):
+        if isinstance(error, NotLeader):
             raise
-        raise NotFirst(f"this coordinator could not continue: {error}") from error
+        raise NotLeader(f"this coordinator could not continue: {error}") from error
     finally:
         journal.close()
 
 
 async def _run(
     config: CoordinatorConfig,
-    given: _Given,
+    given: _RunOptions,
     folder: Path,
     open_journal: Callable[[], SqlJournal],
-    resources: Quarters | None = None,
+    resources: LeaderResources | None = None,
 ) -> None:
     """Serve from a state folder that no other process writes to."""
     blobs, place = FileBlobs(folder / "blobs"), resources.place if resources else None
@@ -161,11 +161,11 @@ async def _run(
         replayed = resources.replayed if resources else replay(config.name, journal)
         if config.store.blobs:
             opening = _in_object_store(config, replayed.state, folder, owner, place)
-            opened = await unless(given.stopping or asyncio.Event(), opening, place)
+            opened = await unless_stopped(given.stopping or asyncio.Event(), opening, place)
             if opened is None:
                 return
             blobs = opened
-        config = _as_founded(config, replayed.state, blobs)
+        config = _with_initial_settings(config, replayed.state, blobs)
         here = config.model_copy(update={"state_dir": folder})
         service = CoordinatorService(
             here, journal, blobs, given.on_published, given.security, on_best=given.on_best, replayed=replayed
@@ -184,7 +184,7 @@ async def _run(
 async def _serve(
     config: CoordinatorConfig,
     service: CoordinatorService,
-    given: _Given,
+    given: _RunOptions,
 ) -> None:
     trackers = trackers_of(config)
     gate, issuer = service.security.gate, service.security.issuer
@@ -208,12 +208,12 @@ async def _serve(
     address = _bind(server, config.server.listen, service.security)
     stopping = given.stopping or _stop_on_signals()
     async with asyncio.TaskGroup() as group:
-        running = [group.create_task(service.run()), group.create_task(narrate(service))]
+        running = [group.create_task(service.run()), group.create_task(log_progress(service))]
         running.append(group.create_task(access.watch()))
         if service.place is not None:
             running.append(group.create_task(service.place.watch()))
         running.append(group.create_task(track(service, trackers)))
-        running.append(group.create_task(show_metrics(config.metrics, Meter(service))))
+        running.append(group.create_task(show_metrics(config.metrics, MetricsCollector(service))))
         await service.has_rules.wait()  # otherwise a worker could see an extended federation as finished
         await server.start()
         for name in ("", *served):
@@ -234,7 +234,7 @@ async def _serve(
 
 
 async def _in_object_store(
-    config: CoordinatorConfig, state: State, folder: Path, owner: Owner, place: Place | None
+    config: CoordinatorConfig, state: State, folder: Path, owner: Owner, place: Leadership | None
 ) -> FileBlobs:
     """Open the blobs in the object store, which other coordinators share. Waits if only the store has the manifest.
 
@@ -260,7 +260,7 @@ async def _in_object_store(
     return blobs
 
 
-def _as_founded(config: CoordinatorConfig, state: State, blobs: FileBlobs) -> CoordinatorConfig:
+def _with_initial_settings(config: CoordinatorConfig, state: State, blobs: FileBlobs) -> CoordinatorConfig:
     """Return the settings, with the frozen ones reset to their initial values if `store.as_founded` is set."""
     digest = state.manifest_digest if config.store.as_founded else ""
     if not digest:

@@ -24,7 +24,7 @@ from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
-from raflora.coordinator.failover.standby import Place
+from raflora.coordinator.failover.standby import Leadership
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.members import enrolled, member
 from raflora.coordinator.federation.requests import (
@@ -43,11 +43,11 @@ from raflora.coordinator.federation.state import Client, Membership, Phase, Prof
 from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
-from raflora.coordinator.incoming.limits import check_founding_size
+from raflora.coordinator.incoming.limits import check_adapter_size
 from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.membership.loading import Loading
-from raflora.coordinator.membership.preprocessing_check import Readings
+from raflora.coordinator.membership.loading import PendingJoins
+from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
 from raflora.coordinator.membership.rate_limit import RateLimiter
 from raflora.coordinator.membership.removal import Removal
 from raflora.coordinator.membership.revocation import Revocation
@@ -84,8 +84,8 @@ class Counters:
     bytes_sent: int = 0  # adapter bytes on the wire, after any byte-plane encoding
     bytes_received: int = 0
     progress: dict[str, Progress] = field(default_factory=dict)
-    loading: Loading = field(default_factory=Loading)
-    readings: Readings = field(default_factory=Readings)
+    loading: PendingJoins = field(default_factory=PendingJoins)
+    readings: PreprocessingDigests = field(default_factory=PreprocessingDigests)
 
 
 @dataclass(frozen=True)
@@ -143,7 +143,7 @@ class CoordinatorService:
         self.removal = Removal(self.engine, self.security, self._publisher.sweep_if_possible)
         self._rate_limiter = RateLimiter(config.limits.changes)
         self._commands = asyncio.TaskGroup()  # an error in any task is fatal, as in the engine
-        self.place: Place | None = None  # the leadership, if there can be several coordinators
+        self.place: Leadership | None = None  # the leadership, if there can be several coordinators
         self.has_rules = asyncio.Event()  # set once the configured rules apply, or a full disk has prevented that
 
     async def run(self) -> None:
@@ -192,7 +192,7 @@ class CoordinatorService:
         )
         check_digest(base_model_digest, whose)
         if self.foundation.manifest is None:
-            check_founding_size(self.config.limits, spec, self.config.adapter.global_rank, whose)
+            check_adapter_size(self.config.limits, spec, self.config.adapter.global_rank, whose)
         await self.foundation.found_if_new(spec, base_model_digest, whose)
         check_base_model(self.foundation.known_manifest.base_model_digest, base_model_digest, whose)
         check_spec(self.foundation.known_manifest, spec, whose)

@@ -19,13 +19,13 @@ from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encoded_pieces
 from raflora.common.lora.core_matrix import as_lora
-from raflora.common.lora.remainder import CoarseAdapter, coarsened
+from raflora.common.lora.remainder import QuantizedAdapter, quantize_adapter
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
 
-MAX_MAKING = 2  # slices built concurrently; each build holds a whole slice in memory
-MAX_FOREIGN = 8  # slices cached for observers at ranks that no client was granted
+MAX_CONCURRENT_BUILDS = 2  # slices built concurrently; each build holds a whole slice in memory
+MAX_OBSERVER_SLICES = 8  # slices cached for observers at ranks that no client was granted
 
 log = structlog.get_logger()
 
@@ -39,7 +39,7 @@ class BlobReference:
 
 
 @dataclass(frozen=True)
-class _Part:
+class _SliceKey:
     """The cache key of one download: an adapter's slice at a rank, or the remainder of that slice."""
 
     adapter_digest: str
@@ -53,20 +53,20 @@ class _Part:
         return "remainder" if self.is_remainder else "slice"
 
 
-class _Reading:
+class _LoadedAdapter:
     """An adapter that is being loaded into memory, with a count of its users."""
 
     def __init__(self, task: asyncio.Future[Adapter], users: int = 0) -> None:
         self.task = task
         self.users = users
-        self._coarse: CoarseAdapter | None = None
+        self._coarse: QuantizedAdapter | None = None
         self._coarsening = threading.Lock()  # the remainders of all ranks come from the same quantized adapter
 
-    def coarse_of(self, adapter: Adapter) -> CoarseAdapter:
+    def coarse_of(self, adapter: Adapter) -> QuantizedAdapter:
         """Return the quantized adapter, computing it on first use. Blocking."""
         with self._coarsening:
             if self._coarse is None:
-                self._coarse = coarsened(adapter)
+                self._coarse = quantize_adapter(adapter)
             return self._coarse
 
 
@@ -91,31 +91,31 @@ class Slices:
         self._granted_ranks = granted_ranks
         self._on_dropped = on_dropped
         self._in_thread = in_thread
-        self._making = asyncio.Semaphore(MAX_MAKING)
-        self._made: dict[_Part, asyncio.Task[BlobReference]] = {}
-        self._read: dict[str, _Reading] = {}
+        self._making = asyncio.Semaphore(MAX_CONCURRENT_BUILDS)
+        self._made: dict[_SliceKey, asyncio.Task[BlobReference]] = {}
+        self._read: dict[str, _LoadedAdapter] = {}
 
     async def slice_of(self, adapter_digest: str, rank: int) -> BlobReference:
         """Return the first `rank` directions, scaled for a client of that rank, in the wire dtype."""
-        return await self._part(_Part(adapter_digest, rank))
+        return await self._part(_SliceKey(adapter_digest, rank))
 
     async def to_keep(self, adapter_digest: str, rank: int) -> BlobReference:
         """Return a slice for export: always LoRA factors, even if clients train core matrices."""
         is_another = self._manifest.trains_core or self._manifest.adapter.core
-        return await self._part(_Part(adapter_digest, rank, is_as_lora=is_another))
+        return await self._part(_SliceKey(adapter_digest, rank, is_as_lora=is_another))
 
     async def remainder_of(self, adapter_digest: str, rank: int) -> BlobReference | None:
         """Return the quantized directions above `rank`, or None if clients of this rank download only their slice."""
         if not self._manifest.remainder_bytes(rank):
             return None
-        return await self._part(_Part(adapter_digest, rank, is_remainder=True))
+        return await self._part(_SliceKey(adapter_digest, rank, is_remainder=True))
 
     async def goes_with(self, adapter_digest: str, rank: int, digest: str) -> bool:
         """Return whether `digest` is this rank's remainder. After a restart, a resumed download rebuilds it here."""
         remainder = await self.remainder_of(adapter_digest, rank)
         return remainder is not None and remainder.digest == digest
 
-    async def _part(self, part: "_Part") -> BlobReference:
+    async def _part(self, part: "_SliceKey") -> BlobReference:
         if part not in self._made:
             self._made[part] = asyncio.create_task(self._build_with_limit(part))
         making = self._made[part]
@@ -134,7 +134,7 @@ class Slices:
         """Build slices from this in-memory adapter while the context is open, instead of reading its blob back."""
         held: asyncio.Future[Adapter] = asyncio.get_running_loop().create_future()
         held.set_result(adapter)
-        self._read[adapter_digest] = reading = _Reading(held, users=1)
+        self._read[adapter_digest] = reading = _LoadedAdapter(held, users=1)
         try:
             yield
         finally:
@@ -151,12 +151,12 @@ class Slices:
 
         Raises CorruptStore, and rebuilds nothing, if the adapter itself is corrupt.
         """
-        await self._rebuild_if_corrupt(_Part(adapter_digest, rank), slice_digest)
-        remainder = _Part(adapter_digest, rank, is_remainder=True)
+        await self._rebuild_if_corrupt(_SliceKey(adapter_digest, rank), slice_digest)
+        remainder = _SliceKey(adapter_digest, rank, is_remainder=True)
         if remainder in self._made and (digest := _digest_in(self._made[remainder])):
             await self._rebuild_if_corrupt(remainder, digest)
 
-    async def _rebuild_if_corrupt(self, part: "_Part", digest: str) -> None:
+    async def _rebuild_if_corrupt(self, part: "_SliceKey", digest: str) -> None:
         try:
             await asyncio.to_thread(self._blobs.verify, digest)
         except (CorruptStore, UnknownBlob) as error:
@@ -182,18 +182,18 @@ class Slices:
         """Return whether `digest` is a slice or remainder that may be served to a client."""
         return digest in self.digests()
 
-    def _evict_ungranted(self, wanted: "_Part") -> None:
-        if len(self._made) <= MAX_FOREIGN:
+    def _evict_ungranted(self, wanted: "_SliceKey") -> None:
+        if len(self._made) <= MAX_OBSERVER_SLICES:
             return  # fast path: every claim gets here, and collecting the granted ranks scans all clients
         granted = self._granted_ranks()
         foreign = [part for part, task in self._made.items() if part.rank not in granted and task.done()]
-        for part in [part for part in foreign if part != wanted][: max(0, len(foreign) - MAX_FOREIGN)]:
+        for part in [part for part in foreign if part != wanted][: max(0, len(foreign) - MAX_OBSERVER_SLICES)]:
             task = self._made.pop(part)
             digest = _digest_in(task)
             if digest and not self.owns(digest):
                 self._on_dropped(digest)
 
-    async def _build_with_limit(self, part: "_Part") -> BlobReference:
+    async def _build_with_limit(self, part: "_SliceKey") -> BlobReference:
         async with self._global_adapter(part.adapter_digest) as reading, self._making:
             adapter = await asyncio.shield(reading.task)  # verified or produced by this process
             if part.is_remainder:
@@ -202,18 +202,18 @@ class Slices:
                 return BlobReference(part.adapter_digest, self._manifest.layout(part.rank).size_bytes)
             return await self._in_thread(self._make, adapter, part)
 
-    def _is_the_adapter_itself(self, part: "_Part") -> bool:
+    def _is_the_adapter_itself(self, part: "_SliceKey") -> bool:
         """Return whether the slice is byte-identical to the adapter."""
         wanted = self._manifest.adapter
         is_same = part.rank == wanted.global_rank and self._manifest.scaling(part.rank) == 1.0
         return is_same and wanted.wire_dtype is WireDtype.FLOAT32 and part.is_as_lora == wanted.core
 
     @asynccontextmanager
-    async def _global_adapter(self, digest: str) -> AsyncGenerator["_Reading"]:
+    async def _global_adapter(self, digest: str) -> AsyncGenerator["_LoadedAdapter"]:
         """Read and verify the adapter once for all slices that are requested together, as when a round opens."""
         if digest not in self._read:
             read = partial(read_global_adapter, self._blobs, self._manifest, digest)
-            self._read[digest] = _Reading(asyncio.create_task(asyncio.to_thread(read)))
+            self._read[digest] = _LoadedAdapter(asyncio.create_task(asyncio.to_thread(read)))
         reading = self._read[digest]
         reading.users += 1
         try:
@@ -221,12 +221,12 @@ class Slices:
         finally:
             self._release(digest, reading)
 
-    def _release(self, digest: str, reading: _Reading) -> None:
+    def _release(self, digest: str, reading: _LoadedAdapter) -> None:
         reading.users -= 1
         if not reading.users and self._read.get(digest) is reading:
             del self._read[digest]
 
-    def _make(self, adapter: Adapter, part: "_Part") -> BlobReference:
+    def _make(self, adapter: Adapter, part: "_SliceKey") -> BlobReference:
         manifest, rank = self._manifest, part.rank
         if part.is_as_lora:
             sliced = slice_adapter(published_form(manifest, adapter), rank, scaling=manifest.scaling(rank))
@@ -238,7 +238,7 @@ class Slices:
         reach("slice.stored")
         return reference
 
-    def _make_remainder(self, reading: "_Reading", adapter: Adapter, rank: int) -> BlobReference:
+    def _make_remainder(self, reading: "_LoadedAdapter", adapter: Adapter, rank: int) -> BlobReference:
         content = reading.coarse_of(adapter).remainder(rank)
         reach("slice.made")
         reference = BlobReference(self._blobs.put_pieces(content), self._manifest.remainder_bytes(rank))

@@ -13,7 +13,7 @@ Task: TypeAlias = Literal[
 ]
 
 
-def refusal_of_labels(task: str, labels: Sequence[str]) -> str:
+def labels_error(task: str, labels: Sequence[str]) -> str:
     """Return the reason why these labels are invalid for the task, or an empty string if they are valid."""
     if task == "causal-lm" and labels:
         return "labels: task 'causal-lm' has no classes; remove the labels"
@@ -22,11 +22,11 @@ def refusal_of_labels(task: str, labels: Sequence[str]) -> str:
     if twice := next((label for label in labels if labels.count(label) > 1), None):
         return f"labels: {twice!r} is listed twice; workers reject duplicate labels"
     if task == "token-classification":
-        return _refusal_of_tags(labels)
+        return _tags_error(labels)
     return ""
 
 
-def _refusal_of_tags(labels: Sequence[str]) -> str:
+def _tags_error(labels: Sequence[str]) -> str:
     """Return an error message unless the labels are BIO tags: O, plus B- and I- for every entity type."""
     kinds = {label[2:] for label in labels if label != "O"}
     expected = {"O"} | {f"{letter}-{kind}" for kind in kinds for letter in "BI"}
@@ -36,7 +36,7 @@ def _refusal_of_tags(labels: Sequence[str]) -> str:
     return f"labels: task 'token-classification' needs O, plus B- and I- for every entity type, as in {example}"
 
 
-def metric_by_loss(task: str) -> str:
+def default_loss_metric(task: str) -> str:
     """Return the default metric for selecting the best adapter when the evaluation method is `loss`."""
     if task == "token-classification":
         return "f1"

@@ -7,7 +7,7 @@ from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig, RanksConfig
 from raflora.coordinator.manifest import rules_of
 
-_SUMS = ("raflora-factors", "core")  # the methods that need only sums of updates
+_SUM_ONLY_METHODS = ("raflora-factors", "core")  # the methods that need only sums of updates
 
 
 def check_download(download: str, method: MethodOptions) -> None:
@@ -41,13 +41,13 @@ def check_ranks(config: CoordinatorConfig) -> None:
         )
 
 
-def check_masked(config: CoordinatorConfig) -> None:
+def check_secure_aggregation(config: CoordinatorConfig) -> None:
     """Raise ConfigError for settings that are incompatible with secure aggregation."""
     fewest, rounds = config.aggregation.min_organisations, config.rounds
-    if config.aggregation.method not in _SUMS:
+    if config.aggregation.method not in _SUM_ONLY_METHODS:
         raise ConfigError(
             f"aggregation.masked: {config.aggregation.method} needs the individual updates; "
-            f"secure aggregation requires aggregation.method {' or '.join(_SUMS)}"
+            f"secure aggregation requires aggregation.method {' or '.join(_SUM_ONLY_METHODS)}"
         )
     if rules_of(config).quorum_of(rounds.min_clients) < fewest:
         raise ConfigError(

@@ -17,17 +17,17 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import failpoints_plan, load_settings, quiet_grpc_core
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import keep_memory_flat
-from raflora.worker.auth.identity import holding
+from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.run import set_up_logs_of, work
 from raflora.worker.supervision.custom_script import JoinedScript
-from raflora.worker.supervision.process import Running
-from raflora.worker.supervision.supervisor import tell
+from raflora.worker.supervision.process import RunningTrainer
+from raflora.worker.supervision.supervisor import send_end
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, End
 
 GIVE_BACK_SECONDS = 10.0  # time allowed for returning a task after the script has exited
 _LEAVING = "leaving"  # marker file in the state folder: the lock holder is about to release the lock
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 
 
 def main() -> int:
@@ -45,23 +45,23 @@ async def _serve(connection: int, lifeline: int, script: str, settings: str) -> 
     """Run the agent and return its exit status. Errors are sent to the script, which raises them."""
     reader, writer = await _open(connection)
     alive, _ = await _open(lifeline)
-    running = Running(writer, reader, process=None)
+    running = RunningTrainer(writer, reader, process=None)
     try:
-        config = _settings_in(Path(settings), script)
+        config = _load_config(Path(settings), script)
         if config.evaluator:
             raise ConfigError(f"{settings}: evaluator = true requires `raflora worker`; a custom script always trains")
         await _work(config, running, alive)
     except RafloraError as error:
-        await tell(running, End(error.reason, str(error)))
+        await send_end(running, End(error.reason, str(error)))
         return 1
     except OSError as error:
         where = f"{error.filename}: " if error.filename else ""
-        await tell(running, End("storage_failed", f"{where}{error.strerror or error}"))
+        await send_end(running, End("storage_failed", f"{where}{error.strerror or error}"))
         return 1
     return 0
 
 
-def _settings_in(path: Path, script: str) -> WorkerConfig:
+def _load_config(path: Path, script: str) -> WorkerConfig:
     """Load the worker settings. Raises ConfigError, with a specific message if the file is a coordinator's."""
     override = f"trainer.script={json.dumps(script)}"
     try:
@@ -72,13 +72,13 @@ def _settings_in(path: Path, script: str) -> WorkerConfig:
         return settings_of(WorkerConfig, path, overrides=(override,))
 
 
-async def _work(config: WorkerConfig, running: Running, alive: asyncio.StreamReader) -> None:
+async def _work(config: WorkerConfig, running: RunningTrainer, alive: asyncio.StreamReader) -> None:
     """Process tasks until the federation finishes, or until GIVE_BACK_SECONDS after the script exits."""
     set_up_logs_of(config)
     leaving = asyncio.create_task(alive.read())
     marker = config.state_dir / _LEAVING
     with ExitStack() as held:
-        await _hold(config.state_dir, held)
+        await _lock_state_dir(config.state_dir, held)
         working = asyncio.create_task(
             work(config, trainer_of=lambda known: JoinedScript(known.policy.max_task_seconds, running, leaving))
         )
@@ -96,17 +96,17 @@ async def _work(config: WorkerConfig, running: Running, alive: asyncio.StreamRea
             marker.unlink(missing_ok=True)
 
 
-async def _hold(state_dir: Path, held: ExitStack) -> None:
+async def _lock_state_dir(state_dir: Path, held: ExitStack) -> None:
     """Lock the state folder, waiting if the previous agent is about to release it. Raises ConfigError."""
     deadline = asyncio.get_running_loop().time() + 2 * GIVE_BACK_SECONDS
     while True:
         try:
-            held.enter_context(holding(state_dir))
+            held.enter_context(lock_state_dir(state_dir))
         except ConfigError:
             is_late = asyncio.get_running_loop().time() > deadline
             if is_late or not (state_dir / _LEAVING).exists():
                 raise
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
         else:
             return
 

@@ -8,7 +8,7 @@ from typing import Any, Literal
 from safetensors.numpy import save
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.lora.adapter import Adapter, UnevenAdapter, slice_adapter
+from raflora.common.lora.adapter import Adapter, MixedRankAdapter, slice_adapter
 from raflora.worker.peft_adapters import PeftAdapter, config_of_result, scaling_of
 from raflora.worker.peft_format import to_state, write_files
 
@@ -201,7 +201,7 @@ class MergedAdapter:
             >>> merged.as_input("round-1").name
             'round-1'
         """
-        return PeftAdapter(name, UnevenAdapter(self._adapter.modules, self._adapter.tensors), self.config)
+        return PeftAdapter(name, MixedRankAdapter(self._adapter.modules, self._adapter.tensors), self.config)
 
     def _scaled(self) -> Adapter:
         scaling = scaling_of(rank=self._adapter.rank, lora_alpha=self._lora_alpha, use_rslora=self._use_rslora)

@@ -15,9 +15,9 @@ from raflora.common.lora.adapter import (
     Adapter,
     AdapterSpec,
     Factors,
+    MixedRankAdapter,
     ModuleShape,
     TensorShape,
-    UnevenAdapter,
     initial_adapter,
 )
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
@@ -140,9 +140,9 @@ def merge(
     inputs = [adapter for adapter, _ in given] + ([before] if before else [])
     _check_same(inputs, base_model)
     largest = max(adapter.factors.rank for adapter in inputs)
-    wanted = largest if rank is None else _whole(rank, "rank")
+    wanted = largest if rank is None else _positive_int(rank, "rank")
     trained = [adapter.factors for adapter, _ in given]
-    started = _started_from(before, trained, rank=max(largest, wanted), freezes_lora_A=freezes_lora_A)
+    started = _previous_global(before, trained, rank=max(largest, wanted), freezes_lora_A=freezes_lora_A)
     updates = [EffectiveUpdate(adapter.name, adapter.factors, num_examples) for adapter, num_examples in given]
     done = aggregate_adapters(started, updates, options)
     origin = inputs[0] if base_model is None else _named(inputs[0], base_model)
@@ -157,7 +157,7 @@ def _read_all(adapters: Mapping[Any, int]) -> list[tuple[PeftAdapter, int]]:
         raise InvalidRequest('merge: {adapter: num_examples, ...} is expected, such as {"clinic-a/adapter": 1200}')
     given = []
     for number, (source, num_examples) in enumerate(adapters.items(), 1):
-        examples = _whole(num_examples, f"{source!r:.80}: num_examples")
+        examples = _positive_int(num_examples, f"{source!r:.80}: num_examples")
         given.append((_read(source, f"adapter {number}"), examples))
     given.sort(key=lambda pair: pair[0].name)
     for (one, _), (next_one, _) in pairwise(given):
@@ -166,7 +166,7 @@ def _read_all(adapters: Mapping[Any, int]) -> list[tuple[PeftAdapter, int]]:
     return given
 
 
-def _whole(value: Any, what: str) -> int:
+def _positive_int(value: Any, what: str) -> int:
     if not isinstance(value, Integral) or isinstance(value, bool) or value < 1:
         raise InvalidRequest(f"{what} is {value!r}; a positive integer is expected")
     return int(value)
@@ -205,25 +205,25 @@ def _check_same(adapters: Sequence[PeftAdapter], base_model: str | None) -> None
                 )
     named = [adapter for adapter in adapters if adapter.base_model]
     for other in named[1:]:
-        if base_model is None and _last_part(other.base_model) != _last_part(named[0].base_model):
+        if base_model is None and _model_basename(other.base_model) != _model_basename(named[0].base_model):
             raise BaseModelMismatch(
                 f"{other.name}: trained on {other.base_model!r}, but {named[0].name} on {named[0].base_model!r}; "
                 "if both names refer to the same model, pass base_model=NAME"
             )
 
 
-def _shapes_of(adapter: Adapter | UnevenAdapter) -> dict[str, tuple[int, ...]]:
+def _shapes_of(adapter: Adapter | MixedRankAdapter) -> dict[str, tuple[int, ...]]:
     modules = {name: (f.lora_B.shape[0], f.lora_A.shape[1]) for name, f in adapter.modules.items()}
     return {**modules, **{name: tensor.shape for name, tensor in adapter.tensors.items()}}
 
 
-def _last_part(base_model: str) -> str:
+def _model_basename(base_model: str) -> str:
     """Return the lower-case last path component, which does not depend on where a site stores the model."""
     return PurePath(base_model).name.lower()
 
 
-def _started_from(
-    before: PeftAdapter | None, trained: Sequence[UnevenAdapter], *, rank: int, freezes_lora_A: bool
+def _previous_global(
+    before: PeftAdapter | None, trained: Sequence[MixedRankAdapter], *, rank: int, freezes_lora_A: bool
 ) -> Adapter:
     """Return the previous global adapter, which the aggregation method takes as its starting point."""
     sample = trained[0]

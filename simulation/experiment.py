@@ -22,9 +22,9 @@ from raflora.worker.config import Device
 # The sections whose settings an arm may override.
 ARM_SECTIONS = ("model", "data", "clients", "rounds", "training", "privacy", "home")
 Decay = Literal["linear", "cosine", "constant"]
-_INSTEAD_OF_ACCURACY = {"token-classification": "entity-level F1", "causal-lm": "exact match"}
-WITHOUT_CLASSES = frozenset(_INSTEAD_OF_ACCURACY)  # tasks whose records have no class label
-_LATER = frozenset(
+_METRIC_BY_TASK = {"token-classification": "entity-level F1", "causal-lm": "exact match"}
+WITHOUT_CLASSES = frozenset(_METRIC_BY_TASK)  # tasks whose records have no class label
+_NEWER_SETTINGS = frozenset(
     {"image_size", "spans_column", "prompt_column", "response_column", "prompt_template", "max_response_chars"}
 )
 
@@ -121,7 +121,7 @@ class DataSection(Section):
     @property
     def unset(self) -> set[str]:
         """The newer settings that are at their defaults. Digests omit them, so that older results remain valid."""
-        return {name for name in _LATER if getattr(self, name) == type(self).model_fields[name].default}
+        return {name for name in _NEWER_SETTINGS if getattr(self, name) == type(self).model_fields[name].default}
 
 
 class ClientsSection(Section):
@@ -197,7 +197,7 @@ class PrivacySection(Section):
     """The DP-SGD clipping norm: each per-example gradient is clipped to this L2 norm."""
 
 
-class HomeSection(Section):
+class PersonalizationSection(Section):
     """Personalization: a per-client comparison of local-only training, the global adapter and local fine-tuning."""
 
     test: float = Field(default=0.0, ge=0, lt=1)
@@ -274,7 +274,7 @@ class ExperimentConfig(Section):
     """Local training settings, as in a coordinator's `[training]`, including the learning rate and schedule that all
     arms share."""
     privacy: PrivacySection = PrivacySection()
-    home: HomeSection = HomeSection()
+    home: PersonalizationSection = PersonalizationSection()
     arms: tuple[Arm, ...] = Field(min_length=1)
     """The arms to compare: aggregation methods, references and baselines."""
     tuning: TuningSection = TuningSection()
@@ -309,7 +309,7 @@ class ExperimentConfig(Section):
     @property
     def accuracy_is(self) -> str:
         """The metric reported as accuracy for tasks without classes; empty for other tasks."""
-        return _INSTEAD_OF_ACCURACY.get(self.model.task, "")
+        return _METRIC_BY_TASK.get(self.model.task, "")
 
     def for_arm(self, arm: Arm) -> "ExperimentConfig":
         """Return the experiment with the arm's overrides applied. Raises ConfigError if an override is invalid."""

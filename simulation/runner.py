@@ -21,10 +21,10 @@ from raflora.common.system.durable import write_durably
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
-from raflora.simulation.executors.materials import RunPlace, material_of
+from raflora.simulation.executors.materials import ExperimentPaths, resource_key
 from raflora.simulation.executors.pool import Backend, NodeView
 from raflora.simulation.executors.run_processes import (
-    Encoded,
+    EncodingProgress,
     Event,
     Prepare,
     ProcessExecutor,
@@ -35,7 +35,15 @@ from raflora.simulation.executors.run_processes import (
 from raflora.simulation.executors.run_threads import ThreadExecutor
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import ALONE, Results, RunKey, RunRow, read_results, write_results
-from raflora.simulation.schedule import Choice, RunPlan, best_plans, choices_of, first_plans, twin_of, untuned_plans
+from raflora.simulation.schedule import (
+    RunPlan,
+    TuningChoice,
+    best_plans,
+    choices_of,
+    first_plans,
+    twin_of,
+    untuned_plans,
+)
 
 EXPERIMENT_FILE = "experiment.json"
 WRITE_SECONDS = 30.0  # minimum interval between writes of the combined tables, which grow with every run
@@ -47,7 +55,7 @@ class RunsFailed(RafloraError):
     reason = "runs_failed"
 
 
-class Audience(Protocol):
+class ExperimentObserver(Protocol):
     """A receiver of an experiment's progress reports."""
 
     def planned(self, plans: Sequence[RunPlan], already: int) -> None:
@@ -114,12 +122,16 @@ class ExperimentOutcome:
     """The results, tuning choices and failed runs of an experiment."""
 
     results: Results
-    choices: tuple[Choice, ...]
+    choices: tuple[TuningChoice, ...]
     failures: tuple[tuple[RunPlan, str], ...]  # with the reason
 
 
 def run_experiment(
-    experiment: ExperimentConfig, place: RunPlace, jobs: int, audience: Audience, fleet: Backend | None = None
+    experiment: ExperimentConfig,
+    place: ExperimentPaths,
+    jobs: int,
+    audience: ExperimentObserver,
+    fleet: Backend | None = None,
 ) -> ExperimentOutcome:
     """Execute all unfinished runs, `jobs` at a time, and add their rows to the tables in the results folder.
 
@@ -137,7 +149,7 @@ def run_experiment(
         _write_experiment(experiment, place.folder)
         executor: Executor = ProcessExecutor(place, jobs) if fleet is None else ThreadExecutor(place, fleet, audience)
         with executor:
-            dispatcher = _Work(executor, place, audience, finished)
+            dispatcher = _RunDispatcher(executor, place, audience, finished)
             try:
                 dispatcher.execute(plans)
                 choices = choices_of(experiment, dispatcher.results)
@@ -187,12 +199,12 @@ def name_of(plan: RunPlan) -> str:
 
 
 @dataclass
-class _Work:
+class _RunDispatcher:
     """Dispatcher of an experiment's runs, which collects their results and failures."""
 
     executor: Executor
-    place: RunPlace
-    audience: Audience
+    place: ExperimentPaths
+    audience: ExperimentObserver
     finished: Mapping[RunKey, Results]  # by an earlier call
     results: Results = field(default_factory=Results)
     failures: list[tuple[RunPlan, str]] = field(default_factory=list)
@@ -210,7 +222,7 @@ class _Work:
             else:
                 self.results += found
         self.audience.planned(plans, len(plans) - len(waiting))
-        for group in _by_material(waiting):
+        for group in _group_by_resources(waiting):
             if self._prepare(group):
                 self._run_all(deque(group))
 
@@ -228,7 +240,7 @@ class _Work:
         while True:
             for _, event in self.executor.news():
                 match event:
-                    case Encoded():
+                    case EncodingProgress():
                         self.audience.preparing(event.done, event.total)
                     case Ready():
                         return True
@@ -293,7 +305,7 @@ def _finished(plan: RunPlan, folder: Path) -> Results | None:
 
 
 def _finished_before(
-    experiment: ExperimentConfig, plans: Sequence[RunPlan], place: RunPlace
+    experiment: ExperimentConfig, plans: Sequence[RunPlan], place: ExperimentPaths
 ) -> Mapping[RunKey, Results]:
     """Read the runs that earlier calls finished, before anything is written. Raises ConfigError if settings differ."""
     found: dict[RunKey, Results] = {}
@@ -324,11 +336,11 @@ def _locked(folder: Path) -> StateLock:
         ) from None
 
 
-def _by_material(plans: Iterable[RunPlan]) -> Iterable[list[RunPlan]]:
+def _group_by_resources(plans: Iterable[RunPlan]) -> Iterable[list[RunPlan]]:
     """Group the runs by model and data, so that a process rarely has to reload them."""
     groups: dict[str, list[RunPlan]] = {}
     for plan in plans:
-        groups.setdefault(material_of(plan.experiment), []).append(plan)
+        groups.setdefault(resource_key(plan.experiment), []).append(plan)
     return groups.values()
 
 

@@ -31,7 +31,7 @@ class RunPlan:
 
 
 @dataclass(frozen=True)
-class Choice:
+class TuningChoice:
     """The learning rate and schedule with which an arm did best on the validation splits."""
 
     arm: str
@@ -88,7 +88,7 @@ def check_seeds(experiment: ExperimentConfig) -> None:
 def check_arms(experiment: ExperimentConfig) -> None:
     """Raise ConfigError for an arm with an unknown method, invalid settings, or no validation split to tune on."""
     for arm in experiment.arms:
-        _check_alone(arm, experiment)
+        _check_local_only(arm, experiment)
         try:
             make_method(arm.options)
             check_download(arm.download, arm.options)
@@ -115,7 +115,7 @@ def check_arms(experiment: ExperimentConfig) -> None:
             raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
 
-def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[Choice, ...]:
+def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[TuningChoice, ...]:
     """Return each arm's choice. An arm with an incomplete grid is omitted, because its tuning would be unfair."""
     scores = _scores(results)
     grid: list[tuple[float, str]] = [
@@ -129,7 +129,7 @@ def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[Choice, 
     return tuple(chosen)
 
 
-def best_plans(experiment: ExperimentConfig, choices: Iterable[Choice]) -> tuple[RunPlan, ...]:
+def best_plans(experiment: ExperimentConfig, choices: Iterable[TuningChoice]) -> tuple[RunPlan, ...]:
     """Return the runs of stage "best", including those that duplicate a run of stage "same" (see `twin_of`)."""
     arms = {arm.name: arm for arm in experiment.arms}
     return tuple(
@@ -145,7 +145,7 @@ def twin_of(plan: RunPlan, plans: Iterable[RunPlan]) -> RunPlan | None:
     return next((other for other in plans if plan.key.stage == BEST and other.key == same), None)
 
 
-def _check_alone(arm: Arm, experiment: ExperimentConfig) -> None:
+def _check_local_only(arm: Arm, experiment: ExperimentConfig) -> None:
     if arm.method == ALONE:
         raise ConfigError(f"arm {arm.name!r}: {ALONE!r} is not an aggregation method; write alone = true instead")
     if not arm.alone:
@@ -175,34 +175,34 @@ def _plan(experiment: ExperimentConfig, arm: Arm, key: RunKey) -> RunPlan:
 
 
 Score = float  # validation accuracy; minus infinity for a run that did not finish
-_Judged = tuple[Score, float]  # validation accuracy and loss
-_LOST = -math.inf, math.inf
+_AccuracyAndLoss = tuple[Score, float]  # validation accuracy and loss
+_UNFINISHED = -math.inf, math.inf
 
 
-def _scores(results: Results) -> Mapping[RunKey, _Judged]:
+def _scores(results: Results) -> Mapping[RunKey, _AccuracyAndLoss]:
     """Return the accuracy and loss of every tuning run after its last round, at the global rank."""
-    last: dict[RunKey, _Judged] = {}
+    last: dict[RunKey, _AccuracyAndLoss] = {}
     runs = {run.key: run for run in results.runs if run.key.stage == TUNING}
     for row in results.accuracy:
         run = runs.get(row.key)
         if run and row.split == "validation" and row.rank == run.global_rank and row.round == run.rounds:
             last[row.key] = row.accuracy, row.loss
-    return {key: last.get(key, _LOST) if run.status == FINISHED else _LOST for key, run in runs.items()}
+    return {key: last.get(key, _UNFINISHED) if run.status == FINISHED else _UNFINISHED for key, run in runs.items()}
 
 
 def _seed_scores(
-    scores: Mapping[RunKey, _Judged], arm: str, at: tuple[float, str], seeds: Sequence[int]
-) -> tuple[_Judged, ...]:
+    scores: Mapping[RunKey, _AccuracyAndLoss], arm: str, at: tuple[float, str], seeds: Sequence[int]
+) -> tuple[_AccuracyAndLoss, ...]:
     """Return one score per seed, or an empty tuple if any is missing."""
     keys = [RunKey(TUNING, arm, *at, seed) for seed in seeds]
     return tuple(scores[key] for key in keys) if all(key in scores for key in keys) else ()
 
 
-def _choice(arm: str, found: Mapping[tuple[float, str], tuple[_Judged, ...]], *, by: str) -> Choice:
+def _choice(arm: str, found: Mapping[tuple[float, str], tuple[_AccuracyAndLoss, ...]], *, by: str) -> TuningChoice:
     accuracies = {at: fmean(accuracy for accuracy, _ in scores) for at, scores in found.items()}
     merits = {at: -fmean(loss for _, loss in scores) for at, scores in found.items()} if by == "loss" else accuracies
     # The smaller learning rate wins a tie, including when every run diverged.
     at = max(merits, key=lambda each: (merits[each], -each[0]))
     rates = sorted({rate for rate, _ in found})
     at_the_edge = len(rates) > 1 and at[0] in (rates[0], rates[-1])
-    return Choice(arm, *at, accuracies[at], at_the_edge)
+    return TuningChoice(arm, *at, accuracies[at], at_the_edge)

@@ -10,7 +10,7 @@ from raflora.coordinator.federation.events import (
     RoundOpened,
 )
 from raflora.coordinator.federation.rounds import Kind
-from raflora.coordinator.federation.state import Phase, State, Stopping
+from raflora.coordinator.federation.state import Phase, State, StoppingRules
 
 
 class BestModel:
@@ -18,7 +18,7 @@ class BestModel:
 
     def __init__(self) -> None:
         self.best: tuple[int, float, int] | None = None  # round, value, evaluations since
-        self._found_by = Stopping()
+        self._found_by = StoppingRules()
 
     def follow(self, state: State, event: Event) -> None:
         """`state` is that before the event."""
@@ -63,7 +63,7 @@ class BestModel:
         else:
             self.best = (*self.best[:2], self.best[2] + 1)
 
-    def _asks_the_same(self, stopping: Stopping) -> bool:
+    def _asks_the_same(self, stopping: StoppingRules) -> bool:
         return replace(stopping, patience=0, min_delta=0) == replace(self._found_by, patience=0, min_delta=0)
 
     def _is_patience_over(self, state: State) -> bool:

@@ -19,7 +19,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
-from raflora.common.lora.core_matrix import core_spec, with_idle_cores
+from raflora.common.lora.core_matrix import core_spec, with_zero_cores
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
@@ -28,7 +28,7 @@ from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import admin_pb2_grpc, federation_pb2_grpc, status_pb2, status_pb2_grpc
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Enrolment, Evaluation, Outcome, RankProfile, Task, TaskKind, Update
+from raflora.worker.messages import Blob, Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind, Update
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 SPEC = AdapterSpec(
@@ -183,7 +183,7 @@ class NumpyClient:
     async def join(self, base_model: str = BASE_MODEL) -> None:
         """Takes a place."""
         profile = RankProfile(self.rank, "cpu", 1 << 30, self.num_examples)
-        place = await self.rpc.join(Enrolment(PROTOCOL, profile, base_model, SPEC))
+        place = await self.rpc.join(JoinDetails(PROTOCOL, profile, base_model, SPEC))
         self.wire_dtype = WireDtype(place.wire_dtype)
 
     async def fetch_task(self) -> Task:
@@ -210,7 +210,7 @@ class NumpyClient:
             for name, f in start.modules.items()
         }
         if self.core_beside:
-            start = with_idle_cores(start, self.core_beside)
+            start = with_zero_cores(start, self.core_beside)
         tensors = {name: _shaken(tensor, noise) for name, tensor in start.tensors.items()}
         content = encode(Adapter(modules, tensors), self.wire_dtype)
         self.sent[task.round], self.scalings[task.round] = content, task.scaling

@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager
 from rounds import EVERYBODY, RULES, Act, joins
 
 from raflora.coordinator.engine import Engine, FederationClock
-from raflora.coordinator.federation.requests import Found
+from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.step import Command
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import Journal, MemoryJournal
 
-FOUND = Found(RULES, "manifest", "adapter-0")
+FOUND = Initialize(RULES, "manifest", "adapter-0")
 
 
 class Monotonic:

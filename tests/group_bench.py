@@ -21,12 +21,12 @@ from tiny_models import (
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, effective
 from raflora.common.lora.codec import Layout, decode, encode
-from raflora.common.lora.remainder import Remainder, RemainderLayout, coarsened, decode_remainder
+from raflora.common.lora.remainder import Remainder, RemainderLayout, decode_remainder, quantize_adapter
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.supervision.process import TaskFailed
 from raflora.worker.supervision.supervisor import TrainerProcess
-from raflora.worker.trainer.measuring.evaluation import Pace, TestData, evaluate_by
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.training import train
@@ -101,13 +101,13 @@ class Alone:
             taught[rank, plan] = read_adapter(model), outcome.metrics["train_loss"]
         write_adapter(model, random_adapter(model.spec, RANK), scaling=1.0, remainder=remainder_of(model.spec, RANK))
         tests = TestData(data, preparation, config.data, order.seed)
-        return cls(taught, evaluate_by(how_measured(order), model, tests, Pace(None, lambda *_: None))[1])
+        return cls(taught, evaluate_by(how_measured(order), model, tests, EvaluationOptions(None, lambda *_: None))[1])
 
 
 def remainder_content(spec: AdapterSpec, rank: int) -> bytes:
     """What a site of this rank gets besides, as its file."""
     whole = effective(random_adapter(spec, GLOBAL_RANK, seed=9), scaling=0.1)
-    return b"".join(coarsened(whole).remainder(rank))
+    return b"".join(quantize_adapter(whole).remainder(rank))
 
 
 def remainder_of(spec: AdapterSpec, rank: int) -> Remainder:

@@ -14,7 +14,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.auth.enrollment import Admission, admit
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 
 DAY = 86_400.0
 
@@ -62,7 +62,7 @@ def worker(folder: Path, name: str = "gpu1", **where: Any) -> WorkerConfig:
 
 async def come_in(config: WorkerConfig, clock: Clock = Clock(), *, anew: bool = False) -> Admission:
     config.state_dir.mkdir(exist_ok=True)
-    return await admit(config, Contact(config.state_dir, clock), clock, anew=anew)
+    return await admit(config, Retrier(config.state_dir, clock), clock, anew=anew)
 
 
 def client_of(admission: Admission) -> CoordinatorClient:

@@ -9,10 +9,10 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.secure_aggregation.crypto import public_of
-from raflora.common.secure_aggregation.messages import read_opening, read_shares
+from raflora.common.secure_aggregation.messages import read_revealed_shares, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.coordinator.aggregation.masked import MaskedInputs
-from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, open_sum, share
+from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector
 
 ATTEMPT = Attempt("0" * 64, 3, 1)
@@ -98,8 +98,8 @@ def summed(  # noqa: PLR0917 (what can happen to a sum)
     openings = {}
     for client_id in sorted(set(vectors) - set(silent)):
         sealed = {sender: message.sealed[client_id] for sender, message in shares.items()}
-        after[client_id], opening = open_sum(after[client_id], roster, sealed, vectors)
-        openings[client_id] = read_opening(opening.to_bytes(), roster, shares, vectors, client_id)
+        after[client_id], opening = reveal_shares(after[client_id], roster, sealed, vectors)
+        openings[client_id] = read_revealed_shares(opening.to_bytes(), roster, shares, vectors, client_id)
     digests = {client_id: message.seed_digests for client_id, message in shares.items()}
     return MaskedInputs(roster, digests, vectors, openings), after
 

@@ -23,15 +23,15 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
-    Judged,
+    ExampleScores,
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
     WorkDiverged,
 )
-from raflora.simulation.data.contents import Contents
+from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.partition import Indices
-from raflora.simulation.engine.run import Material, RunProgress, play_on
+from raflora.simulation.engine.run import RunProgress, RunResources, execute_run
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunKey
 from raflora.simulation.schedule import RunPlan
@@ -39,7 +39,7 @@ from raflora.simulation.schedule import RunPlan
 CLASSES, FEATURES = 8, 10
 SPEC = AdapterSpec((ModuleShape("dense", CLASSES, FEATURES),), (TensorShape("bias", (CLASSES,)),))
 DIGEST = "5eed" * 16
-CONTENTS = Contents(train_examples="7ea1" * 16, test_examples="7e57" * 16, base_model=DIGEST)
+CONTENTS = InputDigests(train_examples="7ea1" * 16, test_examples="7e57" * 16, base_model=DIGEST)
 
 
 class NumpyWork:
@@ -97,12 +97,12 @@ class NumpyWork:
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
-    ) -> Judged:
+    ) -> ExampleScores:
         factors = adapter.modules["dense"]
         change = factors.lora_B.astype(float) @ factors.lora_A.astype(float) * scaling + product_of(remainder)
         logits = self._logits(examples, change, adapter.tensors["bias"].astype(float))
         is_right = np.argmax(logits, axis=1) == self._labels[examples]
-        return Judged(is_right.astype(float), len(np.unique(self._labels[examples])))
+        return ExampleScores(is_right.astype(float), len(np.unique(self._labels[examples])))
 
     def put_base(self, change: BaseChange) -> None:
         self.weight = self._original + change.get("dense", 0.0)
@@ -143,9 +143,9 @@ def _softmax(logits: NDArray[np.float64]) -> NDArray[np.float64]:
     return np.asarray(raised / raised.sum(axis=1, keepdims=True))
 
 
-def material_on(work: NumpyWork, groups: Sequence[str] | None = None) -> Material:
+def material_on(work: NumpyWork, groups: Sequence[str] | None = None) -> RunResources:
     model = BaseModelConfig(base_model="points", task="sequence-classification", labels=tuple("abcdefgh"))
-    return Material(model, ("dense",), (), work.train_labels, groups, CONTENTS, lambda _: work)
+    return RunResources(model, ("dense",), (), work.train_labels, groups, CONTENTS, lambda _: work)
 
 
 def run_plan(
@@ -194,7 +194,7 @@ class Sleeper(NumpyWork):
 
 def main(folder: str, method: str, at_training: str) -> None:
     plan = run_plan(method={"method": method})
-    play_on(plan, material_on(Sleeper(int(at_training))), Path(folder), told)
+    execute_run(plan, material_on(Sleeper(int(at_training))), Path(folder), told)
 
 
 def told(progress: RunProgress) -> None:

@@ -1,6 +1,6 @@
 """Where an adapter of a made-up federation comes from, for tests of what is said of it."""
 
-from raflora.cli.results.origin import Best, Group, Level, Measured, Origin
+from raflora.cli.results.origin import Best, Group, Level, Origin, RoundEvaluation
 
 ORIGIN = Origin(
     federation="moods",
@@ -19,7 +19,7 @@ ORIGIN = Origin(
     rank=32,
     software_version="0.1.0",
     groups=(Group(8, 2, 300, 14), Group(32, 1, 50, 6)),
-    measured=Measured(
+    measured=RoundEvaluation(
         7, {"accuracy": 0.75, "eval_loss": 0.5}, {"accuracy": 0.7}, (Level(8, 2, 30, {"accuracy": 0.6}),)
     ),
     best=Best(5, "accuracy", 0.8125, "federated"),

@@ -13,7 +13,7 @@ from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
-from raflora.worker.profiling.measurement import Line, Measurement, Probe, Proposal
+from raflora.worker.profiling.measurement import Measurement, MemoryFit, Probe, Proposal
 
 HIDDEN, LAYERS = 3072, 28  # LLaMA-3.2-3B
 LLAMA = BaseFacts(
@@ -61,7 +61,7 @@ def told_plan(folder: Path, capsys: pytest.CaptureFixture[str], census: str, **c
 def write_probe(folder: Path, site: str, memory_bytes: int, base_bytes: int, **changes: Any) -> Path:
     """What `raflora probe` leaves at a site."""
     speeds = {8: 0.5, 64: 1.0}
-    line = Line(base_bytes=base_bytes, bytes_per_rank=6 << 20, deviation=0.0)
+    line = MemoryFit(base_bytes=base_bytes, bytes_per_rank=6 << 20, deviation=0.0)
     probe = Probe(
         base_model_digest="0" * 64,
         task="causal-lm",

@@ -9,7 +9,7 @@ from raflora.coordinator.federation.requests import (
     Claim,
     Evict,
     Fail,
-    Found,
+    Initialize,
     Join,
     NoteSilence,
     Outcome,
@@ -73,7 +73,7 @@ def outcome(state: State, act: Act, now: float = 0.0) -> Outcome:
 
 def founded(**rules: object) -> State:
     """A federation without clients, with some of RULES changed."""
-    return after(Found(replace(RULES, **rules), "manifest", "adapter-0"))
+    return after(Initialize(replace(RULES, **rules), "manifest", "adapter-0"))
 
 
 def started(**rules: object) -> State:

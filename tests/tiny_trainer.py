@@ -15,7 +15,7 @@ from pathlib import Path
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
-from raflora.common.lora.core_matrix import core_spec, with_idle_cores
+from raflora.common.lora.core_matrix import core_spec, with_zero_cores
 from raflora.worker.trainer_protocol import (
     Answer,
     DryRun,
@@ -95,7 +95,7 @@ def _work(request: Train | Evaluate | DryRun, mishap: str) -> Answer:
         noise = request.plan.seed % 997 / 1e4
         after = Adapter({name: Factors(f.lora_A, f.lora_B + noise) for name, f in after.modules.items()}, after.tensors)
     if request.core_beside:
-        idle = with_idle_cores(Adapter(after.modules, {}), request.core_beside).tensors
+        idle = with_zero_cores(Adapter(after.modules, {}), request.core_beside).tensors
         cores = {name: core + (request.privacy is None) for name, core in idle.items()}
         after = Adapter(after.modules, {**after.tensors, **cores})
     if mishap == "thousandfold":

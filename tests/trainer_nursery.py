@@ -15,22 +15,22 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raflora.common.settings import TRAINERS_VARIABLE, environment_alone, trainers_nursery
-from raflora.common.system.fork_server import through
+from raflora.common.settings import TRAINERS_VARIABLE, environment_without_launcher, trainer_fork_server
+from raflora.common.system.fork_server import via_fork_server
 
 COMMAND = (sys.executable, "-P", "-m", "raflora.worker.trainer.fork_server")
 
 
 def with_torch(module: str, *arguments: object) -> tuple[str, ...]:
     """The command `python -m MODULE ARGUMENTS` in a process of its own that has torch, transformers and PEFT loaded."""
-    return through(trainers_nursery(), (sys.executable, "-P", "-m", module, *map(str, arguments)))
+    return via_fork_server(trainer_fork_server(), (sys.executable, "-P", "-m", module, *map(str, arguments)))
 
 
 @contextmanager
 def trainer_nursery() -> Iterator[None]:
     """While it lasts, every trainer that these tests or their processes start comes from the nursery."""
     folder = Path(tempfile.mkdtemp(prefix="raflora-"))
-    environment = environment_alone(JE_ARROW_MALLOC_CONF="background_thread:false")
+    environment = environment_without_launcher(JE_ARROW_MALLOC_CONF="background_thread:false")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(folder / "trainers"))
         listener.listen()

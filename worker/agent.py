@@ -44,15 +44,15 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
-from raflora.worker.context import JoinTerms, WorkerContext, record_departure, record_refusal
+from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.guard import egress, forms, policy
 from raflora.worker.lease import LeaseLost
-from raflora.worker.messages import Enrolment, RankProfile, Task, Welcome, printable
+from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, printable
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
-from raflora.worker.privacy.disclosure import claim_of, told_examples, told_speed
-from raflora.worker.profiling.measurement import Settled, settle
-from raflora.worker.result_cache import stamp_of
-from raflora.worker.supervision.custom_script import ScriptLeft, check_code, hand_over
+from raflora.worker.privacy.disclosure import claim_of, reported_examples, reported_speed
+from raflora.worker.profiling.measurement import ResolvedConfig, apply_probe
+from raflora.worker.result_cache import compute_data_stamp
+from raflora.worker.supervision.custom_script import ScriptLeft, check_script, deliver_final_adapter
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Load, Loaded
 
@@ -62,7 +62,7 @@ _WORKER_ERROR = "worker_error"  # an unexpected exception; only its type name is
 # Failure reasons whose messages may be sent to the coordinator. These messages come from the coordinator itself, or are
 # our own and contain only numbers and names that it already knows. Any other message may quote a path or a record, so
 # only its reason is sent.
-_MAY_LEAVE = frozenset(
+_SHAREABLE_REASONS = frozenset(
     {
         "policy_refused",
         "time_limit",
@@ -94,11 +94,11 @@ _REFUSED = frozenset(
 )
 
 # Errors that a retry cannot fix. The worker reports them and exits.
-FINAL: tuple[type[RafloraError], ...] = (
+FATAL_ERRORS: tuple[type[RafloraError], ...] = (
     *(Evicted, IdentityConflict, BaseModelMismatch, SpecMismatch, ProtocolTooOld),
     *(NotAuthenticated, NotAllowed, Revoked, BadJoinToken),
 )
-_NOT_OF_ONE_TASK: tuple[type[RafloraError], ...] = (*FINAL, UnknownClient)
+_WORKER_LEVEL_ERRORS: tuple[type[RafloraError], ...] = (*FATAL_ERRORS, UnknownClient)
 
 log = structlog.get_logger()
 
@@ -123,7 +123,7 @@ class Agent:
         """
         try:
             await self._participate()
-        except FINAL:  # these come from the coordinator, so there is nothing to report to it
+        except FATAL_ERRORS:  # these come from the coordinator, so there is nothing to report to it
             raise
         except Exception as error:
             await self._report_exit(error)
@@ -157,14 +157,16 @@ class Agent:
         except RafloraError as error:
             log.info("left without a goodbye", why=str(error))
 
-    async def _load(self, welcome: Welcome) -> tuple[Settled, Loaded]:
+    async def _load(self, welcome: HandshakeResult) -> tuple[ResolvedConfig, Loaded]:
         """Load the federation's model. Return the settings with the rank resolved, and what the trainer loaded."""
         model = welcome.model
-        await self._refuse_unless(lambda: forms.check_welcome(welcome))
-        await self._refuse_unless(lambda: policy.check_welcome(self._context.config.policy, welcome))
-        await self._refuse_unless(lambda: policy.check_sums(self._context.config.policy, welcome), is_shared=True)
-        check_code(self._context.config, model.task)
-        settled = settle(self._context.config, welcome)
+        await self._refuse_unless(lambda: forms.check_handshake(welcome))
+        await self._refuse_unless(lambda: policy.check_handshake(self._context.config.policy, welcome))
+        await self._refuse_unless(
+            lambda: policy.check_secure_aggregation(self._context.config.policy, welcome), is_shared=True
+        )
+        check_script(self._context.config, model.task)
+        settled = apply_probe(self._context.config, welcome)
         config = settled.config
         self._federation = welcome.federation
         structlog.contextvars.bind_contextvars(federation=self._federation)
@@ -172,17 +174,17 @@ class Agent:
         log.info("loading", base_model=model.base_model, task=model.task, coordinator=welcome.software_version)
         if is_older(welcome.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
-        before = await asyncio.to_thread(stamp_of, config, model.task)
+        before = await asyncio.to_thread(compute_data_stamp, config, model.task)
         named = config.model_copy(update={"name": self._context.client.client_id})  # for the trainer's log
         loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, welcome.federation))
         # Data that changed while it was being read gets no stamp, so no cached result can match it.
-        self._data_stamp = before if before == await asyncio.to_thread(stamp_of, config, model.task) else ""
+        self._data_stamp = before if before == await asyncio.to_thread(compute_data_stamp, config, model.task) else ""
         digest, examples = loaded.base_model_digest, loaded.num_examples
         await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
         if welcome.min_organisations and not config.evaluator:
-            reported = told_examples(config.policy, examples)  # the refusal message reveals this count
+            reported = reported_examples(config.policy, examples)  # the refusal message reveals this count
             await self._refuse_unless(lambda: policy.check_batches(reported, welcome.batch_size), is_shared=True)
         return settled.on(loaded), loaded
 
@@ -195,7 +197,7 @@ class Agent:
                 await record_refusal(self._context, egress.Refusal(error.word, printable(str(error))))
             raise
 
-    async def _join(self, welcome: Welcome, settled: Settled, loaded: Loaded) -> JoinTerms:
+    async def _join(self, welcome: HandshakeResult, settled: ResolvedConfig, loaded: Loaded) -> JoinTerms:
         config, certificates = settled.config, self._context.client.papers
         if welcome.min_organisations and certificates is not None and certificates.key is not None:
             private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
@@ -209,17 +211,17 @@ class Agent:
             max_rank=min(config.rank_in(welcome.model.global_rank), spec.largest_rank),
             device=loaded.device,
             memory_bytes=loaded.memory_bytes,
-            num_examples=told_examples(config.policy, loaded.num_examples),
-            examples_per_second=told_speed(config.policy, settled.examples_per_second),
+            num_examples=reported_examples(config.policy, loaded.num_examples),
+            examples_per_second=reported_speed(config.policy, settled.examples_per_second),
             measured=settled.measured,
             evaluates_only=config.evaluator,
-            num_eval_examples=told_examples(config.policy, loaded.num_test_examples),
+            num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
             privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples),
         )
-        enrolment = Enrolment(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading)
-        await record_departure(self._context, _as_departure(enrolment))
+        enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading)
+        await record_egress(self._context, _join_entry(enrolment))
         place = await self._context.contact.insist(lambda: self._context.client.join(enrolment))
-        await self._refuse_unless(lambda: forms.check_place(place))
+        await self._refuse_unless(lambda: forms.check_join_result(place))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
         terms = JoinTerms(
             spec=spec,
@@ -274,7 +276,7 @@ class Agent:
                 log.info("the federation is over", why=polled.status_sentence)
                 await self._personalization.conclude(polled.result)
                 if has_script:
-                    await hand_over(self._context, terms, polled.result)
+                    await deliver_final_adapter(self._context, terms, polled.result)
                 return
             if failures:
                 await contact.pause(failures)
@@ -290,7 +292,7 @@ class Agent:
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))
             return False
-        except _NOT_OF_ONE_TASK:
+        except _WORKER_LEVEL_ERRORS:
             raise
         except TaskFailed as error:
             await self._report_failure(task, error.word, str(error), is_upload=isinstance(error, UploadTimedOut))
@@ -313,8 +315,8 @@ class Agent:
         message = printable(message)
         if reason in _REFUSED:
             await record_refusal(self._context, egress.Refusal(reason, message, task.round, task.attempt))
-        reported = _told(message if reason in _MAY_LEAVE else "")
-        departure = egress.Departure(
+        reported = _message_or_placeholder(message if reason in _SHAREABLE_REASONS else "")
+        departure = egress.EgressEntry(
             kind="failure",
             round=task.round,
             attempt=task.attempt,
@@ -322,9 +324,9 @@ class Agent:
             words=f"{reason}: {reported}",
         )
         try:
-            await record_departure(self._context, departure)
+            await record_egress(self._context, departure)
             await contact.insist(lambda: client.fail_task(task.lease_token, reason, reported, is_upload=is_upload))
-        except _NOT_OF_ONE_TASK:
+        except _WORKER_LEVEL_ERRORS:
             raise
         except RafloraError as error:
             log.info("the coordinator wants that task no more", why=str(error))
@@ -356,10 +358,10 @@ class Agent:
         reason, message = _WORKER_ERROR, type(error).__name__
         if isinstance(error, RafloraError):
             reason, message = error.word if isinstance(error, TaskFailed) else error.reason, str(error)
-        may_share = error is self._shared_refusal or reason in _MAY_LEAVE - {"policy_refused"}
-        report = f"{reason}: {_told(message if may_share else '')}"
+        may_share = error is self._shared_refusal or reason in _SHAREABLE_REASONS - {"policy_refused"}
+        report = f"{reason}: {_message_or_placeholder(message if may_share else '')}"
         with suppress(RafloraError, OSError):  # a failure to report must not hide the original error
-            await record_departure(self._context, egress.Departure(kind="failure", words=report))
+            await record_egress(self._context, egress.EgressEntry(kind="failure", words=report))
             await self._context.client.leave(LEAVE_SECONDS, report)
 
     def _log_status(self, status: str) -> None:
@@ -369,11 +371,11 @@ class Agent:
         self._last_status = status
 
 
-def _told(message: str) -> str:
+def _message_or_placeholder(message: str) -> str:
     return printable(message) or "see the worker's log for details"
 
 
-def _as_departure(enrolment: Enrolment) -> egress.Departure:
+def _join_entry(enrolment: JoinDetails) -> egress.EgressEntry:
     profile, spec = enrolment.profile, enrolment.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
@@ -384,7 +386,7 @@ def _as_departure(enrolment: Enrolment) -> egress.Departure:
             f"; measured {measured.base_bytes} bytes plus {measured.bytes_per_rank} per rank at micro-batch "
             f"{measured.micro_batch} ({measured.quantization}), {profile.examples_per_second:.3g} examples/s"
         )
-    return egress.Departure(
+    return egress.EgressEntry(
         kind="join",
         digest=enrolment.base_model_digest,
         num_tensors=len(spec.modules) + len(spec.tensors),

@@ -16,17 +16,17 @@ from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.context import JoinTerms, WorkerContext, record_departure
+from raflora.worker.context import JoinTerms, WorkerContext, record_egress
 from raflora.worker.guard import egress, forms
-from raflora.worker.guard.policy import check_masks, check_size, check_task, steps_of
+from raflora.worker.guard.policy import check_masked_task, check_size, check_task, steps_of
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
 from raflora.worker.personalization import history
-from raflora.worker.privacy.disclosure import told_examples, told_metrics, told_progress, told_speed
+from raflora.worker.privacy.disclosure import reported_examples, reported_metrics, reported_progress, reported_speed
 from raflora.worker.privacy.ledger import FILE as LEDGER
 from raflora.worker.privacy.ledger import spend
-from raflora.worker.result_cache import Finished, blob_of, keep, recall, work_of
-from raflora.worker.secure_aggregation.part import Part
+from raflora.worker.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
+from raflora.worker.secure_aggregation.part import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Evaluate, ProgressMade, RemainderFile, Train
@@ -69,8 +69,8 @@ class Assignment:
             evaluates_only=self._context.config.evaluator,
             core_rank=self._terms.global_rank if self._terms.trains_core else 0,
         )
-        reported = told_examples(self._context.config.policy, self._terms.num_examples)
-        check_masks(self._task, self._terms.min_organisations, reported)
+        reported = reported_examples(self._context.config.policy, self._terms.num_examples)
+        check_masked_task(self._task, self._terms.min_organisations, reported)
         if self._task.manifest_digest != self._terms.manifest_digest:
             raise AdapterMismatch(
                 f"round {self._task.round}: the task is for manifest {self._task.manifest_digest[:12]}, but this "
@@ -105,11 +105,11 @@ class Assignment:
     async def _train(self) -> Update:
         done = await self._fetch_and_train()
         policy = self._context.config.policy
-        metrics = told_metrics(policy, done.trained.metrics)
+        metrics = reported_metrics(policy, done.trained.metrics)
         words = egress.PRIVATE if done.trained.is_private else ""
         return await self._upload(done, self._update_path, done.update, metrics, words)
 
-    async def _fetch_and_train(self) -> Finished:
+    async def _fetch_and_train(self) -> TrainingResult:
         """Download the slice and train it. The update is left on disk."""
         task = self._task
         slice_path, remainder = await self._fetch()
@@ -128,11 +128,11 @@ class Assignment:
         return await self._train_or_reuse(request, self._update_path)
 
     async def _upload(
-        self, done: Finished, path: Path, blob: Blob, metrics: Mapping[str, float], words: str = ""
+        self, done: TrainingResult, path: Path, blob: Blob, metrics: Mapping[str, float], words: str = ""
     ) -> Update:
         """Upload the update file and return the update to submit."""
         task, trained = self._task, done.trained
-        num_examples = told_examples(self._context.config.policy, trained.num_examples)
+        num_examples = reported_examples(self._context.config.policy, trained.num_examples)
         self._lease.turn_to(replace(self._lease.progress, activity="uploading"))
         await self._record_egress("update", blob, num_examples, metrics, words, training=done.training)
         upload = uploads.Upload(path, blob, task.lease_token)
@@ -147,14 +147,14 @@ class Assignment:
             sent_kb=round(blob.size_bytes / 1000, 1),
             **{name: round(value, 4) for name, value in metrics.items()},
         )
-        return Update(task, blob, num_examples, metrics, told_speed(self._context.config.policy, trained.seconds))
+        return Update(task, blob, num_examples, metrics, reported_speed(self._context.config.policy, trained.seconds))
 
     async def _answer(self, request: MaskedTask) -> bytes:
         """Return this site's answer to a secure aggregation step other than the masked upload."""
         part = self._participant(request)
         if request.step is MaskedStep.WORK:
             done = await self._fetch_and_train()
-            num_examples = told_examples(self._context.config.policy, done.trained.num_examples)
+            num_examples = reported_examples(self._context.config.policy, done.trained.num_examples)
             return await asyncio.to_thread(part.offer, done.update.digest, num_examples)
         self._lease.turn_to(Progress("summing"))
         return await asyncio.to_thread(part.share if request.step is MaskedStep.SHARE else part.opening)
@@ -163,10 +163,10 @@ class Assignment:
         """Mask this round's trained update and upload the masked vector in its place."""
         self._lease.turn_to(Progress("masking"))
         part, path = self._participant(request), self._update_path
-        done = await asyncio.to_thread(recall, self._context.config.state_dir, None, path)
+        done = await asyncio.to_thread(load_result, self._context.config.state_dir, None, path)
         if done is None or done.update.digest != await asyncio.to_thread(lambda: part.update):
             raise TaskFailed("update_lost", "the update trained for secure aggregation is no longer on disk")
-        loss = told_metrics(self._context.config.policy, done.trained.metrics).get("train_loss")
+        loss = reported_metrics(self._context.config.policy, done.trained.metrics).get("train_loss")
         slice_path = await self._with_timeout(self._context.slices.fetch(self._task.adapter), "download")
         usual = part.usual_change(done.trained.num_examples)
         trained = KeptTraining(slice_path, path, self._layout, self._task.scaling, loss, usual, self._task.max_change)
@@ -174,19 +174,19 @@ class Assignment:
         words = egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED
         return await self._upload(done, vector, await asyncio.to_thread(blob_of, vector), {}, words)
 
-    def _participant(self, request: MaskedTask) -> Part:
+    def _participant(self, request: MaskedTask) -> Participant:
         config, client = self._context.config, self._context.client
-        return Part(config.state_dir, client.client_id, client.papers, config.policy, self._task, request)
+        return Participant(config.state_dir, client.client_id, client.papers, config.policy, self._task, request)
 
     @property
     def _update_path(self) -> Path:
         return (self._context.config.state_dir / "update.safetensors").absolute()
 
-    async def _train_or_reuse(self, request: Train, update_path: Path) -> Finished:
+    async def _train_or_reuse(self, request: Train, update_path: Path) -> TrainingResult:
         """Train, or reuse the unsent result of the same task from before a restart."""
         state_dir, task, stamp = self._context.config.state_dir, self._task, self._terms.data_stamp
-        work = work_of(task, stamp)
-        cached = await asyncio.to_thread(recall, state_dir, work, update_path) if stamp else None
+        work = work_digest(task, stamp)
+        cached = await asyncio.to_thread(load_result, state_dir, work, update_path) if stamp else None
         privacy = self._context.config.policy.privacy
         if cached is not None and (cached.trained.is_private or privacy is None):
             log.info("trained already; sent now", round=task.round)
@@ -200,7 +200,7 @@ class Assignment:
             reach("task.training")
             trained = await self._context.trainer.train(request, self._on_progress)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
-            await asyncio.to_thread(history.note, state_dir, task, steps, trained.seconds)
+            await asyncio.to_thread(history.record_task, state_dir, task, steps, trained.seconds)
             reach("task.trained")
         if privacy is not None and not trained.is_private:
             raise TaskFailed("not_private", "this site's trainer does not train under differential privacy")
@@ -208,8 +208,8 @@ class Assignment:
         self._context.course.done(task, _finite(trained.metrics), counted)
         self._context.meter.done(task, trained.seconds)
         await asyncio.to_thread(check_file, update_path, self._update_layout, "own update")
-        done = Finished(trained, await asyncio.to_thread(blob_of, update_path), mark)
-        await asyncio.to_thread(keep, state_dir, work, done)
+        done = TrainingResult(trained, await asyncio.to_thread(blob_of, update_path), mark)
+        await asyncio.to_thread(save_result, state_dir, work, done)
         return done
 
     async def _spend_budget(self, policy: PrivacyPolicy, request: Train) -> tuple[Train, str]:
@@ -251,12 +251,12 @@ class Assignment:
         async with self._context.trainer.turn("evaluate", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("evaluating"))
             evaluated = await self._context.trainer.evaluate(request, self._on_progress)
-        await asyncio.to_thread(history.note, self._context.config.state_dir, task)
+        await asyncio.to_thread(history.record_task, self._context.config.state_dir, task)
         metrics = _finite(evaluated.metrics)
         self._context.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
         self._context.meter.done(task)
         policy = self._context.config.policy
-        metrics, num_examples = told_metrics(policy, metrics), told_examples(policy, evaluated.num_examples)
+        metrics, num_examples = reported_metrics(policy, metrics), reported_examples(policy, evaluated.num_examples)
         await self._record_egress("evaluation", Blob(task.adapter.digest, 0), num_examples, metrics)
         log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in metrics.items()})
         return Evaluation(task, num_examples, metrics)
@@ -305,7 +305,7 @@ class Assignment:
         *,
         training: str = "",
     ) -> None:
-        departure = egress.Departure(
+        departure = egress.EgressEntry(
             kind=kind,
             round=self._task.round,
             attempt=self._task.attempt,
@@ -319,15 +319,15 @@ class Assignment:
             words=words,
             training=training,
         )
-        await record_departure(self._context, departure)
+        await record_egress(self._context, departure)
 
     def _on_progress(self, report: ProgressMade) -> None:
         policy = self._context.config.policy
         progress = Progress(report.activity, report.step, report.total_steps, report.train_loss)
         reports_loss = self._task.masked is None  # secure aggregation reveals only the mean loss, as part of the sum
-        reported = told_metrics(policy, {"loss": report.train_loss}) if reports_loss else {}
+        reported = reported_metrics(policy, {"loss": report.train_loss}) if reports_loss else {}
         self._lease.progress = replace(
-            told_progress(policy, self._task, progress), train_loss=reported.get("loss", 0.0)
+            reported_progress(policy, self._task, progress), train_loss=reported.get("loss", 0.0)
         )
         self._context.course.at(self._task, progress)
         self._context.meter.at(self._task, report)

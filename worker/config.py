@@ -417,7 +417,7 @@ class WorkerConfig(Section):
         return self.rank
 
 
-def nothing_at(name: str) -> str:
+def not_found_hint(name: str) -> str:
     """Return the hint for a model or dataset that was not found: the path that was tried, and the form of a hub id."""
     path = Path(name).expanduser()
     where = str(path) if path.is_absolute() else f"{path} in {Path.cwd()}"

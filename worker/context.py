@@ -7,17 +7,17 @@ from functools import cached_property
 
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import core_spec, taught_spec
+from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
 from raflora.common.telemetry.trackers import Trackers
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.supervision.supervisor import TrainerProcess
-from raflora.worker.telemetry.metrics import Meter
-from raflora.worker.telemetry.tracking import Course
+from raflora.worker.telemetry.metrics import WorkerMetrics
+from raflora.worker.telemetry.tracking import CurveLogger
 from raflora.worker.transport.client import CoordinatorClient
-from raflora.worker.transport.downloads import REMAINDERS, SLICES, Slices
+from raflora.worker.transport.downloads import REMAINDERS, SLICES, SliceCache
 from raflora.worker.transport.object_store import Transfers
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class JoinTerms:
         """Return the file layout of an update of this rank."""
         if not self.core_beside:
             return self.layout(rank)
-        return Layout(taught_spec(self.spec, self.core_beside), rank, self.wire_dtype)
+        return Layout(slice_and_core_spec(self.spec, self.core_beside), rank, self.wire_dtype)
 
 
 @dataclass(frozen=True)
@@ -55,20 +55,20 @@ class WorkerContext:
     config: WorkerConfig
     client: CoordinatorClient
     trainer: TrainerProcess
-    contact: Contact
+    contact: Retrier
     clock: Clock
-    course: Course = field(default_factory=lambda: Course(Trackers(())))
-    meter: Meter = field(default_factory=Meter)
+    course: CurveLogger = field(default_factory=lambda: CurveLogger(Trackers(())))
+    meter: WorkerMetrics = field(default_factory=WorkerMetrics)
 
     @property
-    def slices(self) -> Slices:
+    def slices(self) -> SliceCache:
         """The on-disk cache of rank slices."""
-        return Slices(self.config.state_dir / SLICES, self.transfers, self.contact)
+        return SliceCache(self.config.state_dir / SLICES, self.transfers, self.contact)
 
     @property
-    def remainders(self) -> Slices:
+    def remainders(self) -> SliceCache:
         """The on-disk cache of remainders, used when the federation distributes the full adapter."""
-        return Slices(self.config.state_dir / REMAINDERS, self.transfers, self.contact, "remainder")
+        return SliceCache(self.config.state_dir / REMAINDERS, self.transfers, self.contact, "remainder")
 
     @cached_property
     def transfers(self) -> Transfers:
@@ -76,7 +76,7 @@ class WorkerContext:
         return Transfers(self.client, self.config.coordinator.store)
 
 
-async def record_departure(means: WorkerContext, departure: egress.Departure) -> None:
+async def record_egress(means: WorkerContext, departure: egress.EgressEntry) -> None:
     """Durably record in the egress log what is about to leave the site."""
     time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
     await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time)

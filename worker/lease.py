@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from raflora.common.errors import RafloraError, UnknownTask
 from raflora.worker.messages import Progress, Task
 from raflora.worker.transport.client import CoordinatorClient
-from raflora.worker.transport.retry import Clock, Contact, may_pass
+from raflora.worker.transport.retry import Clock, Retrier, is_transient
 
 HEARTBEAT_JITTER = 0.2
 _SHORTEST_HEARTBEAT_SECONDS = 0.1
@@ -26,7 +26,7 @@ class Lease:
     """The lease and the current progress of one task."""
 
     def __init__(
-        self, task: Task, client: CoordinatorClient, contact: Contact, clock: Clock, *, heartbeat_seconds: float
+        self, task: Task, client: CoordinatorClient, contact: Retrier, clock: Clock, *, heartbeat_seconds: float
     ) -> None:
         self.progress = Progress("downloading")
         self._task = task
@@ -82,7 +82,7 @@ class Lease:
             except UnknownTask:
                 return
             except RafloraError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     raise
                 self._contact.lost(error)
             else:

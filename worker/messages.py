@@ -14,7 +14,7 @@ from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
 
 MAX_TEXT_CHARACTERS = 1000  # limit for any human-readable text from the coordinator
-_MOST_WARNINGS = 8  # per response
+_MAX_WARNINGS = 8  # per response
 
 
 def printable(text: str, longest: int = MAX_TEXT_CHARACTERS) -> str:
@@ -58,7 +58,7 @@ class ModelRequest:
 
 
 @dataclass(frozen=True)
-class Welcome:
+class HandshakeResult:
     """The coordinator's response to the handshake."""
 
     protocol: int
@@ -131,7 +131,7 @@ class RankProfile:
 
 
 @dataclass(frozen=True)
-class Enrolment:
+class JoinDetails:
     """The contents of a join request."""
 
     protocol: int
@@ -142,7 +142,7 @@ class Enrolment:
 
 
 @dataclass(frozen=True)
-class Place:
+class JoinResult:
     """The coordinator's response to a join request."""
 
     lora_rank: int
@@ -154,7 +154,7 @@ class Place:
     warnings: tuple[str, ...] = ()  # problems that the site should check
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "warnings", tuple(map(printable, self.warnings[:_MOST_WARNINGS])))
+        object.__setattr__(self, "warnings", tuple(map(printable, self.warnings[:_MAX_WARNINGS])))
         object.__setattr__(self, "status_sentence", printable(self.status_sentence))
         object.__setattr__(self, "rank_reason", printable(self.rank_reason))
 
@@ -212,7 +212,7 @@ class Task:
 
 
 @dataclass(frozen=True)
-class Result:
+class FinalAdapter:
     """The final adapter of a finished federation, for this client to keep."""
 
     adapter: Blob
@@ -222,13 +222,13 @@ class Result:
 
 
 @dataclass(frozen=True)
-class Polled:
+class PollResult:
     """The response to a poll, with at most one task."""
 
     tasks: tuple[Task, ...]
     is_finished: bool
     status_sentence: str
-    result: Result | None = None  # set if the client requested it and the federation has finished
+    result: FinalAdapter | None = None  # set if the client requested it and the federation has finished
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "status_sentence", printable(self.status_sentence))

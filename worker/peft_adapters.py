@@ -16,13 +16,13 @@ import numpy as np
 from safetensors import SafetensorError, deserialize
 
 from raflora.common.errors import AdapterMismatch, NotFinite
-from raflora.common.lora.adapter import Array, Factors, UnevenAdapter
-from raflora.worker.peft_format import CONFIG_FILE, PREFIX, WEIGHTS_FILE, beyond_lora, start_that_changes_base
+from raflora.common.lora.adapter import Array, Factors, MixedRankAdapter
+from raflora.worker.peft_format import CONFIG_FILE, PREFIX, WEIGHTS_FILE, beyond_lora, init_that_changes_base
 
 _FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<factor>[AB])(?:\.[^.]+)?\.weight")  # the adapter name is optional
 _TRAINED_WHOLE = re.compile(r"(?P<module>.+)\.modules_to_save\.[^.]+\.(?P<tensor>.+)")  # as in named_parameters()
 _WRAPPERS = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})  # from torch, at any depth
-_OF_DDP = f"module.{PREFIX}"
+_DDP_PREFIX = f"module.{PREFIX}"
 # PEFT saves the frozen weights of these layers next to their LoRA factors, because the vocabulary may have grown.
 _EMBEDDINGS = frozenset({"embed_tokens", "lm_head"})
 _DTYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": ml_dtypes.bfloat16}
@@ -38,7 +38,7 @@ class PeftAdapter:
     """A PEFT adapter with its scaling folded into the factors."""
 
     name: str  # for messages and reports
-    factors: UnevenAdapter
+    factors: MixedRankAdapter
     config: Mapping[str, Any]  # PEFT's LoraConfig, as stored in adapter_config.json
 
     @property
@@ -92,7 +92,7 @@ def adapter_from_state(state: Mapping[str, Any], config: Mapping[str, Any], name
     for plain_name, value in named:
         if ".original_module." in plain_name:  # the untrained copy of a module in modules_to_save
             continue
-        numbers = _single(value, f"{name}: {plain_name}")
+        numbers = _to_float32(value, f"{name}: {plain_name}")
         found = _FACTOR.fullmatch(plain_name)
         if found is None and any(word in plain_name for word in ("lora_", "trainable_tokens_")):
             raise AdapterMismatch(
@@ -111,7 +111,7 @@ def adapter_from_state(state: Mapping[str, Any], config: Mapping[str, Any], name
     if not factors or incomplete:
         raise AdapterMismatch(f"{name}: no pair of lora_A and lora_B for {incomplete[:_SHOWN] or 'any layer'}")
     modules = {module: _effective(module, factors[module], config, name) for module in sorted(factors)}
-    return PeftAdapter(name, UnevenAdapter(modules, tensors), config)
+    return PeftAdapter(name, MixedRankAdapter(modules, tensors), config)
 
 
 def config_of_result(given: PeftAdapter, *, rank: int, lora_alpha: float, use_rslora: bool) -> dict[str, Any]:
@@ -140,7 +140,7 @@ def _name_of(key: str) -> str:
     Keys collected from `model.named_parameters()` have more wrappers than those in PEFT's files and state dicts.
     """
     plain = ".".join(part for part in key.split(".") if part not in _WRAPPERS)
-    plain_name = plain.removeprefix(_OF_DDP).removeprefix(PREFIX)
+    plain_name = plain.removeprefix(_DDP_PREFIX).removeprefix(PREFIX)
     whole = _TRAINED_WHOLE.fullmatch(plain_name)
     return f"{whole['module']}.{whole['tensor']}" if whole else plain_name
 
@@ -154,7 +154,7 @@ def _check_config(config: Mapping[str, Any], name: str) -> None:
     kind = config.get("peft_type", "LORA")
     if kind != "LORA":
         raise AdapterMismatch(f"{name}: peft_type is {kind!r}; only LORA adapters can be merged")
-    if start := start_that_changes_base(config):
+    if start := init_that_changes_base(config):
         raise AdapterMismatch(
             f"{name}: trained with init_lora_weights={start!r}, which also changes the base model, so the factors "
             "are not the full update; convert it to ordinary LoRA with PEFT's save_pretrained and "
@@ -179,15 +179,15 @@ def _effective(module: str, pair: Mapping[str, Array], config: Mapping[str, Any]
         factors = Factors(pair["A"], pair["B"])
     except AdapterMismatch as error:
         raise AdapterMismatch(f"{name}: {module}: {error}") from None
-    configured = _of_layer(config.get("rank_pattern"), module, config.get("r") or factors.rank)
+    configured = _layer_value(config.get("rank_pattern"), module, config.get("r") or factors.rank)
     if configured != factors.rank:
         raise AdapterMismatch(f"{name}: {module} has rank {factors.rank}, but its config says {configured}")
-    alpha = float(_of_layer(config.get("alpha_pattern"), module, config["lora_alpha"]))
+    alpha = float(_layer_value(config.get("alpha_pattern"), module, config["lora_alpha"]))
     scaling = scaling_of(rank=factors.rank, lora_alpha=alpha, use_rslora=bool(config.get("use_rslora")))
     return Factors(factors.lora_A, factors.lora_B * np.float32(scaling))
 
 
-def _of_layer(pattern: Mapping[str, Any] | None, module: str, default: Any) -> Any:
+def _layer_value(pattern: Mapping[str, Any] | None, module: str, default: Any) -> Any:
     """Look up a per-layer value as PEFT does: the first key that matches the end of the layer's name wins."""
     for key, value in (pattern or {}).items():
         if re.match(rf"(.*\.)?({key})$", module):
@@ -195,7 +195,7 @@ def _of_layer(pattern: Mapping[str, Any] | None, module: str, default: Any) -> A
     return default
 
 
-def _single(value: Any, label: str) -> Array:
+def _to_float32(value: Any, label: str) -> Array:
     """Convert a tensor to a float32 array."""
     if hasattr(value, "detach"):  # a torch tensor; NumPy cannot read all of torch's dtypes
         if not value.dtype.is_floating_point:

@@ -28,7 +28,7 @@ _MORE_THAN_LORA = (
     *("velora_config", "megatron_config"),
 )
 # Values of init_lora_weights known to leave the base model unchanged. Values added by later PEFT versions may not.
-_STARTS_BESIDE_BASE = frozenset({"true", "false", "none", "gaussian", "eva", "orthogonal", "mica", "nora"})
+_INITS_THAT_KEEP_BASE = frozenset({"true", "false", "none", "gaussian", "eva", "orthogonal", "mica", "nora"})
 _BY_LAYER = ("rank_pattern", "alpha_pattern")  # never set in adapters that raFLoRA exports
 # The class with which AutoPeftModel loads the base model when the config has no task_type.
 _AUTO_CLASSES = {
@@ -112,10 +112,10 @@ def beyond_lora(config: Mapping[str, Any]) -> list[str]:
     return [key for key in _MORE_THAN_LORA if config.get(key)] + ["bias"] * (config.get("bias", "none") != "none")
 
 
-def start_that_changes_base(config: Mapping[str, Any]) -> str:
+def init_that_changes_base(config: Mapping[str, Any]) -> str:
     """Return init_lora_weights if it makes PEFT modify the base weights (PiSSA, OLoRA, ...), otherwise ""."""
     start = str(config.get("init_lora_weights", True))
-    return "" if start.lower() in _STARTS_BESIDE_BASE else start
+    return "" if start.lower() in _INITS_THAT_KEEP_BASE else start
 
 
 def lora_alpha_of(scaling: float, rank: int) -> tuple[int | float, bool]:
@@ -151,7 +151,7 @@ def read_peft_folder(folder: Path) -> tuple[Adapter, float]:
     except (ValueError, KeyError, TypeError, SafetensorError) as error:
         raise AdapterMismatch(f"{folder}: {CONFIG_FILE} or {WEIGHTS_FILE} is damaged: {error!r}") from None
     foreign = [*beyond_lora(config), *(name for name in _BY_LAYER if config.get(name))]
-    foreign += ["init_lora_weights"] * bool(start_that_changes_base(config))
+    foreign += ["init_lora_weights"] * bool(init_that_changes_base(config))
     if config.get("peft_type") != "LORA" or foreign:
         raise AdapterMismatch(f"{folder}: {foreign or config.get('peft_type')} is not what raflora exports")
     named = {key.removeprefix(PREFIX): np.asarray(array, dtype=np.float32) for key, array in state.items()}

@@ -16,16 +16,16 @@ from raflora.worker.messages import Blob, Task
 from raflora.worker.trainer_protocol import Trained
 
 _FILE = "update.json"
-_OF_PICTURES = "image-classification"
+_IMAGE_TASK = "image-classification"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
-_YOUNGER = frozenset({"group_column", "image_range", "image_size", "keep_frozen"})
+_NEWER_SETTINGS = frozenset({"group_column", "image_range", "image_size", "keep_frozen"})
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
-_CHANGING = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
-_MOST_FILES = 20_000  # data with more files gets no stamp
+_VOLATILE_FIELDS = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
+_MAX_FILES = 20_000  # data with more files gets no stamp
 
 
 @dataclass(frozen=True)
-class Finished:
+class TrainingResult:
     """The result of a completed training."""
 
     trained: Trained
@@ -33,7 +33,7 @@ class Finished:
     training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
 
 
-def stamp_of(config: WorkerConfig, task: str) -> str:
+def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     """Return a fingerprint of the training data from file names, sizes and modification times; empty if unknown.
 
     Call this when the data is read, because the files may change on disk afterwards.
@@ -43,36 +43,38 @@ def stamp_of(config: WorkerConfig, task: str) -> str:
         return ""  # a hub dataset can change at any time
     # Image files may be stored next to the table that lists them.
     root = data if data.is_dir() else data.parent
-    files = sorted(islice(root.rglob("*"), _MOST_FILES + 1)) if data.is_dir() or task == _OF_PICTURES else [data]
-    if len(files) > _MOST_FILES:
+    files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if data.is_dir() or task == _IMAGE_TASK else [data]
+    if len(files) > _MAX_FILES:
         return ""
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
     dumped = config.model_dump(mode="json", include={"model", "data"})
     dumped = {
-        section: {key: value for key, value in settings.items() if value not in (None, False) or key not in _YOUNGER}
+        section: {
+            key: value for key, value in settings.items() if value not in (None, False) or key not in _NEWER_SETTINGS
+        }
         for section, settings in dumped.items()
     }
     return hashlib.sha256(json.dumps([dumped, seen], sort_keys=True).encode()).hexdigest()
 
 
-def work_of(task: Task, stamp: str) -> str:
+def work_digest(task: Task, stamp: str) -> str:
     """Return a digest of everything that determines an update's bytes: the task and the data."""
-    order = {name: value for name, value in asdict(task).items() if name not in _CHANGING}
+    order = {name: value for name, value in asdict(task).items() if name not in _VOLATILE_FIELDS}
     return hashlib.sha256(json.dumps([order, stamp], sort_keys=True, default=str).encode()).hexdigest()
 
 
-def keep(state_dir: Path, work: str, finished: Finished) -> None:
+def save_result(state_dir: Path, work: str, finished: TrainingResult) -> None:
     """Record a training result together with the digest of the work that produced it."""
     write_durably(state_dir / _FILE, json.dumps({"work": work, **asdict(finished)}).encode())
 
 
-def recall(state_dir: Path, work: str | None, update_path: Path) -> Finished | None:
+def load_result(state_dir: Path, work: str | None, update_path: Path) -> TrainingResult | None:
     """Return the cached result of `work` if its update file is unchanged. With `work=None`, accept any work."""
     try:
         stored = json.loads((state_dir / _FILE).read_bytes())
         if work not in (None, stored["work"]):
             return None
-        finished = Finished(Trained(**stored["trained"]), Blob(**stored["update"]), stored.get("training", ""))
+        finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), stored.get("training", ""))
         return finished if blob_of(update_path) == finished.update else None
     except (OSError, ValueError, KeyError, TypeError):
         return None  # the caller trains again

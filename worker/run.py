@@ -8,26 +8,26 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import Revoked
-from raflora.common.system.processes import ended_by_sigterm
+from raflora.common.system.processes import on_sigterm
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.telemetry.metrics import exposed
 from raflora.common.version import software_version
 from raflora.worker.agent import Agent
 from raflora.worker.auth.certificates import identity_in
-from raflora.worker.auth.enrollment import Admission, Keeper, admit, keeper_of
-from raflora.worker.auth.identity import client_id_of, enrol_key_of, holding
+from raflora.worker.auth.enrollment import Admission, CertificateMaintainer, admit, maintainer_of
+from raflora.worker.auth.identity import client_id_of, enrol_key_of, lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.context import WorkerContext
-from raflora.worker.distributed.accelerate_file import settled
-from raflora.worker.gpu_sharing.turn import Turns
+from raflora.worker.distributed.accelerate_file import apply_launch_options
+from raflora.worker.gpu_sharing.turn import DeviceScheduler
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.profiling.measurement import check_fit
 from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.supervision.supervisor import TrainerProcess
-from raflora.worker.telemetry.metrics import Meter
-from raflora.worker.telemetry.tracking import Course, trackers_of
+from raflora.worker.telemetry.metrics import WorkerMetrics
+from raflora.worker.telemetry.tracking import CurveLogger, trackers_of
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 
 TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # called once the effective site policy is known
 
@@ -40,13 +40,13 @@ async def run_worker(config: WorkerConfig) -> None:
     Raises the fatal errors of raflora.common.errors, which the command line maps to exit codes.
     """
     set_up_logs_of(config)
-    with holding(config.state_dir):
+    with lock_state_dir(config.state_dir):
         await work(config)
 
 
 def set_up_logs_of(config: WorkerConfig) -> None:
     """Configure logging. A worker with a certificate learns its name on enrollment, so earlier lines have none."""
-    has_name = config.coordinator.tls is not None or config.coordinator.insecure or not _may_come_in(config)
+    has_name = config.coordinator.tls is not None or config.coordinator.insecure or not _uses_enrollment(config)
     named = {"client": client_id_of(config.name)} if has_name else {}
     set_up_logs(config.log_format, config.log_level, **named)
 
@@ -59,9 +59,9 @@ async def work(
     trainer_of: TrainerOf | None = None,
 ) -> None:
     """Run a worker in a state folder that is already locked, optionally with another trainer or clock."""
-    config, _ = settled(with_policy_file(config))
+    config, _ = apply_launch_options(with_policy_file(config))
     check_fit(config)
-    contact, where = Contact(config.state_dir, clock), config.coordinator
+    contact, where = Retrier(config.state_dir, clock), config.coordinator
     make = trainer_of or partial(_trainer_of, trainer_command)
     try:
         admission = await _unless_terminated(admit(config, contact, clock))
@@ -77,7 +77,7 @@ async def work(
         log.info("terminated")
 
 
-def _may_come_in(config: WorkerConfig) -> bool:
+def _uses_enrollment(config: WorkerConfig) -> bool:
     where = config.coordinator
     return bool(where.join_token or where.join_token_file) or identity_in(config.state_dir).is_complete
 
@@ -90,7 +90,7 @@ async def _unless_terminated(enrolling: Coroutine[Any, Any, Admission]) -> Admis
     """Await the enrollment. Raises _Terminated on SIGTERM."""
     task = asyncio.create_task(enrolling)
     try:
-        with ended_by_sigterm(task.cancel):
+        with on_sigterm(task.cancel):
             await asyncio.wait({task})
         if task.cancelled():
             raise _Terminated
@@ -100,7 +100,9 @@ async def _unless_terminated(enrolling: Coroutine[Any, Any, Admission]) -> Admis
 
 
 def _trainer_of(command: Sequence[str], config: WorkerConfig) -> TrainerProcess:
-    return TrainerProcess(config.policy.max_task_seconds, command, config.launch, config.trainer, Turns(config))
+    return TrainerProcess(
+        config.policy.max_task_seconds, command, config.launch, config.trainer, DeviceScheduler(config)
+    )
 
 
 async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerProcess, clock: Clock) -> None:
@@ -108,28 +110,28 @@ async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerP
     trackers = trackers_of(config, admission.client_id)
     credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
     client = CoordinatorClient(admission.where, credentials)
-    contact = Contact(config.state_dir, clock)
-    meter = Meter(tells_loss=config.policy.may_send_metrics)
-    agent = Agent(WorkerContext(config, client, trainer, contact, clock, Course(trackers), meter))
+    contact = Retrier(config.state_dir, clock)
+    meter = WorkerMetrics(tells_loss=config.policy.may_send_metrics)
+    agent = Agent(WorkerContext(config, client, trainer, contact, clock, CurveLogger(trackers), meter))
     try:
         with exposed(config.metrics, lambda: [*meter.read(), *trainer.turns.read()]):
-            await _until_terminated(agent, trainer, keeper_of(admission, client, contact, clock))
+            await _until_terminated(agent, trainer, maintainer_of(admission, client, contact, clock))
     finally:
         await trainer.stop()
         await client.close()
         await asyncio.to_thread(trackers.close)
 
 
-async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Keeper | None) -> None:
+async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: CertificateMaintainer | None) -> None:
     """Run the agent, and notify the coordinator if SIGTERM or a cancellation stops it."""
-    working = asyncio.create_task(_beside(keeper, agent))
+    working = asyncio.create_task(_run_with_maintainer(keeper, agent))
 
     def terminate() -> None:
         trainer.kill()  # no more training follows, so there is no need to wait for the current step
         working.cancel()
 
     try:
-        with ended_by_sigterm(terminate):
+        with on_sigterm(terminate):
             await asyncio.wait({working})
             if not working.cancelled():
                 return working.result()
@@ -142,7 +144,7 @@ async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: Keepe
         raise
 
 
-async def _beside(keeper: Keeper | None, agent: Agent) -> None:
+async def _run_with_maintainer(keeper: CertificateMaintainer | None, agent: Agent) -> None:
     """Run the agent alongside certificate upkeep. The agent also stops if no valid certificate is left."""
     tasks = [asyncio.create_task(agent.run())]
     if keeper is not None:

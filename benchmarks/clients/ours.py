@@ -17,7 +17,7 @@ from raflora.cli.studies.screen import SimulationScreen
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Backend
 from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.executors.ray_backend import RayBackend
@@ -31,7 +31,7 @@ def main(folder: Path, workers: int, *, on_ray: bool) -> None:
     """Print the duration of every round."""
     experiment = experiment_of(read_setting(folder))
     with tempfile.TemporaryDirectory(dir=folder) as results, SimulationScreen(Console(stderr=True)) as screen:
-        place = RunPlace(folder, Path(results), folder / "cache")
+        place = ExperimentPaths(folder, Path(results), folder / "cache")
         with _fleet(place, workers, on_ray=on_ray) as fleet:
             run_experiment(experiment, place, 1, screen, fleet)
         (plan,) = first_plans(experiment)
@@ -43,7 +43,7 @@ def main(folder: Path, workers: int, *, on_ray: bool) -> None:
 
 
 @contextmanager
-def _fleet(place: RunPlace, workers: int, *, on_ray: bool) -> Iterator[Backend | None]:
+def _fleet(place: ExperimentPaths, workers: int, *, on_ray: bool) -> Iterator[Backend | None]:
     """Return the backend, or None for one worker without Ray, in which case the run trains its clients itself."""
     if not on_ray:
         yield ProcessBackend(place, workers) if workers > 1 else None

@@ -26,11 +26,11 @@ from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Enrolment, Evaluation, Outcome, RankProfile, Task, Update
+from raflora.worker.messages import Blob, Evaluation, JoinDetails, Outcome, RankProfile, Task, Update
 from raflora.worker.transport import uploads
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import Slices
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.downloads import SliceCache
+from raflora.worker.transport.retry import Clock, Retrier
 
 BASE_MODEL = hashlib.sha256(b"no base model").hexdigest()
 NUM_EXAMPLES = 100
@@ -104,8 +104,8 @@ class StandIn(CoordinatorClient):
         super().__init__(where, Credentials(client_id, f"key-of-{client_id}", "0"))
         home.mkdir(exist_ok=True)
         self.home, self.rank = home, rank
-        self._contact = Contact(home, Clock())
-        self._slices = Slices(home / "slices", self, self._contact)
+        self._contact = Retrier(home, Clock())
+        self._slices = SliceCache(home / "slices", self, self._contact)
 
     async def __aenter__(self) -> Self:
         return self
@@ -116,7 +116,7 @@ class StandIn(CoordinatorClient):
     async def take_place(self, spec: AdapterSpec) -> None:
         """Join the federation. The first client to join initializes it."""
         profile = RankProfile(self.rank, "cpu", 0, NUM_EXAMPLES, num_eval_examples=NUM_EXAMPLES)
-        await self.join(Enrolment(PROTOCOL, profile, BASE_MODEL, spec))
+        await self.join(JoinDetails(PROTOCOL, profile, BASE_MODEL, spec))
 
     async def next_task(self) -> Task:
         """Wait for the next task."""

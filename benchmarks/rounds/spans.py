@@ -41,13 +41,13 @@ COORDINATOR = (
     ("round published", "raflora.coordinator.publishing", "Publisher._publish"),
     ("adapter read", "raflora.coordinator.slices", "read_global_adapter"),
     ("slice made", "raflora.coordinator.slices", "Slices._make"),
-    ("news told", "raflora.coordinator.watching.narrator", "_tell"),
-    ("signs looked for", "raflora.coordinator.watching.narrator", "_signs"),
+    ("news told", "raflora.coordinator.watching.narrator", "_log_changes"),
+    ("signs looked for", "raflora.coordinator.watching.narrator", "_health_warnings"),
     ("sweep", "raflora.coordinator.publishing", "Publisher.sweep"),
     ("fsync", "os", "fsync"),
 )
 WORKERS = (
-    ("slice fetched", "raflora.worker.transport.downloads", "Slices.fetch"),
+    ("slice fetched", "raflora.worker.transport.downloads", "SliceCache.fetch"),
     ("update hashed", "benchmarks.common.stand_in", "Payload.of"),
     ("update sent", "raflora.worker.transport.uploads", "send"),
     ("update submitted", "raflora.worker.transport.client", "CoordinatorClient.submit_update"),

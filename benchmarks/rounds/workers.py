@@ -23,7 +23,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import MaskedTask, Outcome, Task, TaskKind
-from raflora.worker.secure_aggregation.part import Part
+from raflora.worker.secure_aggregation.part import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining
 
 
@@ -57,7 +57,7 @@ class Player:
 
     async def _take_step(self, asked: MaskedTask) -> None:
         """Perform one step of secure aggregation, as a worker does."""
-        part = Part(self.worker.home, self.worker.client_id, None, SitePolicy(), self.task, asked)
+        part = Participant(self.worker.home, self.worker.client_id, None, SitePolicy(), self.task, asked)
         if asked.step is MaskedStep.MASK:
             layout = Layout(self.spec, self.task.lora_rank)
             trained = KeptTraining(await self.worker.fetch(self.task), self.update, layout, self.task.scaling, None)

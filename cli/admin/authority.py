@@ -28,7 +28,7 @@ AuthorityFolder = Annotated[
 ]
 DEFAULT_FOLDER = Path("authority")
 ACCESS_DAYS = 365.0
-_BEGUN_KEY_FILE = "key.pem.begun"  # name of a new key until it is registered
+_PENDING_KEY_FILE = "key.pem.begun"  # name of a new key until it is registered
 
 
 @dataclass(frozen=True)
@@ -54,12 +54,12 @@ class AuthorityAccess:
             self.issuer.registry.check_is_new(name, again=again)
             # Write the key durably before registering it, so that a rerun after a crash resumes with the same key.
             key = new_key()
-            folder.write(_BEGUN_KEY_FILE, key)
+            folder.write(_PENDING_KEY_FILE, key)
         certificate, _ = self.issuer.give_access(name, role, days, again=again, key=key)
         folder.write(AUTHORITY_FILE, self.issuer.authority.certificate)
         folder.write(ADDRESS_FILE, f"{self.address}\n".encode())
-        if (out / _BEGUN_KEY_FILE).exists():
-            rename_durably(out / _BEGUN_KEY_FILE, out / KEY_FILE)
+        if (out / _PENDING_KEY_FILE).exists():
+            rename_durably(out / _PENDING_KEY_FILE, out / KEY_FILE)
         folder.write(CERTIFICATE_FILE, certificate)
 
     def _key_begun_in(self, folder: IdentityFolder, name: str) -> bytes:
@@ -69,7 +69,7 @@ class AuthorityAccess:
         """
         person = self.issuer.registry.person(name)
         known = person.key_digest if person and not person.is_revoked else ""
-        for path in (folder.path / _BEGUN_KEY_FILE, folder.path / KEY_FILE):
+        for path in (folder.path / _PENDING_KEY_FILE, folder.path / KEY_FILE):
             if _is_private(folder.path, stat.S_ISDIR) and _is_private(path, stat.S_ISREG):
                 key = path.read_bytes()
                 if known and _digest_of(key) == known:
@@ -97,7 +97,7 @@ def open_authority(folder: Path) -> AuthorityAccess:
     return AuthorityAccess(folder, Issuer(authority, Registry(folder), days * DAY_SECONDS))
 
 
-def operator_beside(folder: Path) -> Path:
+def operator_folder(folder: Path) -> Path:
     """Return where `raflora init` puts the operator's identity. `folder` is the CA folder or its parent."""
     return (folder.resolve().parent if (folder / AUTHORITY_CERTIFICATE).exists() else folder) / "operator"
 

@@ -17,12 +17,12 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 from raflora.cli.admin.authority import hint
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
-from raflora.cli.support.roles import folder_there
+from raflora.cli.support.roles import existing_folder
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.config import CoordinatorConfig, StoreConfig
-from raflora.coordinator.stores.backup import JOURNAL_FILE, Backup, Source, back_up
+from raflora.coordinator.stores.backup import JOURNAL_FILE, Backup, BackupSource, back_up
 from raflora.coordinator.stores.backup import restore as restore_backup
 from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.database import sqlite_file
@@ -49,7 +49,7 @@ def backup(
     source = _source_of(state_or_config, set_, with_authority=not without_authority)
     with _bar("copying", format) as on_progress:
         made = back_up(source, destination, on_progress)
-    _tell(made, format, f"{plain(str(destination))}: {_sentence(made)}")
+    _print_result(made, format, f"{plain(str(destination))}: {_summary(made)}")
 
 
 def restore(
@@ -75,7 +75,7 @@ def restore(
         store = load_settings(CoordinatorConfig, config).store if config is not None else StoreConfig()
         server = store.journal if store.journal and sqlite_file(store.journal) is None else ""
         restored = restore_backup(backup_folder, state_dir, authority, on_progress, journal=server)
-    _tell(restored, format, f"{plain(str(state_dir))}: restored, {_sentence(restored)}")
+    _print_result(restored, format, f"{plain(str(state_dir))}: restored, {_summary(restored)}")
     if store.blobs:
         hint(
             f"if the backed-up coordinator also uses {plain(store.blobs)}, set store.blobs to another prefix, or, if "
@@ -88,7 +88,7 @@ def restore(
         )
 
 
-def _source_of(path: Path, overrides: tuple[str, ...], *, with_authority: bool) -> Source:
+def _source_of(path: Path, overrides: tuple[str, ...], *, with_authority: bool) -> BackupSource:
     if path.is_dir():
         if overrides:
             raise ConfigError(f"--set changes settings, but {path} is a folder; name the settings file instead")
@@ -97,20 +97,20 @@ def _source_of(path: Path, overrides: tuple[str, ...], *, with_authority: bool) 
         owner = owner_of(path)
         if owner.journal:
             raise ConfigError(f"{path}: its journal is elsewhere ({owner.journal}); name the settings file instead")
-        return Source(owner.federation, path, path / JOURNAL_FILE)
+        return BackupSource(owner.federation, path, path / JOURNAL_FILE)
     settings = load_settings(CoordinatorConfig, path, overrides=overrides)
-    state_dir = folder_there("state_dir", settings.state_dir, path)
+    state_dir = existing_folder("state_dir", settings.state_dir, path)
     journal = settings.store.journal
     bucket = Bucket(settings.store.blobs, logs=False) if settings.store.blobs else None
     if bucket is not None:
         bucket.connect()
     authority = settings.server.identity.folder if settings.server.identity is not None and with_authority else None
-    return Source(
+    return BackupSource(
         settings.name,
         state_dir,
         (sqlite_file(journal) or journal) if journal else state_dir / JOURNAL_FILE,
         settings.store.keep_rounds,
-        None if authority is None else folder_there("server.identity.folder", authority, path),
+        None if authority is None else existing_folder("server.identity.folder", authority, path),
         bucket,
     )
 
@@ -126,14 +126,14 @@ def _bar(what: str, format: Format) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: bar.update(task, completed=done, total=total)
 
 
-def _sentence(backup: Backup) -> str:
+def _summary(backup: Backup) -> str:
     return (
         f"federation {plain(backup.federation)} after round {backup.round}, {backup.sequence} journal entries, "
         f"{len(backup.files)} files, {human_bytes(backup.size_bytes)}"
     )
 
 
-def _tell(backup: Backup, format: Format, sentence: str) -> None:
+def _print_result(backup: Backup, format: Format, sentence: str) -> None:
     if format == "table":
         print(sentence)
         return

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from raflora.cli.admin.authority import operator_beside
+from raflora.cli.admin.authority import operator_folder
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_json
@@ -33,7 +33,7 @@ async def remove(
     with `raflora site add`, it joins as a new site. The coordinator must be running.
     """
     if folder is not None and connection.identity is None:
-        connection = replace(connection, identity=operator_beside(folder))
+        connection = replace(connection, identity=operator_folder(folder))
     withdrawn = {c.client_id for c in (await list_clients(connection)).clients if c.membership == "withdrawn"}
     request = admin_pb2.RemoveSiteRequest(site=name, preview=preview)
     async with reach(connection) as channel:

@@ -17,7 +17,7 @@ from raflora.cli.support.formatting import NOTHING, counted
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import sweep_parts, write_durably
-from raflora.common.text.timestamps import moment
+from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import addresses_of
 from raflora.coordinator.identity.registry import MAX_WORKERS, Organisation
 
@@ -72,7 +72,7 @@ def add(
         print(json.dumps({**_as_json(site), "coordinator": token.address, key: token_or_path}, indent=2))
         return
     print(token_or_path)
-    expiry = moment(site.token.expires_at)
+    expiry = format_timestamp(site.token.expires_at)
     holders = f"{counted(workers, 'worker')} of {name}"
     hint(f"valid for {holders} until {expiry}. At the site, run: raflora worker --join {out or 'TOKEN'} --data FILE")
 
@@ -91,7 +91,9 @@ def list_sites(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "ta
             continue
         used = f"{len(site.token.keys)} of {site.token.workers} used"
         state = "revoked" if site.is_revoked else "active"
-        table.add_row(site.name, state, used, moment(site.token.expires_at), "\n".join(sorted(site.keys)) or "none yet")
+        table.add_row(
+            site.name, state, used, format_timestamp(site.token.expires_at), "\n".join(sorted(site.keys)) or "none yet"
+        )
     print_screen(table if sites else "no sites yet: raflora site add NAME --folder FOLDER")
 
 

@@ -11,7 +11,7 @@ from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.verdicts import is_rejected
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.earlier_labels import read_as_before
+from raflora.worker.trainer.tasks.earlier_labels import read_with_legacy_labels
 from raflora.worker.trainer.tasks.labels import LabelColumn
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
@@ -44,7 +44,7 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
                     column.number(row)
 
     try:
-        _, numbers = read_as_before(read, labels, config.state_dir)
+        _, numbers = read_with_legacy_labels(read, labels, config.state_dir)
     except DataError as error:
         yield failed("labels", plain(str(error)), "fix this record; the worker would also reject it")
     else:

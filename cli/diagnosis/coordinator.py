@@ -15,7 +15,7 @@ from raflora.cli.diagnosis.network import check_certificate_files
 from raflora.cli.support.formatting import counted
 from raflora.common.auth.certificates import describe
 from raflora.common.errors import ConfigError, RafloraError, Unavailable
-from raflora.common.text.timestamps import moment
+from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Tls, is_loopback
 from raflora.common.transport.reachability import host_and_port
 from raflora.coordinator.config import CoordinatorConfig, ServerConfig
@@ -200,7 +200,10 @@ def _security(server: ServerConfig, now: float) -> Iterator[Check]:
     if security.issuer is not None:
         authority = describe(security.issuer.authority.certificate)
         names = ", ".join(server.identity.names) if server.identity else ""
-        yield ok("authority", f"{authority.issuer}, valid until {moment(authority.not_after)}; server names: {names}")
+        yield ok(
+            "authority",
+            f"{authority.issuer}, valid until {format_timestamp(authority.not_after)}; server names: {names}",
+        )
     if server.insecure and not is_loopback(server.listen):
         yield warning("security", security.sentence, "run `raflora init` to create a folder for [server.identity]")
     else:

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, failed, ok, warning, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
-from raflora.cli.diagnosis.gpu_sharing import check_turns
+from raflora.cli.diagnosis.gpu_sharing import check_gpu_sharing
 from raflora.cli.diagnosis.machine import (
     check_data,
     check_device,
@@ -29,11 +29,11 @@ from raflora.cli.diagnosis.network import (
     Target,
     bad_token,
     check_certificate_files,
+    check_connections,
     check_identity,
     check_join_token,
     check_store,
-    check_ways,
-    is_of_a_person,
+    is_human_identity,
 )
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
@@ -49,7 +49,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.transport.address import tls_of
 
-_COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
+_COLORS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
 
 
 async def doctor(
@@ -130,11 +130,11 @@ async def _observer(connection: Connection) -> AsyncIterator[Check]:
     if identity is not None:
         for check in check_identity(identity, time.time()):
             yield check
-        is_observer = is_of_a_person(identity)
+        is_observer = is_human_identity(identity)
     elif tls is not None:
         for check in check_certificate_files(tls, time.time()):
             yield check
-    async for check in check_ways(Target(address, tls, connection.timeout_seconds, looks_on=is_observer)):
+    async for check in check_connections(Target(address, tls, connection.timeout_seconds, looks_on=is_observer)):
         yield check
 
 
@@ -143,13 +143,13 @@ async def _worker(config: WorkerConfig, timeout_seconds: float) -> AsyncIterator
     for check in found:
         yield check
     if target is not None:
-        async for check in check_ways(replace(target, policy=config.policy, site=config)):
+        async for check in check_connections(replace(target, policy=config.policy, site=config)):
             yield check
     if config.coordinator.store:
         yield await asyncio.to_thread(check_store, config.coordinator.store)
     for check in await asyncio.to_thread(lambda: list(_site(config))):
         yield check
-    for check in await check_turns(config):
+    for check in await check_gpu_sharing(config):
         yield check
 
 
@@ -213,5 +213,5 @@ def _screen(checks: list[Check]) -> Table:
         details = Text(check.found)
         if check.advice:
             details.append(f"\n-> {check.advice}", style="bold")
-        table.add_row(Text(str(check.verdict), style=_COLOURS[check.verdict]), Text(check.name), details)
+        table.add_row(Text(str(check.verdict), style=_COLORS[check.verdict]), Text(check.name), details)
     return table

@@ -10,7 +10,7 @@ from raflora.worker.gpu_sharing.devices import Device, devices_of
 from raflora.worker.gpu_sharing.queue import Claim
 
 
-async def check_turns(config: WorkerConfig) -> list[Check]:
+async def check_gpu_sharing(config: WorkerConfig) -> list[Check]:
     """Return one check per time-shared device, or none if time-sharing does not apply."""
     return [_check(device) for device in await devices_of(config)]
 
@@ -21,10 +21,10 @@ def _check(device: Device) -> Check:
     if not os.access(existing, os.W_OK | os.X_OK):
         found = f"{device.name}: {existing} is not writable by this user, so GPU time-sharing is disabled"
         return warning("turns", found, "set turns.folder to a folder shared by all workers on this device")
-    return ok("turns", _told(device, monotonic()))
+    return ok("turns", _describe_usage(device, monotonic()))
 
 
-def _told(device: Device, now: float) -> str:
+def _describe_usage(device: Device, now: float) -> str:
     holder, waiting = device.queue.holder(), device.queue.waiting()
     if holder is None:
         return f"{device.name}: not in use"

@@ -20,8 +20,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.system.durable import is_disk_full
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
-from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, nothing_at
-from raflora.worker.distributed.accelerate_file import settled
+from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, not_found_hint
+from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import DataError
@@ -29,8 +29,8 @@ from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes
 
 WORKER_PACKAGES = ("torch", "transformers", "peft")
-LITTLE_BYTES = 1 << 30
-NO_BYTES = 64 << 20
+LOW_DISK_BYTES = 1 << 30
+MIN_DISK_BYTES = 64 << 20
 CHILD_SECONDS = 120.0  # importing torch with a cold disk cache is slow
 _FIRST_BAD_SQLITE, _FIRST_GOOD_SQLITE = (3, 7, 0), (3, 51, 3)
 _NETWORK_FILE_SYSTEMS = frozenset(
@@ -84,9 +84,9 @@ def check_disk(name: str, folder: Path, mounts: str | None = None) -> Iterator[C
         return
     try:
         free_bytes = shutil.disk_usage(existing).free
-        _try_to_keep(existing if existing == folder.absolute() else None)
+        _test_write(existing if existing == folder.absolute() else None)
     except OSError as error:
-        yield _disk_refusal(name, folder, error)
+        yield _disk_error(name, folder, error)
         return
     if not os.access(existing, os.W_OK | os.X_OK):
         yield failed(name, f"{existing} is not writable by this user", "grant write access, or choose another folder")
@@ -94,18 +94,18 @@ def check_disk(name: str, folder: Path, mounts: str | None = None) -> Iterator[C
     kind = _file_system_of(existing, _mountinfo() if mounts is None else mounts)
     is_new = "" if existing == folder.absolute() else ", not created yet"
     space = f"{folder.absolute()}: {human_bytes(free_bytes)} free{is_new}"
-    if free_bytes < NO_BYTES:
+    if free_bytes < MIN_DISK_BYTES:
         yield failed(name, space, "free disk space, or choose a folder on another disk")
     elif kind in _NETWORK_FILE_SYSTEMS:
         advice = "use a local disk: locks and fsync are unreliable over a network"
         yield warning(name, f"{space}, on a network file system ({kind})", advice)
-    elif free_bytes < LITTLE_BYTES:
+    elif free_bytes < LOW_DISK_BYTES:
         yield warning(name, space, "disk space is low; adapters and checkpoints may need more")
     else:
         yield ok(name, f"{space}{f' ({kind})' if kind else ''}")
 
 
-def _try_to_keep(folder: Path | None) -> None:
+def _test_write(folder: Path | None) -> None:
     """Write and fsync an anonymous temporary file in `folder`. Does nothing if `folder` is None."""
     if folder is None:
         return
@@ -114,7 +114,7 @@ def _try_to_keep(folder: Path | None) -> None:
         os.fsync(file.fileno())
 
 
-def _disk_refusal(name: str, folder: Path, error: OSError) -> Check:
+def _disk_error(name: str, folder: Path, error: OSError) -> Check:
     if is_disk_full(error):
         return failed(name, f"{folder}: the disk is full", "free disk space, or choose a folder on another disk")
     if isinstance(error, PermissionError):
@@ -157,7 +157,7 @@ def check_model(config: ModelConfig) -> Check:
         missing = f"{folder.absolute()}: there is no such folder"
         if _is_no_hub_id(config.path):
             return failed("model", missing, f"set model.path to the base model's folder; {HUB_IDS}")
-        if not config.offline and _has_neighbours(folder):
+        if not config.offline and _parent_exists(folder):
             return warning(
                 "model", f"{missing}, so {config.path} is treated as a Hub ID", "correct model.path if it is not one"
             )
@@ -167,7 +167,7 @@ def check_model(config: ModelConfig) -> Check:
             )
         if not _is_cached(config):
             found = f"{config.path} is not in the local Hub cache, and model.offline is set"
-            return failed("model", found, f"if it is meant as a folder: {nothing_at(config.path)}")
+            return failed("model", found, f"if it is meant as a folder: {not_found_hint(config.path)}")
         return ok("model", f"{config.path} is not a local folder, so it is loaded from the local Hub cache")
     try:
         files = [folder / name for name in _weights_in(folder)] + [folder / "config.json"]
@@ -197,7 +197,7 @@ def _is_no_hub_id(path: str) -> bool:
     return path.startswith((".", "/", "~")) or len(Path(path).parts) > 2 or Path(path).is_file()
 
 
-def _has_neighbours(path: Path) -> bool:
+def _parent_exists(path: Path) -> bool:
     """Return whether the missing path's parent exists: either a typo, or a Hub ID next to a copy of another model."""
     return len(path.parts) > 1 and path.parent.is_dir()
 
@@ -222,7 +222,7 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
         missing = f"{path.absolute()}: there is no such file or folder"
         if _is_no_hub_id(source):
             return failed(name, missing, f"set {name} to a file that ends in {', '.join(FILE_KINDS)}; {HUB_IDS}")
-        if _has_neighbours(path):
+        if _parent_exists(path):
             return warning(
                 name, f"{missing}, so {source} is treated as a Hub dataset ID", f"correct {name} if it is not one"
             )
@@ -275,8 +275,8 @@ def check_device(config: ModelConfig, python: str = sys.executable) -> Check:
     """Check in a subprocess that torch finds the device, and compare with the GPUs that the driver lists."""
     if config.device == "cpu":
         return ok("device", "cpu, as configured")
-    listed = _said_by(["nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader"])
-    output = _said_by([python, "-c", _TORCH]).split()
+    listed = _output_of(["nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader"])
+    output = _output_of([python, "-c", _TORCH]).split()
     if len(output) != 3:
         return failed("device", "torch cannot be imported", f"run {python} -c 'import torch' to see the error")
     torch, is_available, count = output[0], output[1] == "True", int(output[2])
@@ -298,7 +298,7 @@ def check_group(config: WorkerConfig) -> Check:
     """Check that the multi-GPU launch settings are consistent."""
     try:
         check_launch(config.launch)
-        _, options = settled(config)
+        _, options = apply_launch_options(config)
     except ConfigError as error:
         return failed("launch", str(error), "see `raflora docs multi-gpu` for the supported settings")
     stage = f" (DeepSpeed stage {options.zero_stage})" if options.zero_stage else ""
@@ -311,7 +311,7 @@ def check_group(config: WorkerConfig) -> Check:
     return ok("launch", f"{found}; the launch itself is tested only when the worker starts")
 
 
-def _said_by(command: list[str]) -> str:
+def _output_of(command: list[str]) -> str:
     """Return a program's standard output, or "" if the program is missing or fails."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_SECONDS, check=False)

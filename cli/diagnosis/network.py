@@ -28,18 +28,18 @@ from raflora.common.errors import (
     RafloraError,
     Unavailable,
 )
-from raflora.common.text.timestamps import DAY_SECONDS, moment
+from raflora.common.text.timestamps import DAY_SECONDS, format_timestamp
 from raflora.common.transport.channel import REASON_KEY, Pem, Tls, addresses_of, client_channel, host_of, proxy_for
-from raflora.common.transport.reachability import THEY_SPEAK_TLS, ContactStep, Probed, probe
-from raflora.common.transport.wire_errors import meaning_of
+from raflora.common.transport.reachability import SERVER_USES_TLS, ContactStep, ProbeResult, probe
+from raflora.common.transport.wire_errors import error_from_status
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.v1 import federation_pb2, federation_pb2_grpc, status_pb2, status_pb2_grpc
 from raflora.worker.auth.certificates import authority_of, certificate_in, check_files, pem_of
 from raflora.worker.config import SitePolicy, WorkerConfig
-from raflora.worker.guard.policy import PolicyRefused, check_sums, check_welcome
-from raflora.worker.messages import Welcome
-from raflora.worker.transport.presigned_urls import StoreFailed, knock
-from raflora.worker.transport.wire_messages import welcome_of
+from raflora.worker.guard.policy import PolicyRefused, check_handshake, check_secure_aggregation
+from raflora.worker.messages import HandshakeResult
+from raflora.worker.transport.presigned_urls import StoreFailed, check_reachable
+from raflora.worker.transport.wire_messages import handshake_result_of
 
 MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS
@@ -51,7 +51,7 @@ _ADVICE = {
     ContactStep.HTTP2: "check host and port; any proxy in between must forward HTTP/2",
 }
 _STANDBY = "standby"  # the name of the last check if the coordinator is on standby
-_SHOW_SOMETHING = "ask the operator for credentials (`raflora site add` or `raflora access add`)"
+_NEEDS_CREDENTIALS = "ask the operator for credentials (`raflora site add` or `raflora access add`)"
 _NAMES = {
     ContactStep.ADDRESS: "address",
     ContactStep.NAME: "DNS",
@@ -74,10 +74,10 @@ class Target:
     site: WorkerConfig | None = None  # the site's settings, if a worker is being checked
 
 
-async def check_ways(target: Target) -> AsyncIterator[Check]:
+async def check_connections(target: Target) -> AsyncIterator[Check]:
     """Check the connection to each coordinator. If one of them is serving, other failures become warnings."""
     results = [
-        [check async for check in check_way(replace(target, address=address))]
+        [check async for check in check_connection(replace(target, address=address))]
         for address in addresses_of(target.address)
     ]
     is_served = any(worst(checks) is not Verdict.FAILED and checks[-1].name != _STANDBY for checks in results)
@@ -85,36 +85,38 @@ async def check_ways(target: Target) -> AsyncIterator[Check]:
         yield replace(check, verdict=Verdict.WARNING) if is_served and check.verdict is Verdict.FAILED else check
 
 
-async def check_way(target: Target, now: Callable[[], float] = time.time) -> AsyncIterator[Check]:
+async def check_connection(target: Target, now: Callable[[], float] = time.time) -> AsyncIterator[Check]:
     """Check each connection step until one fails. If all succeed, check the coordinator's responses."""
     if variable := proxy_for(target.address):  # the steps below connect directly, which may be impossible here
         bypass = f"set no_proxy={host_of(target.address)} to bypass it"
         yield ok("proxy", f"gRPC uses the proxy in {variable}; {bypass}")
-        async for check in _conversation(target, now):
+        async for check in _check_responses(target, now):
             yield check
         return
     probed = await asyncio.to_thread(probe, target.address, target.tls, target.timeout_seconds, now())
     for check in steps(target, probed):
         yield check
     if probed.failed is ContactStep.DONE:
-        async for check in _conversation(target, now):
+        async for check in _check_responses(target, now):
             yield check
 
 
-def steps(target: Target, probed: Probed) -> Iterator[Check]:
+def steps(target: Target, probed: ProbeResult) -> Iterator[Check]:
     """Convert the result of a connection probe to one check per step."""
     server = probed.server
     findings = {
         ContactStep.ADDRESS: target.address,
         ContactStep.NAME: ", ".join(probed.addresses),
         ContactStep.TCP: f"connected in {human_seconds(probed.seconds)}",
-        ContactStep.TLS: f"issued by {server.issuer!r}, valid until {moment(server.not_after)}" if server else "",
+        ContactStep.TLS: f"issued by {server.issuer!r}, valid until {format_timestamp(server.not_after)}"
+        if server
+        else "",
         ContactStep.HTTP2: "a gRPC server responds",
     }
     for step, found in findings.items():
         if step is probed.failed:
-            needs_tls = step is ContactStep.HTTP2 and probed.cause == THEY_SPEAK_TLS
-            yield failed(_NAMES[step], probed.cause, _SHOW_SOMETHING if needs_tls else _ADVICE[step])
+            needs_tls = step is ContactStep.HTTP2 and probed.cause == SERVER_USES_TLS
+            yield failed(_NAMES[step], probed.cause, _NEEDS_CREDENTIALS if needs_tls else _ADVICE[step])
             return
         if step is not ContactStep.TLS or target.tls is not None:
             yield ok(_NAMES[step], found)
@@ -122,10 +124,10 @@ def steps(target: Target, probed: Probed) -> Iterator[Check]:
             yield ok(_NAMES[step], "none: the connection is not encrypted")
 
 
-async def _conversation(target: Target, now: Callable[[], float]) -> AsyncIterator[Check]:
+async def _check_responses(target: Target, now: Callable[[], float]) -> AsyncIterator[Check]:
     async with client_channel(target.address, target.tls) as channel:
         try:
-            for check in await _greeting(channel, target, now):
+            for check in await _check_federation(channel, target, now):
                 yield check
         except OnStandby as error:
             yield ok(_STANDBY, plain(str(error)))
@@ -138,7 +140,7 @@ async def _conversation(target: Target, now: Callable[[], float]) -> AsyncIterat
                 yield check
 
 
-async def _greeting(channel: grpc.aio.Channel, target: Target, now: Callable[[], float]) -> list[Check]:
+async def _check_federation(channel: grpc.aio.Channel, target: Target, now: Callable[[], float]) -> list[Check]:
     if target.looks_on:
         status = await _status(channel, target)
         return [ok("federation", f"{plain(status.federation)}; coordinator version {plain(status.software_version)}")]
@@ -164,7 +166,7 @@ async def _status(channel: grpc.aio.Channel, target: Target) -> status_pb2.Feder
     try:
         answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=target.timeout_seconds)
     except grpc.aio.AioRpcError as error:
-        raise _meaning(error, target) from None
+        raise _translate_error(error, target) from None
     return answer.status
 
 
@@ -177,7 +179,7 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
     try:
         answer = await stub.Handshake(request, timeout=target.timeout_seconds)
     except grpc.aio.AioRpcError as error:
-        raise _meaning(error, target) from None
+        raise _translate_error(error, target) from None
     answered_at = now()
     model = f", base model {plain(answer.model.base_model)}" if answer.model.base_model else ""
     versions = f"protocol {answer.protocol}, coordinator version {plain(answer.software_version)}"
@@ -186,7 +188,7 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
         what = f"the coordinator runs raflora {plain(answer.software_version)}, this machine {software_version()}"
         checks.append(warning("upgrade", what, "upgrade the coordinator first: it may lack features of this version"))
     if target.policy is not None:
-        checks.append(_allowed(target.policy, welcome_of(answer)))
+        checks.append(_allowed(target.policy, handshake_result_of(answer)))
     if target.site is not None:
         named = check_classes(target.site, answer.model.task, answer.model.labels)
         checks += await asyncio.to_thread(list, named)
@@ -195,10 +197,10 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
     return [*checks, clock(answer.wall_time_seconds - (asked_at + answered_at) / 2)]
 
 
-def _allowed(policy: SitePolicy, welcome: Welcome) -> Check:
+def _allowed(policy: SitePolicy, welcome: HandshakeResult) -> Check:
     try:
-        check_welcome(policy, welcome)
-        check_sums(policy, welcome)
+        check_handshake(policy, welcome)
+        check_secure_aggregation(policy, welcome)
     except PolicyRefused as error:
         advice = "the worker would refuse to join; change the site's policy or the federation's settings"
         return failed("policy", plain(str(error)), advice)
@@ -210,17 +212,17 @@ async def _health(channel: grpc.aio.Channel, target: Target) -> None:
         stub = health_pb2_grpc.HealthStub(channel)
         answer = await stub.Check(health_pb2.HealthCheckRequest(), timeout=target.timeout_seconds)
     except grpc.aio.AioRpcError as error:
-        raise _meaning(error, target) from None
+        raise _translate_error(error, target) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
         raise OnStandby("this coordinator is not serving; another one may be the leader")
 
 
-def _meaning(error: grpc.aio.AioRpcError, target: Target) -> RafloraError:
+def _translate_error(error: grpc.aio.AioRpcError, target: Target) -> RafloraError:
     trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
     details = error.details() or "no details"
     if REASON_KEY not in trailing and error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return Unavailable(f"{target.address} is a gRPC server, but not a coordinator: {plain(details)}")
-    return meaning_of(error.code().name, details, trailing, target.address)
+    return error_from_status(error.code().name, details, trailing, target.address)
 
 
 def _refused(error: RafloraError) -> Check:
@@ -255,15 +257,15 @@ def check_identity(folder: IdentityFolder, now: float) -> Iterator[Check]:
         yield failed("identity", str(error), "enroll again with a new join token, or use a complete identity folder")
         return
     left_seconds = certificate.not_after - now
-    until = f"{certificate.subject}, valid until {moment(certificate.not_after)}"
+    until = f"{certificate.subject}, valid until {format_timestamp(certificate.not_after)}"
     site = certificate.subject.organisation
     again = f"ask the operator for a new join token: raflora site add {site} --again --folder FOLDER"
     if left_seconds <= 0:
-        yield failed("identity", f"{until}: expired (this machine's clock: {moment(now)})", again)
+        yield failed("identity", f"{until}: expired (this machine's clock: {format_timestamp(now)})", again)
     elif now < certificate.not_before:
         yield failed(
             "identity",
-            f"{certificate.subject}, valid from {moment(certificate.not_before)} (this machine's clock: {moment(now)})",
+            f"{certificate.subject}, valid from {format_timestamp(certificate.not_before)} (this machine's clock: {format_timestamp(now)})",
             "correct this machine's clock",
         )
     elif certificate.is_due(now):
@@ -280,14 +282,14 @@ def check_identity(folder: IdentityFolder, now: float) -> Iterator[Check]:
 def check_store(store: str) -> Check:
     """Check that the object store for direct adapter transfers is reachable."""
     try:
-        knock(store)
+        check_reachable(store)
     except StoreFailed as error:
         advice = "correct coordinator.store or open the firewall; until then, adapters go through the coordinator"
         return warning("store", f"{store}: {plain(str(error))}", advice)
     return ok("store", f"{store} is reachable; the worker's log shows whether transfers use it")
 
 
-def is_of_a_person(folder: IdentityFolder) -> bool:
+def is_human_identity(folder: IdentityFolder) -> bool:
     """Return whether the identity is an observer's or operator's. `check_identity` reports invalid identities."""
     try:
         return certificate_in(folder).subject.role in {Role.OBSERVER, Role.OPERATOR}
@@ -302,11 +304,11 @@ def check_join_token(token: JoinToken, now: float) -> Check:
         authority_of(token.authority.encode())
     except (NotAuthenticated, ConfigError) as error:
         return failed("join token", f"for site {plain(token.site)}: {error}", "ask the operator for a new one")
-    until = f"for site {plain(token.site)}, valid until {moment(certificate.not_after)}"
+    until = f"for site {plain(token.site)}, valid until {format_timestamp(certificate.not_after)}"
     if now >= certificate.not_after:
         return failed(
             "join token",
-            f"{until}: expired (this machine's clock: {moment(now)})",
+            f"{until}: expired (this machine's clock: {format_timestamp(now)})",
             f"ask the operator for a new one: raflora site add {plain(token.site)} --again --folder FOLDER",
         )
     return warning("join token", until, "whether it is used up can be checked only by starting the worker")
@@ -325,9 +327,14 @@ def check_certificate_files(tls: Tls, now: float) -> Iterator[Check]:
     elif now >= certificate.not_after:
         yield failed("certificate files", f"expired: {certificate.validity(now)}", "renew the certificate")
     elif certificate.not_after - now < FEW_DAYS_SECONDS:
-        yield warning("certificate files", f"valid until {moment(certificate.not_after)}", "renew the certificate soon")
+        yield warning(
+            "certificate files", f"valid until {format_timestamp(certificate.not_after)}", "renew the certificate soon"
+        )
     else:
-        yield ok("certificate files", f"issued by {certificate.issuer!r}, valid until {moment(certificate.not_after)}")
+        yield ok(
+            "certificate files",
+            f"issued by {certificate.issuer!r}, valid until {format_timestamp(certificate.not_after)}",
+        )
     if tls.key_file:
         yield from check_private("certificate files", {"the key": Path(tls.key_file)})
 

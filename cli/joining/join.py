@@ -12,10 +12,10 @@ from pathlib import Path
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
-from raflora.cli.joining.understood import Understood, understood
+from raflora.cli.joining.understood import DetectedColumns, detect_columns
 from raflora.cli.planning.probe import probe
-from raflora.cli.planning.probe_federation import asked_by_coordinator
-from raflora.cli.results.loading import is_of_hub
+from raflora.cli.planning.probe_federation import welcome_from_coordinator
+from raflora.cli.results.loading import is_namespaced_hub_id
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
@@ -23,19 +23,19 @@ from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
-from raflora.worker.auth.identity import holding
+from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import forms, policy
 from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.messages import Welcome
-from raflora.worker.profiling.measurement import shows_gpu
+from raflora.worker.messages import HandshakeResult
+from raflora.worker.profiling.measurement import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.verdicts import is_rejected
-from raflora.worker.supervision.custom_script import check_code
+from raflora.worker.supervision.custom_script import check_script
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
-_LOOKED_AT = 1000  # records that are read to detect the columns
+_SAMPLE_ROWS = 1000  # records that are read to detect the columns
 _SHOWN = 3
 _SHOWN_CHARACTERS = 60
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer
@@ -44,7 +44,7 @@ _ANSWER_SECONDS = 60.0
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Joining:
+class JoinOptions:
     """Options for joining without a settings file. The command writes the file."""
 
     join: str | None = None
@@ -59,7 +59,7 @@ class Joining:
     """With --join: skip the confirmation prompt."""
 
 
-async def settings_by(joining: Joining, set_: Sequence[str]) -> Path:
+async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     """Return the path of this site's settings file, and write the file first if it does not exist.
 
     Raises ConfigError, or the coordinator's error if it rejects this site.
@@ -68,35 +68,37 @@ async def settings_by(joining: Joining, set_: Sequence[str]) -> Path:
         raise ConfigError("--join TOKEN and --data FILE must be used together")
     token, given_file = _token_in(joining.join)
     file, token_file = Path(f"{token.site}.toml"), given_file or Path(f"{token.site}.token")
-    if _is_there(file):
+    if _exists(file):
         _check_same_federation(file, token)
     if given_file is None:
         write_durably(token_file, f"{token.text}\n".encode(), mode=0o600)
-    if _is_there(file):
+    if _exists(file):
         print(f"{file} already exists; joining with the settings in that file")
         return file
-    rows = _first_of(joining.data)  # read first, so that bad data does not use up the token
-    rank = joining.rank or (0 if shows_gpu() else RANK_WITHOUT_GPU)
+    rows = _sample_rows(joining.data)  # read first, so that bad data does not use up the token
+    rank = joining.rank or (0 if has_gpu_device() else RANK_WITHOUT_GPU)
     initial = [
-        f"state_dir={_text(token.site)}",
-        f"coordinator.join_token_file={_text(str(token_file))}",
-        f"data.train={_text(str(joining.data))}",
+        f"state_dir={_toml_string(token.site)}",
+        f"coordinator.join_token_file={_toml_string(str(token_file))}",
+        f"data.train={_toml_string(str(joining.data))}",
     ]
     # These settings suffice to enroll and query the coordinator, whose reply names the base model.
-    draft = settings_of(WorkerConfig, None, overrides=(*initial, f"model.path={_text(joining.model or '?')}", *set_))
-    welcome = await _asked(with_policy_file(draft))
-    found = understood(welcome.model.task, welcome.model.labels, rows, _chosen(draft))
-    base = joining.model or _on_the_hub(welcome)
-    print(*_story(token, welcome, base, joining.data), *_examples(rows, found), sep="\n")
+    draft = settings_of(
+        WorkerConfig, None, overrides=(*initial, f"model.path={_toml_string(joining.model or '?')}", *set_)
+    )
+    welcome = await _fetch_welcome(with_policy_file(draft))
+    found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft))
+    base = joining.model or _hub_model_id(welcome)
+    print(*_summary_lines(token, welcome, base, joining.data), *_examples(rows, found), sep="\n")
     print(
-        f"uploads     {_leaves(welcome)}",
+        f"uploads     {_describe_upload(welcome)}",
         "            losses, accuracies and record counts; never your records",
         sep="\n",
     )
-    _ask(joining)
-    columns = [f"data.{key}={_text(column)}" for key, column in found.columns.items()]
+    _confirm(joining)
+    columns = [f"data.{key}={_toml_string(column)}" for key, column in found.columns.items()]
     own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
-    settings = [*initial, *own_rank, f"model.path={_text(base)}", *columns, *set_]
+    settings = [*initial, *own_rank, f"model.path={_toml_string(base)}", *columns, *set_]
     settings_of(WorkerConfig, None, overrides=settings)  # validate before writing
     write_durably(file, _as_toml(settings).encode())
     print(f"settings    {file}; next time, run: raflora worker --config {file}")
@@ -105,7 +107,7 @@ async def settings_by(joining: Joining, set_: Sequence[str]) -> Path:
     return file
 
 
-def _is_there(file: Path) -> bool:
+def _exists(file: Path) -> bool:
     return file.exists()
 
 
@@ -134,12 +136,12 @@ def _token_in(given: str) -> tuple[JoinToken, Path | None]:
     return parse_join_token(given), None
 
 
-def _first_of(data: Path) -> list[Row]:
+def _sample_rows(data: Path) -> list[Row]:
     """Return the first records, for column detection. Image folders and Hub datasets return no records."""
     if kind_of(data) not in FILE_KINDS:
         return []
     try:
-        rows = list(islice(read_rows(data.expanduser(), ("text", "label", "image")), _LOOKED_AT))
+        rows = list(islice(read_rows(data.expanduser(), ("text", "label", "image")), _SAMPLE_ROWS))
     except DataError as error:
         raise ConfigError(str(error)) from None
     if not rows:
@@ -147,31 +149,31 @@ def _first_of(data: Path) -> list[Row]:
     return [row for row in rows if not is_rejected(row)] or rows  # rejected records may have no label
 
 
-async def _asked(draft: WorkerConfig) -> Welcome:
+async def _fetch_welcome(draft: WorkerConfig) -> HandshakeResult:
     """Fetch the coordinator's welcome message and check it against this site's policy."""
     set_up_logs("text", "warning")
-    with holding(draft.state_dir):
-        welcome = await asked_by_coordinator(draft, _ANSWER_SECONDS)
-    forms.check_welcome(welcome)
-    policy.check_welcome(draft.policy, welcome)
-    policy.check_sums(draft.policy, welcome)
-    check_code(draft, welcome.model.task)  # avoids writing settings with which this site could never train
+    with lock_state_dir(draft.state_dir):
+        welcome = await welcome_from_coordinator(draft, _ANSWER_SECONDS)
+    forms.check_handshake(welcome)
+    policy.check_handshake(draft.policy, welcome)
+    policy.check_secure_aggregation(draft.policy, welcome)
+    check_script(draft, welcome.model.task)  # avoids writing settings with which this site could never train
     return welcome
 
 
-def _chosen(draft: WorkerConfig) -> Mapping[str, str]:
+def _explicit_columns(draft: WorkerConfig) -> Mapping[str, str]:
     """Return the column settings that were given with --set."""
     return {key: str(getattr(draft.data, key)) for key in draft.data.model_fields_set if key.endswith("_column")}
 
 
-def _on_the_hub(welcome: Welcome) -> str:
+def _hub_model_id(welcome: HandshakeResult) -> str:
     name = welcome.model.base_model
-    if is_of_hub(name):
+    if is_namespaced_hub_id(name):
         return name
     raise ConfigError(f"the federation's base model {plain(name)!r} is not a Hub ID: pass its location with --model")
 
 
-def _story(token: JoinToken, welcome: Welcome, base: str, data: Path) -> Iterator[str]:
+def _summary_lines(token: JoinToken, welcome: HandshakeResult, base: str, data: Path) -> Iterator[str]:
     model = welcome.model
     yield f"federation  {plain(welcome.federation)} at {plain(token.address)}, joining as {token.site}"
     yield f"model       {plain(base)}"
@@ -179,7 +181,7 @@ def _story(token: JoinToken, welcome: Welcome, base: str, data: Path) -> Iterato
     yield f"your data   {data}"
 
 
-def _leaves(welcome: Welcome) -> str:
+def _describe_upload(welcome: HandshakeResult) -> str:
     """Describe what the coordinator receives from this site's training."""
     what, fewest = "LoRA factors", welcome.min_organisations
     if welcome.trains_core or welcome.has_core_beside:
@@ -189,7 +191,7 @@ def _leaves(welcome: Welcome) -> str:
     return f"{what}, with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"
 
 
-def _examples(rows: Sequence[Row], found: Understood) -> Iterator[str]:
+def _examples(rows: Sequence[Row], found: DetectedColumns) -> Iterator[str]:
     """Yield a few records as input -> target, or nothing if the data reader selects the columns by name."""
     if not (found.given and found.learnt):
         return
@@ -200,20 +202,20 @@ def _examples(rows: Sequence[Row], found: Understood) -> Iterator[str]:
         yield f"            {shortened}  ->  {target}"
 
 
-def _ask(joining: Joining) -> None:
+def _confirm(joining: JoinOptions) -> None:
     """Ask the user to confirm. Raises ConfigError if the user declines or there is no terminal."""
     if joining.yes:
         return
     if not sys.stdin.isatty():
         raise ConfigError("cannot ask for confirmation without a terminal; if the summary is correct, add --yes")
-    if _answer("Join with these settings? [y/N] ").strip().casefold() not in ("y", "yes"):
+    if _prompt("Join with these settings? [y/N] ").strip().casefold() not in ("y", "yes"):
         raise ConfigError(
             "not joining; the token has enrolled this folder, so retry from here: use --set data.KEY=VALUE to choose "
             "other columns, or --model for another model folder"
         )
 
 
-def _answer(question: str) -> str:
+def _prompt(question: str) -> str:
     """Read a line from the user. Ctrl-C interrupts at once, whereas asyncio's handler would wait for the input."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
@@ -228,7 +230,7 @@ def _as_toml(overrides: Sequence[str]) -> str:
     for override in overrides:
         key, _, value = override.partition("=")
         section, _, name = key.strip().rpartition(".")
-        sections.setdefault(section, {})[name] = _spelled(value)
+        sections.setdefault(section, {})[name] = _toml_value(value)
     lines = ["# Worker settings for one site. Run `raflora config worker` to list all settings."]
     for section, values in sections.items():
         lines += [f"\n[{section}]"] if section else []
@@ -236,15 +238,15 @@ def _as_toml(overrides: Sequence[str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _spelled(value: str) -> str:
+def _toml_value(value: str) -> str:
     """Return the value unchanged if it is valid TOML, otherwise as a quoted string."""
     try:
         tomllib.loads(f"value = {value}")
     except tomllib.TOMLDecodeError:
-        return _text(value)
+        return _toml_string(value)
     return value
 
 
-def _text(value: str) -> str:
+def _toml_string(value: str) -> str:
     """Quote a TOML string, even if it looks like a number: a site may be named 2026, and a column 0."""
     return json.dumps(value, ensure_ascii=False)

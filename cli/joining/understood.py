@@ -9,19 +9,19 @@ from types import MappingProxyType
 from typing import Any
 
 from raflora.common.errors import ConfigError
-from raflora.worker.readers.names import as_read, numbered
-from raflora.worker.readers.rows import DataError, Row, is_nothing
+from raflora.worker.readers.names import normalize_name, numbered
+from raflora.worker.readers.rows import DataError, Row, is_null
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 
-TEXTS, PICTURES, ANSWERS = "sequence-classification", "image-classification", "causal-lm"
+TEXTS, IMAGES, CAUSAL_LM = "sequence-classification", "image-classification", "causal-lm"
 # Common column names for a language model's prompt and response.
-_GIVEN = ("prompt", "instruction", "question", "input", "query")
-_SAID = ("response", "output", "answer", "completion", "target")
+_PROMPT_NAMES = ("prompt", "instruction", "question", "input", "query")
+_RESPONSE_NAMES = ("response", "output", "answer", "completion", "target")
 _NEEDED = {"text_column", "label_column", "prompt_column", "response_column"}
 
 
 @dataclass(frozen=True)
-class Understood:
+class DetectedColumns:
     """The detected columns: settings for [data], and the input and target columns to show to the user."""
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -29,24 +29,24 @@ class Understood:
     learnt: str = ""  # the target column
 
 
-def understood(
+def detect_columns(
     task: str, labels: Sequence[str], rows: Sequence[Row], chosen: Mapping[str, str] = MappingProxyType({})
-) -> Understood:
+) -> DetectedColumns:
     """Detect the input and target columns. `chosen` holds the columns that the user set explicitly.
 
     Raises ConfigError, listing the available columns, if detection fails or is ambiguous.
     """
     names = tuple(dict.fromkeys(name for row in rows for name in row.values))
     _check_chosen(chosen, names)
-    if task == ANSWERS:
+    if task == CAUSAL_LM:
         return _conversation(names)
-    if task not in (TEXTS, PICTURES) or not rows:
-        return Understood()
+    if task not in (TEXTS, IMAGES) or not rows:
+        return DetectedColumns()
     target = chosen.get("label_column") or _class_column(labels, rows, names)
-    if task == PICTURES:
-        return Understood({"label_column": target})
+    if task == IMAGES:
+        return DetectedColumns({"label_column": target})
     text = chosen.get("text_column") or _text_column(rows, [name for name in names if name != target])
-    return Understood({"text_column": text, "label_column": target}, text, target)
+    return DetectedColumns({"text_column": text, "label_column": target}, text, target)
 
 
 def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
@@ -56,12 +56,14 @@ def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
             raise ConfigError(f"data.{key}: there is no column {chosen[key]!r}; the columns are {', '.join(names)}")
 
 
-def _conversation(names: Sequence[str]) -> Understood:
-    by_name = {as_read(name): name for name in names}
-    prompt, response = (next((by_name[word] for word in words if word in by_name), "") for words in (_GIVEN, _SAID))
+def _conversation(names: Sequence[str]) -> DetectedColumns:
+    by_name = {normalize_name(name): name for name in names}
+    prompt, response = (
+        next((by_name[word] for word in words if word in by_name), "") for words in (_PROMPT_NAMES, _RESPONSE_NAMES)
+    )
     if "messages" in by_name or not (prompt and response):
-        return Understood()  # a conversation, or plain text
-    return Understood({"prompt_column": prompt, "response_column": response}, prompt, response)
+        return DetectedColumns()  # a conversation, or plain text
+    return DetectedColumns({"prompt_column": prompt, "response_column": response}, prompt, response)
 
 
 def _class_column(labels: Sequence[str], rows: Sequence[Row], names: Sequence[str]) -> str:
@@ -70,12 +72,12 @@ def _class_column(labels: Sequence[str], rows: Sequence[Row], names: Sequence[st
 
     def candidates(by_index: bool) -> list[str]:
         def names_a_class(value: Any) -> bool:
-            return not is_nothing(value) and classes.named_by(value, may_be_place=by_index) is not None
+            return not is_null(value) and classes.named_by(value, may_be_place=by_index) is not None
 
         return [name for name in names if _all(rows, name, names_a_class)]
 
     found = candidates(by_index=False) or candidates(by_index=True)
-    preferred = [name for name in found if as_read(name) == "label"]
+    preferred = [name for name in found if normalize_name(name) == "label"]
     if len(preferred or found) == 1:
         return (preferred or found)[0]
     available = f"the columns are {', '.join(names)}"
@@ -107,7 +109,7 @@ def _check_nearest(labels: Sequence[str], rows: Sequence[Row], names: Sequence[s
 
 def _text_column(rows: Sequence[Row], names: Sequence[str]) -> str:
     """Return the column named "text", or else the column with the longest strings."""
-    preferred = [name for name in names if as_read(name) == "text"]
+    preferred = [name for name in names if normalize_name(name) == "text"]
     texts = preferred or [name for name in names if _all(rows, name, lambda value: isinstance(value, str))]
     if not texts:
         raise ConfigError(f"data: no column contains text; the columns are {', '.join(names)}")

@@ -16,11 +16,11 @@ from cyclopts import Parameter
 from cyclopts.types import NonNegativeInt, PositiveInt
 from rich.text import Text
 
-from raflora.cli.one_machine.demo_results import Check, results_of, write_results
-from raflora.cli.one_machine.demo_setting import Setting, forget_state, prepare, write_settings
-from raflora.cli.one_machine.federation import Export, Story, run_federation
-from raflora.cli.one_machine.fork_servers import nurseries
-from raflora.cli.one_machine.processes import ForkServers, output_of, until_told_to_end
+from raflora.cli.one_machine.demo_results import ExportCheck, results_of, write_results
+from raflora.cli.one_machine.demo_setting import DemoSetup, delete_state, prepare, write_settings
+from raflora.cli.one_machine.federation import Export, RunRecord, run_federation
+from raflora.cli.one_machine.fork_servers import start_fork_servers
+from raflora.cli.one_machine.processes import ForkServers, output_of, run_until_signal
 from raflora.cli.one_machine.screen import LocalScreen, accuracy_table, energies, name_of
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.formatting import human_seconds, percent
@@ -28,13 +28,13 @@ from raflora.cli.support.output import stderr_console, stdout_console
 from raflora.cli.watching.gains import gains_table
 from raflora.common.errors import ConfigError
 
-METHOD, RIVAL = "raflora", "flexlora"
+METHOD, BASELINE = "raflora", "flexlora"
 CHECK_SECONDS = 180.0
 _NEEDED = ("torch", "transformers", "peft", "accelerate", "sklearn")
 
 
 @dataclass(frozen=True)
-class Wishes:
+class DemoOptions:
     """Options that select the optional parts of the demo."""
 
     compare: bool = True
@@ -67,9 +67,9 @@ async def demo(
         raise ConfigError(f"raflora demo needs {', '.join(missing)}: pip install 'raflora[demo]'")
     console = stdout_console() if format == "text" else stderr_console()
     with LocalScreen(console) as screen:
-        setting = Setting(out, rounds, seed)
-        check = await until_told_to_end(
-            run_demo(setting, Wishes(comparison, keep), screen),
+        setting = DemoSetup(out, rounds, seed)
+        check = await run_until_signal(
+            run_demo(setting, DemoOptions(comparison, keep), screen),
             lambda: screen.say(f"Interrupted. All child processes were stopped. Logs: {setting.folder}"),
         )
     if format == "json":
@@ -77,34 +77,34 @@ async def demo(
     return ExitCode.OK if check.agrees else ExitCode.FAILED
 
 
-async def run_demo(setting: Setting, wishes: Wishes, screen: LocalScreen) -> Check:
+async def run_demo(setting: DemoSetup, wishes: DemoOptions, screen: LocalScreen) -> ExportCheck:
     """Run the demo. Raises ConfigError, or Failed if a step fails or times out."""
     started = time.monotonic()
     prepare(setting)
     files = write_settings(setting, METHOD)
     screen.say(*_introduction(setting))
-    async with nurseries(setting.folder, *files.tasks) as loaded:
+    async with start_fork_servers(setting.folder, *files.tasks) as loaded:
         screen.title(f"Training with raFLoRA for {setting.rounds} rounds")
         story = await run_federation(METHOD, files, screen, export=Export(setting.adapter), loaded=loaded)
         stories, all_files = [story], [files]
         if wishes.compare:
-            rival_files = replace(write_settings(setting, RIVAL), worker_overrides=("home=off",))
+            rival_files = replace(write_settings(setting, BASELINE), worker_overrides=("home=off",))
             screen.title("Baseline: the same federation with FlexLoRA (rank-agnostic averaging)")
-            stories.append(await run_federation(RIVAL, rival_files, screen, loaded=loaded))
+            stories.append(await run_federation(BASELINE, rival_files, screen, loaded=loaded))
             all_files.append(rival_files)
-        check = await _checked(setting, story, screen, loaded)
+        check = await _check_export(setting, story, screen, loaded)
     _show_outcome(stories, check, screen)
     write_results(results_of(setting, stories, check), setting.results)
     if not wishes.keep:
         for each in all_files:
-            forget_state(each)
+            delete_state(each)
     _show_adapter(setting, check, screen)
     screen.say("", f"Settings, logs and results: {setting.folder}   ({human_seconds(time.monotonic() - started)})")
     screen.say("Next, use your own model and data: `raflora docs data-and-models`")
     return check
 
 
-def _introduction(setting: Setting) -> Sequence[str | Text]:
+def _introduction(setting: DemoSetup) -> Sequence[str | Text]:
     sites = len(setting.sites)
     ranks = ", ".join(str(site.rank) for site in setting.sites)
     return (
@@ -122,7 +122,7 @@ def _introduction(setting: Setting) -> Sequence[str | Text]:
     )
 
 
-def _show_outcome(stories: Sequence[Story], check: Check, screen: LocalScreen) -> None:
+def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: LocalScreen) -> None:
     screen.title("Test accuracy at each site after the last round")
     screen.say(accuracy_table(stories), f"Base model without an adapter: {percent(check.base_accuracy)}")
     if stories[0].gains:
@@ -142,7 +142,7 @@ def _show_outcome(stories: Sequence[Story], check: Check, screen: LocalScreen) -
         screen.say(*_comparison(*stories))
 
 
-def _comparison(ours: Story, rivals: Story) -> Sequence[str]:
+def _comparison(ours: RunRecord, rivals: RunRecord) -> Sequence[str]:
     """Return the lines that interpret the energy comparison of the two methods."""
     one, other = ours.rounds[-1], rivals.rounds[-1]
     smallest = one.partitions[0].high
@@ -159,7 +159,7 @@ def _comparison(ours: Story, rivals: Story) -> Sequence[str]:
     )
 
 
-async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: ForkServers) -> Check:
+async def _check_export(setting: DemoSetup, story: RunRecord, screen: LocalScreen, loaded: ForkServers) -> ExportCheck:
     """Evaluate the exported adapter in a fresh process, for comparison with the highest-rank site's result."""
     screen.waiting("loading the exported adapter with PEFT in a fresh process")
     largest = [e for e in story.rounds[-1].evaluations if e.lora_rank == setting.global_rank]
@@ -172,7 +172,7 @@ async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: 
         "the adapter check", *module, *arguments, log=log, seconds=CHECK_SECONDS, nursery=loaded.trainers
     )
     found = json.loads(printed)
-    return Check(
+    return ExportCheck(
         reported_accuracy=largest[0].metrics["accuracy"],
         loaded_accuracy=found["accuracy"],
         base_accuracy=found["base_accuracy"],
@@ -181,7 +181,7 @@ async def _checked(setting: Setting, story: Story, screen: LocalScreen, loaded: 
     )
 
 
-def _show_adapter(setting: Setting, check: Check, screen: LocalScreen) -> None:
+def _show_adapter(setting: DemoSetup, check: ExportCheck, screen: LocalScreen) -> None:
     screen.title(f"Exported a standard PEFT adapter: {setting.adapter}")
     for line in check.load:
         screen.quote(f"  {line}")

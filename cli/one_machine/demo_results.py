@@ -12,15 +12,15 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from raflora.cli.one_machine.demo_setting import Setting
-from raflora.cli.one_machine.federation import Story
+from raflora.cli.one_machine.demo_setting import DemoSetup
+from raflora.cli.one_machine.federation import RunRecord
 from raflora.v1 import status_pb2
 
 _LIBRARIES = ("raflora", "torch", "transformers", "peft", "grpcio", "numpy", "scikit-learn")
 
 
 @dataclass(frozen=True)
-class Check:
+class ExportCheck:
     """The result of loading the exported adapter with plain PEFT, in a process independent of the federation."""
 
     reported_accuracy: float  # reported in the last round by the worker that trains the global rank
@@ -35,7 +35,7 @@ class Check:
         return abs(self.reported_accuracy - self.loaded_accuracy) * self.num_examples < 0.01
 
 
-def results_of(setting: Setting, stories: Sequence[Story], check: Check) -> dict[str, Any]:
+def results_of(setting: DemoSetup, stories: Sequence[RunRecord], check: ExportCheck) -> dict[str, Any]:
     """Return all measurements as a JSON-serializable dictionary."""
     return {
         "made": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -54,7 +54,7 @@ def write_results(results: dict[str, Any], path: Path) -> None:
     path.write_text(json.dumps(results, indent=1, allow_nan=False) + "\n", encoding="utf-8")
 
 
-def _federation(story: Story) -> dict[str, Any]:
+def _federation(story: RunRecord) -> dict[str, Any]:
     return {
         "method": story.method,
         "start_seconds": round(story.start_seconds, 1),

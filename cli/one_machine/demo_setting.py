@@ -15,7 +15,7 @@ from raflora.simulation.data import digits
 MARKER = "made-by-raflora-demo"  # a folder is only ever cleared if it contains this file
 _DOWNLOAD = {"raflora": 'download = "whole"\ncore = true', "flexlora": 'download = "slice"'}
 _SHRINKAGE = {"raflora": 'shrinkage = "sqrt-share"', "flexlora": ""}
-MIXTURE = 1.0  # Dirichlet alpha: each site sees some digits often and others rarely
+DIRICHLET_ALPHA = 1.0  # Dirichlet alpha: each site sees some digits often and others rarely
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ FIVE_SITES = (
 
 
 @dataclass(frozen=True)
-class Setting:
+class DemoSetup:
     """The parameters and file paths of one demo run."""
 
     folder: Path
@@ -74,7 +74,7 @@ class Setting:
         return self.folder / "data" / f"{site.name}.jsonl"
 
 
-def prepare(setting: Setting) -> None:
+def prepare(setting: DemoSetup) -> None:
     """Create the output folder, or clear that of an earlier demo, and write the base model and the data.
 
     Raises ConfigError if the folder contains other files, or if scikit-learn, which provides the digits, is missing.
@@ -87,7 +87,7 @@ def prepare(setting: Setting) -> None:
             raise ConfigError(f"--out {folder}: contains files that are not from a demo; choose a new folder")
         shutil.rmtree(folder)
     try:
-        parts = digits.sites_for([site.name for site in setting.sites], alpha=MIXTURE, seed=setting.seed)
+        parts = digits.sites_for([site.name for site in setting.sites], alpha=DIRICHLET_ALPHA, seed=setting.seed)
         test = digits.digits_task().test
     except ModuleNotFoundError as error:
         raise ConfigError(f"raflora demo needs {error.name}: pip install 'raflora[demo]'") from None
@@ -99,7 +99,7 @@ def prepare(setting: Setting) -> None:
     digits.write_jsonl(test, setting.test_data)
 
 
-def write_settings(setting: Setting, method: str) -> Files:
+def write_settings(setting: DemoSetup, method: str) -> Files:
     """Write one federation's settings files. They differ between methods only in method-specific settings."""
     folder = setting.folder.absolute() / method
     folder.mkdir()
@@ -112,13 +112,13 @@ def write_settings(setting: Setting, method: str) -> Files:
     return Files(folder, coordinator, workers, tasks=("image-classification",), states=states)
 
 
-def forget_state(files: Files) -> None:
+def delete_state(files: Files) -> None:
     """Delete journals, blobs and partial downloads. Settings and logs are kept."""
     for state in files.folder.glob("*-state"):
         shutil.rmtree(state)
 
 
-def _coordinator_settings(setting: Setting, method: str, folder: Path) -> str:
+def _coordinator_settings(setting: DemoSetup, method: str, folder: Path) -> str:
     return f"""\
 # The coordinator opens rounds, distributes rank slices and aggregates the updates.
 name = {_quoted(f"demo-{method}")}
@@ -158,7 +158,7 @@ batch_size = 32
 """
 
 
-def _worker_settings(setting: Setting, site: DemoSite, folder: Path) -> str:
+def _worker_settings(setting: DemoSetup, site: DemoSite, folder: Path) -> str:
     return f"""\
 # This worker trains on one site's data, at that site's rank.
 name = {_quoted(site.name)}

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from raflora.cli.one_machine.fork_servers import nurseries
-from raflora.cli.one_machine.processes import Child, Children, ForkServers, end, output_of, wait_for
+from raflora.cli.one_machine.fork_servers import start_fork_servers
+from raflora.cli.one_machine.processes import Child, Children, ForkServers, output_of, stop_children, wait_for
 from raflora.cli.results.origin import RECORD_FILE
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
@@ -22,18 +22,18 @@ from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import CUSTOM
-from raflora.worker.personalization.history import recall
+from raflora.worker.personalization.history import read_history
 from raflora.worker.personalization.pipeline import Gain, last_gain
 from raflora.worker.supervision.supervisor import SCRIPT_ENDS_SECONDS
 
 LISTEN_SECONDS = 60.0  # for the coordinator to start accepting calls
 JOIN_SECONDS = 300.0  # between two joins; covers loading torch and the model on a slow, busy machine
-STILLNESS_SECONDS = 300.0  # without any progress, once training has started
-GOODBYE_SECONDS = 60.0  # for workers to exit after the federation has finished
-HOME_FACTOR = 4.0  # time limit for personalization, as a multiple of the duration of the rounds
+STALL_SECONDS = 300.0  # without any progress, once training has started
+WORKER_EXIT_SECONDS = 60.0  # for workers to exit after the federation has finished
+PERSONALIZATION_TIME_FACTOR = 4.0  # time limit for personalization, as a multiple of the duration of the rounds
 EXPORT_SECONDS = 300.0  # the export imports torch if it has to inspect a base model
 _CALL_SECONDS = 30.0
-_LOOK_SECONDS = 0.2  # between status polls
+_POLL_SECONDS = 0.2  # between status polls
 _PAGE = 100
 
 Status = status_pb2.FederationStatus
@@ -61,7 +61,7 @@ class Export:
     worker: Path | None = None  # a training site's settings file, which defines a language model's prompt format
 
 
-class Audience(Protocol):
+class ProgressListener(Protocol):
     """A receiver of progress events from a running federation."""
 
     def listens(self, address: str) -> None:
@@ -90,7 +90,7 @@ class Audience(Protocol):
 
 
 @dataclass
-class Story:
+class RunRecord:
     """The record of one federation run."""
 
     method: str
@@ -113,20 +113,20 @@ class Story:
 async def run_federation(
     method: str,
     files: Files,
-    audience: Audience,
+    audience: ProgressListener,
     *,
     export: Export | None = None,
     join_seconds: float = JOIN_SECONDS,
     loaded: ForkServers | None = None,
-) -> Story:
+) -> RunRecord:
     """Run a coordinator and its workers as processes, until the last round is evaluated and all of them have exited.
 
     If `export` is given, the adapter is fetched with `raflora export`. `loaded` lets several federations share fork
     servers; without it, this run starts its own. Raises Failed if a process fails or progress stalls.
     """
     started = time.monotonic()
-    record = Story(method)
-    context = nullcontext(loaded) if loaded else nurseries(files.folder, *files.tasks)
+    record = RunRecord(method)
+    context = nullcontext(loaded) if loaded else start_fork_servers(files.folder, *files.tasks)
     async with context as servers, Children(servers) as children:
         audience.waiting("starting the coordinator")
         coordinator = await children.start(
@@ -154,20 +154,20 @@ async def run_federation(
             for name, settings in started_here.items()
         ]
         if not record.was_over:
-            run = _Scene(address, children, len(workers), _rounds_ended(record.ending), started, join_seconds)
-            await _Follower(run, record, audience).follow()
+            run = _RunContext(address, children, len(workers), _rounds_ended(record.ending), started, join_seconds)
+            await _StatusPoller(run, record, audience).follow()
         if export is not None:
-            record.loading = await exported(export, address, files.folder / "export.log", servers.roles)
+            record.loading = await run_export(export, address, files.folder / "export.log", servers.roles)
         record.total_seconds = time.monotonic() - started
         if workers and files.states:
             audience.at_home()
         # A custom script may still be processing its result. Other workers repeat all rounds as a local-only baseline.
         rounds = record.last_round.round / max(1, len(record.rounds))
-        home_seconds = HOME_FACTOR * rounds * record.total_seconds
+        home_seconds = PERSONALIZATION_TIME_FACTOR * rounds * record.total_seconds
         script_seconds = SCRIPT_ENDS_SECONDS if CUSTOM in files.tasks else 0.0
-        await wait_for(workers, GOODBYE_SECONDS + script_seconds + home_seconds)
+        await wait_for(workers, WORKER_EXIT_SECONDS + script_seconds + home_seconds)
         record.gains = gains_in(files.states)
-        await end([coordinator])
+        await stop_children([coordinator])
     return record
 
 
@@ -179,11 +179,11 @@ def gains_in(states: Mapping[str, Path]) -> Mapping[str, Gain]:
 
 def newest_gain(state_dir: Path) -> Gain | None:
     """Return the gain recorded for this site's latest adapter, which may have no metrics, or None if there is none."""
-    past = recall(state_dir)
+    past = read_history(state_dir)
     return None if past is None else last_gain(state_dir, past)
 
 
-async def exported(export: Export, address: str, log: Path, nursery: Path | None = None) -> tuple[str, ...]:
+async def run_export(export: Export, address: str, log: Path, nursery: Path | None = None) -> tuple[str, ...]:
     """Run `raflora export` and return its loading lines and warnings. Raises Failed if the export fails."""
     command = ["-m", "raflora.cli.main", "export", str(export.folder), "--coordinator", address, "--format", "json"]
     if export.base_model:
@@ -216,12 +216,12 @@ async def _address_of(coordinator: Child) -> str:
                 return str(json.loads(line)["address"])
         if coordinator.has_ended:
             raise coordinator.failure(f"exited with code {coordinator.process.returncode} before it started listening")
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
     raise coordinator.failure(f"did not start listening within {LISTEN_SECONDS:g} s")
 
 
 @dataclass(frozen=True)
-class _Scene:
+class _RunContext:
     """The processes and time limits of one federation run."""
 
     address: str  # of the coordinator
@@ -232,10 +232,10 @@ class _Scene:
     join_seconds: float  # the longest wait for the next worker to join
 
 
-class _Follower:
+class _StatusPoller:
     """A poller of the coordinator's status that reports changes to a `ProgressListener`."""
 
-    def __init__(self, run: _Scene, record: Story, audience: Audience) -> None:
+    def __init__(self, run: _RunContext, record: RunRecord, audience: ProgressListener) -> None:
         self._run = run
         self._record = record
         self._listener = audience
@@ -258,10 +258,10 @@ class _Follower:
                         return
                     self._run.children.check()
                     self._check_progress(answer.status)
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
         except Unavailable:
             # If the coordinator crashed, the end of its log is more useful than a connection error.
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
             self._run.children.check()
             raise
 
@@ -320,8 +320,8 @@ class _Follower:
             self._has_progressed = bool(self._progress)
             self._progress, self._changed_at = progress, now
         has_begun = self._record.start_seconds and self._has_progressed
-        if has_begun and now - self._changed_at > STILLNESS_SECONDS:
-            raise Failed(f"no progress for {STILLNESS_SECONDS:g} s: {status.explanation}")
+        if has_begun and now - self._changed_at > STALL_SECONDS:
+            raise Failed(f"no progress for {STALL_SECONDS:g} s: {status.explanation}")
         if not has_begun and now - self._changed_at > self._run.join_seconds:
             raise Failed(
                 f"no worker has joined for {self._run.join_seconds:g} s: {status.explanation}; check the workers' "

@@ -12,8 +12,8 @@ from cyclopts.types import PositiveFloat
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.one_machine.federation import Export, Files, Story, newest_gain, run_federation
-from raflora.cli.one_machine.processes import until_told_to_end
+from raflora.cli.one_machine.federation import Export, Files, RunRecord, newest_gain, run_federation
+from raflora.cli.one_machine.processes import run_until_signal
 from raflora.cli.one_machine.screen import LocalScreen, energies
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import counted, human_seconds, plain
@@ -31,7 +31,7 @@ _SHOWN_METRICS = 4  # metric columns that fit next to site and rank
 
 
 @dataclass(frozen=True)
-class Places:
+class OutputPaths:
     """The output folders of a local federation."""
 
     logs: Path
@@ -77,19 +77,19 @@ async def local(
         raise ConfigError(
             f"found {len(training)} training workers, but rounds.min_clients is {config.rounds.min_clients}"
         )
-    files, places = _files(logs, federation, names, config.model.task, set_), Places(logs, export_to)
+    files, places = _files(logs, federation, names, config.model.task, set_), OutputPaths(logs, export_to)
     sites = [settings_of(WorkerConfig, file, overrides=script_overrides) for file in workers]
-    states = {site.name: site.state_dir for site in sites if trains_on_at_home(site)}
-    files = replace(files, worker_overrides=(*script_overrides, *_side_by_side(sites)), states=states)
+    states = {site.name: site.state_dir for site in sites if personalizes(site)}
+    files = replace(files, worker_overrides=(*script_overrides, *_shared_machine_overrides(sites)), states=states)
     export = None if export_to is None else Export(export_to, base_model, training[0])
     with LocalScreen(stdout_console() if format == "table" else stderr_console(), logs) as screen:
         rounds, number = counted(config.rounds.num_rounds, "round"), counted(len(names), "worker")
         screen.title(f"{config.name}: {rounds}, {number}, logs in {logs}")
-        story = await until_told_to_end(
+        story = await run_until_signal(
             run_federation(config.aggregation.method, files, screen, export=export, join_seconds=join_seconds),
             lambda: screen.say(f"Interrupted. All child processes were stopped. Logs: {logs}"),
         )
-        _show(story, screen, why_untold(sites, story, logs))
+        _show(story, screen, missing_gain_reasons(sites, story, logs))
         if lacks_evaluations(config, story):
             screen.say("", f"No evaluation succeeded, so the adapter's quality is unknown. See {logs}/*.log")
         _show_adapter(story, export_to, screen)
@@ -98,7 +98,7 @@ async def local(
     return ExitCode.OK
 
 
-def _show_adapter(story: Story, folder: Path | None, screen: LocalScreen) -> None:
+def _show_adapter(story: RunRecord, folder: Path | None, screen: LocalScreen) -> None:
     if folder is None:
         screen.say("", "To export the adapter as a PEFT folder, rerun with --export-to FOLDER.")
         return
@@ -135,7 +135,7 @@ def _names(files: Sequence[Path], overrides: Sequence[str]) -> tuple[Mapping[str
     return named, training, base_model
 
 
-def _side_by_side(sites: Sequence[WorkerConfig]) -> tuple[str, ...]:
+def _shared_machine_overrides(sites: Sequence[WorkerConfig]) -> tuple[str, ...]:
     """Return the worker overrides for running all sites on one machine.
 
     The sites use a GPU concurrently, as far as its memory allows, unless a file configures [turns]. Personalization is
@@ -147,36 +147,36 @@ def _side_by_side(sites: Sequence[WorkerConfig]) -> tuple[str, ...]:
     return (*turns, *(() if is_explicit else ("home=afterwards",)))
 
 
-def trains_on_at_home(site: WorkerConfig) -> bool:
+def personalizes(site: WorkerConfig) -> bool:
     """Return whether the site personalizes after the rounds. A custom script does so only on explicit request."""
     if site.evaluator or site.home == "off":
         return False
     return site.home != "auto" or not site.trainer.script
 
 
-def why_untold(sites: Sequence[WorkerConfig], story: Story, logs: Path) -> Mapping[str, str]:
+def missing_gain_reasons(sites: Sequence[WorkerConfig], story: RunRecord, logs: Path) -> Mapping[str, str]:
     """Return, by name, why each remaining training site reported no gain. Empty if no site personalizes."""
-    if not any(map(trains_on_at_home, sites)):
+    if not any(map(personalizes, sites)):
         return {}
     silent = [site for site in sites if not site.evaluator and site.name not in story.gains]
-    return {site.name: _why_untold(site, logs) for site in silent}
+    return {site.name: _missing_gain_reason(site, logs) for site in silent}
 
 
-def _why_untold(site: WorkerConfig, logs: Path) -> str:
-    if not trains_on_at_home(site):
+def _missing_gain_reason(site: WorkerConfig, logs: Path) -> str:
+    if not personalizes(site):
         return "personalization is not enabled (the home setting)"
     gain = newest_gain(site.state_dir)
     return f"see {logs / site.name}.log" if gain is None else reason_in(gain.sentence)
 
 
-def lacks_evaluations(config: CoordinatorConfig, story: Story) -> bool:
+def lacks_evaluations(config: CoordinatorConfig, story: RunRecord) -> bool:
     """Return whether evaluations were due during this run and none of them succeeded."""
     every, last = config.rounds.evaluate_every, config.rounds.num_rounds
     due = [one for one in story.rounds if every and (one.round % every == 0 or one.round == last)]
     return bool(due) and not any(one.evaluations for one in due)
 
 
-def _show(story: Story, screen: LocalScreen, untold: Mapping[str, str]) -> None:
+def _show(story: RunRecord, screen: LocalScreen, untold: Mapping[str, str]) -> None:
     if story.was_over:
         screen.say(
             "",
@@ -216,7 +216,7 @@ def metrics_table(summary: status_pb2.RoundSummary) -> Table:
     return table
 
 
-def as_json(federation: str, story: Story, places: Places) -> dict[str, Any]:
+def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str, Any]:
     """Return the last round's metrics and energies for JSON output, even if an earlier run trained that round."""
     last = story.last_round
     return {

@@ -17,13 +17,13 @@ from typing import Any, Self, TypeVar
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.common.settings import environment_for_sites
-from raflora.common.system.fork_server import through
-from raflora.common.system.processes import how_it_ended, signal_all
+from raflora.common.system.fork_server import via_fork_server
+from raflora.common.system.processes import describe_exit, signal_all
 
 Result = TypeVar("Result")
 
 LAST_LINES = 12
-GOODBYE_SECONDS = 15.0  # between SIGTERM and SIGKILL
+TERMINATE_SECONDS = 15.0  # between SIGTERM and SIGKILL
 _REAP_SECONDS = 5.0
 _LAST_BYTES = 16 << 10  # read from the end of a log to find its last lines
 
@@ -53,7 +53,7 @@ class Child:
     def check(self) -> None:
         """Raise Failed if the process has exited with an error."""
         if self.process.returncode:
-            raise self.failure(how_it_ended(self.process.returncode))
+            raise self.failure(describe_exit(self.process.returncode))
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ class Children:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            await end(reversed(self._children))
+            await stop_children(reversed(self._children))
         finally:
             for child in self._children:  # also runs if a second Ctrl-C interrupts the graceful shutdown
                 child.signal(signal.SIGKILL)
@@ -86,7 +86,9 @@ class Children:
     async def start(self, name: str, *arguments: str, log: Path) -> Child:
         """Start `raflora ARGUMENTS`, with standard output and standard error redirected to the log."""
         # -P prevents a worker.py in the working directory from shadowing an installed module.
-        command = through(self._fork_servers.roles, (sys.executable, "-P", "-m", "raflora.cli.main", *arguments))
+        command = via_fork_server(
+            self._fork_servers.roles, (sys.executable, "-P", "-m", "raflora.cli.main", *arguments)
+        )
         return await self.run(name, command, log, env=environment_for_sites(self._fork_servers.trainers))
 
     async def run(self, name: str, command: Sequence[str], log: Path, **options: Any) -> Child:
@@ -104,7 +106,7 @@ class Children:
             child.check()
 
 
-async def until_told_to_end(work: Coroutine[Any, Any, Result], on_interrupt: Callable[[], None]) -> Result:
+async def run_until_signal(work: Coroutine[Any, Any, Result], on_interrupt: Callable[[], None]) -> Result:
     """Return the result of `work`. SIGTERM and SIGHUP cancel it like Ctrl-C, which also stops its child processes."""
     running = asyncio.create_task(work)
     received: list[str] = []
@@ -125,14 +127,14 @@ async def until_told_to_end(work: Coroutine[Any, Any, Result], on_interrupt: Cal
         raise
 
 
-async def end(children: Iterable[Child]) -> None:
+async def stop_children(children: Iterable[Child]) -> None:
     """Terminate the children and wait for them. Kill any that do not exit in time."""
     listed = list(children)
     for child in listed:
         if child.process.stdin is not None:
             child.process.stdin.close()
         child.signal(signal.SIGTERM)
-    if await _all_ended(listed, GOODBYE_SECONDS):
+    if await _all_ended(listed, TERMINATE_SECONDS):
         return
     for child in listed:
         child.signal(signal.SIGKILL)
@@ -152,7 +154,7 @@ async def wait_for(children: Iterable[Child], seconds: float) -> None:
 async def output_of(name: str, *arguments: str, log: Path, seconds: float, nursery: Path | None = None) -> str:
     """Run `python ARGUMENTS` and return its standard output. Standard error goes to the log. Raises Failed."""
     async with Children() as children:
-        command = through(nursery, (sys.executable, "-P", *arguments))
+        command = via_fork_server(nursery, (sys.executable, "-P", *arguments))
         child = await children.run(name, command, log, stdout=asyncio.subprocess.PIPE)
         try:
             printed, _ = await asyncio.wait_for(child.process.communicate(), seconds)

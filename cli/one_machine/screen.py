@@ -13,13 +13,13 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.one_machine.federation import Story
+from raflora.cli.one_machine.federation import RunRecord
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, plain, rank_range
 from raflora.cli.support.output import LiveScreen, open_table
 from raflora.cli.watching.evaluation_screen import central_line, eval_loss, headline, value_of
 from raflora.cli.watching.screens import Partitions, energy_bar, energy_bars, energy_comparison, joined_line, phase_name
 from raflora.common.text.formatting import human_bytes
-from raflora.coordinator.aggregation.clipping import told_change
+from raflora.coordinator.aggregation.clipping import describe_change
 from raflora.v1 import status_pb2
 
 _PROGRESS_WIDTH = 30
@@ -98,7 +98,7 @@ class LocalScreen(LiveScreen):
         self.say(_round_line(summary, status, status.clients_known - self._evaluators))
         for update in summary.contributions:
             if update.clipped:
-                change = told_change(plain(update.clipped_part), update.clipped)
+                change = describe_change(plain(update.clipped_part), update.clipped)
                 self.say(Text(f"    the update from {plain(update.client_id)} was clipped: {change}", style="yellow"))
         if summary.central_metrics:
             self.say(Text("    ").append_text(central_line(summary)))
@@ -108,7 +108,7 @@ class LocalScreen(LiveScreen):
             self.say(_short_bars(summary.partitions))
 
 
-def accuracy_table(stories: Sequence[Story]) -> Table:
+def accuracy_table(stories: Sequence[RunRecord]) -> Table:
     """Return each site's accuracy with its copy of the final global adapter, with one column per federation."""
     table = open_table()
     table.add_column("site")
@@ -122,7 +122,7 @@ def accuracy_table(stories: Sequence[Story]) -> Table:
     return table
 
 
-def energies(stories: Sequence[Story]) -> RenderableType:
+def energies(stories: Sequence[RunRecord]) -> RenderableType:
     """Return the last round's energy bars, for one federation or for two side by side."""
     partitions = [story.last_round.partitions for story in stories]
     if len(stories) == 1:
@@ -130,7 +130,7 @@ def energies(stories: Sequence[Story]) -> RenderableType:
     return energy_comparison(name_of(stories[0]), partitions[0], name_of(stories[1]), partitions[1])
 
 
-def name_of(story: Story) -> str:
+def name_of(story: RunRecord) -> str:
     """Return the method's name as it is spelled in papers."""
     return _METHOD_NAMES.get(story.method, story.method)
 

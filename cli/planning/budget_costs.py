@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.cli.planning.private import LORA, Clarity, clearness, noises_of
+from raflora.cli.planning.private import LORA, UtilityCurve, noise_multipliers, signal_to_noise
 from raflora.worker.config import PrivacyPolicy
 
 TABLE = "results/private.csv"  # relative to the manual's folder
@@ -14,7 +14,7 @@ BATCH, STEPS, RANK = 256, 100, 32
 UNTRAINED, TRAINING_TEXTS = 62.2, 5850  # accuracy and size for BANKING77, from the table's header comment
 _CORE = "core"
 _LEAST, _MOST = 0.02, 0.98  # shares outside this range carry no further information, and are clamped
-_NOT_OF_CORES = "The privacy estimate is based on measurements with LoRA factors, not with core matrices."
+_CORE_ONLY_NOTE = "The privacy estimate is based on measurements with LoRA factors, not with core matrices."
 _CORE_BESIDE = (
     "adapter.core: a site with a privacy budget trains only its rank slice, so the privacy estimate, which is based on "
     "measurements with LoRA factors, describes that slice."
@@ -47,23 +47,23 @@ def rows_in(table: Path) -> list[Mapping[str, str]]:
     return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
-def clarity_for(table: Path, *, trains_core: bool, has_core_beside: bool) -> tuple[Clarity, tuple[str, ...]]:
+def utility_curve_for(table: Path, *, trains_core: bool, has_core_beside: bool) -> tuple[UtilityCurve, tuple[str, ...]]:
     """Return the utility curve for the trained parameters, and notes on how well it applies."""
     if trains_core:
         measured = _fitted(tuple(costs_in(table, _CORE))) if table.is_file() else None
-        return (LORA, (_NOT_OF_CORES,)) if measured is None else (measured, ())
+        return (LORA, (_CORE_ONLY_NOTE,)) if measured is None else (measured, ())
     return LORA, ((_CORE_BESIDE,) if has_core_beside else ())
 
 
-def _fitted(costs: tuple[BudgetCost, ...]) -> Clarity | None:
+def _fitted(costs: tuple[BudgetCost, ...]) -> UtilityCurve | None:
     """Fit the curve's midpoint, or return None without data. The few results cannot fix a slope, so LoRA's is used."""
     if not costs:
         return None
     halves = []
     for cost in costs:
         sites, epsilon, batch, steps, _ = cost.kind
-        noise = noises_of(PrivacyPolicy(epsilon=epsilon), batch, {cost.records: steps})
-        snr = clearness([cost.records] * sites, batch, {cost.records: steps}, noise)
+        noise = noise_multipliers(PrivacyPolicy(epsilon=epsilon), batch, {cost.records: steps})
+        snr = signal_to_noise([cost.records] * sites, batch, {cost.records: steps}, noise)
         kept = min(max(cost.kept, _LEAST), _MOST)
         halves.append(math.log(snr) - math.log(kept / (1 - kept)) / LORA.steepness)
-    return Clarity(math.exp(math.fsum(halves) / len(halves)), LORA.steepness)
+    return UtilityCurve(math.exp(math.fsum(halves) / len(halves)), LORA.steepness)

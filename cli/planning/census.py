@@ -18,7 +18,7 @@ from raflora.worker.profiling.measurement import FILE_NAME, read_probe
 _GROUP = re.compile(r"([0-9]{1,4})x([0-9]{1,6})")
 _SITE = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,99})=([0-9]{1,4})(?::([0-9]{1,12}))?")
 _UNKNOWN_EXAMPLES = 1
-_USUAL_FOLDER = WorkerConfig.model_fields["state_dir"].default.name
+_DEFAULT_STATE_DIR = WorkerConfig.model_fields["state_dir"].default.name
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Census:
 
 
 @dataclass(frozen=True)
-class Counted:
+class ResolvedSites:
     """The resolved sites, with notes on the assumptions made about them."""
 
     sites: tuple[PlannedSite, ...]
@@ -53,7 +53,7 @@ class _Candidate:
     knows_examples: bool
 
 
-def sites_of(config: CoordinatorConfig, census: Census) -> Counted:
+def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
     """Return the sites in the given order, with the ranks that ranks.policy would grant. Raises ConfigError."""
     candidates = list(_candidates(census))
     notes: list[str] = []
@@ -73,7 +73,7 @@ def sites_of(config: CoordinatorConfig, census: Census) -> Counted:
         )
     rules = rules_of(config)
     sites = tuple(_granted(rules, each, order) for order, each in enumerate(candidates))
-    return Counted(sites, sites[: len(census.named_ones)], tuple(notes))
+    return ResolvedSites(sites, sites[: len(census.named_ones)], tuple(notes))
 
 
 def _granted(rules: Rules, candidate: _Candidate, order: int) -> PlannedSite:
@@ -147,7 +147,7 @@ def _name_of(path: Path) -> str:
     if path.name != FILE_NAME:
         return path.stem
     folder = path.absolute().parent
-    return (folder.parent if folder.name == _USUAL_FOLDER else folder).name
+    return (folder.parent if folder.name == _DEFAULT_STATE_DIR else folder).name
 
 
 def _group(text: str) -> tuple[int, int]:

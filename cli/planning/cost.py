@@ -11,11 +11,11 @@ from raflora.cli.planning.footprint import (
     BaseFacts,
     Footprint,
     StepSetting,
+    count_trained_parameters,
     footprint_of,
-    trained_numbers,
     trained_spec,
 )
-from raflora.common.lora.adapter import AdapterSpec, ModuleShape, numbers_of
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
@@ -26,7 +26,7 @@ from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
 from raflora.coordinator.manifest import remainder_bytes
-from raflora.coordinator.secure_aggregation.relay import never_opened
+from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 
 # Per CPU core, in float64 with one BLAS thread. Measured: 9 to 44 GFLOPS on 2 cores with AVX2, lowest for small stacks.
 AGGREGATION_FLOPS = 10e9
@@ -60,7 +60,7 @@ class Links:
 
 
 @dataclass(frozen=True)
-class Question:
+class PlanInputs:
     """All inputs of a plan."""
 
     config: CoordinatorConfig
@@ -137,7 +137,7 @@ class FederationPlan:
     warnings: tuple[str, ...]
 
 
-def plan_federation(question: Question) -> FederationPlan:
+def plan_federation(question: PlanInputs) -> FederationPlan:
     """Compute the plan. Requires at least one site, and no site rank above the global rank."""
     config, sites = question.config, question.sites
     rounds = config.rounds
@@ -163,32 +163,32 @@ def plan_federation(question: Question) -> FederationPlan:
     )
 
 
-def _cohort_bytes(question: Question, cohort: int, size_of: Callable[[Question, int], int]) -> int:
+def _cohort_bytes(question: PlanInputs, cohort: int, size_of: Callable[[PlanInputs, int], int]) -> int:
     """Return the expected total size of one transfer by every site in a sampled cohort."""
     sizes = {rank: size_of(question, rank) for rank in {site.rank for site in question.sites}}
     return round(sum(sizes[site.rank] for site in question.sites) * cohort / len(question.sites))
 
 
-def _slice_bytes(question: Question, rank: int) -> int:
+def _slice_bytes(question: PlanInputs, rank: int) -> int:
     return Layout(question.trained_spec, rank, WireDtype(question.config.adapter.wire_dtype)).size_bytes
 
 
-def _update_bytes(question: Question, rank: int) -> int:
+def _update_bytes(question: PlanInputs, rank: int) -> int:
     if question.config.aggregation.masked:
         return vector_bytes(question.trained_spec, rank)
     spec = trained_spec(question.spec, rank, question.setting)
     return Layout(spec, rank, WireDtype(question.config.adapter.wire_dtype)).size_bytes
 
 
-def _remainder_bytes(question: Question, rank: int) -> int:
+def _remainder_bytes(question: PlanInputs, rank: int) -> int:
     return remainder_bytes(question.spec, question.config.adapter, rank)
 
 
-def _download_bytes(question: Question, rank: int) -> int:
+def _download_bytes(question: PlanInputs, rank: int) -> int:
     return _slice_bytes(question, rank) + _remainder_bytes(question, rank)
 
 
-def _level(question: Question, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
+def _level(question: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
     """Plan one rank. `cohort_bytes` is the concurrent (download, upload) traffic on the coordinator's link."""
     spec = question.trained_spec
     sites = [site for site in question.sites if site.rank == rank]
@@ -205,8 +205,8 @@ def _level(question: Question, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     return LevelPlan(
         rank=rank,
         sites=tuple(site.name for site in sites),
-        lora_parameters=numbers_of(spec, rank) - sum(prod(tensor.shape) for tensor in question.spec.tensors),
-        trained_parameters=trained_numbers(update_spec, rank, freezes_lora_A=question.setting.freezes_lora_A),
+        lora_parameters=count_parameters(spec, rank) - sum(prod(tensor.shape) for tensor in question.spec.tensors),
+        trained_parameters=count_trained_parameters(update_spec, rank, freezes_lora_A=question.setting.freezes_lora_A),
         slice_bytes=size_bytes,
         remainder_bytes=remainder_bytes,
         update_bytes=update_bytes,
@@ -240,7 +240,7 @@ def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
     return training.local_epochs * site.profile.num_examples / speed if site.knows_examples else 0.0
 
 
-def aggregation_seconds(question: Question, cohort: int) -> float:
+def aggregation_seconds(question: PlanInputs, cohort: int) -> float:
     """Estimate the time for one round's decompositions of all modules, divided among the aggregation processes."""
     # The widest possible stack comes from the cohort with the largest ranks.
     width = sum(sorted((site.rank for site in question.sites), reverse=True)[:cohort])
@@ -261,7 +261,7 @@ def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
     return qr + 2 * short * width * long + 22 * short**2 * long
 
 
-def _traffic(question: Question, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
+def _traffic(question: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
     rounds, number = question.config.rounds, len(question.sites)
     drawn = cohort / number
     every, last = rounds.evaluate_every, rounds.num_rounds
@@ -286,7 +286,7 @@ def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
     return tuple(site.profile.num_examples if site.knows_examples else mean for site in sites)
 
 
-def _partitions(question: Question, cohort: int) -> tuple[PlannedPartition, ...]:
+def _partitions(question: PlanInputs, cohort: int) -> tuple[PlannedPartition, ...]:
     """Return the rank partitions, bounded by the sites' ranks, the configured levels and the global rank."""
     sites, config = question.sites, question.config
     bounds = sorted({site.rank for site in sites} | set(config.ranks.levels) | {config.adapter.global_rank})
@@ -300,7 +300,7 @@ def _partitions(question: Question, cohort: int) -> tuple[PlannedPartition, ...]
     return tuple(partitions)
 
 
-def _warnings(question: Question, partitions: Sequence[PlannedPartition], round_seconds: float) -> tuple[str, ...]:
+def _warnings(question: PlanInputs, partitions: Sequence[PlannedPartition], round_seconds: float) -> tuple[str, ...]:
     rounds = question.config.rounds
     warnings = []
     if len(question.sites) < rounds.min_clients:
@@ -310,7 +310,9 @@ def _warnings(question: Question, partitions: Sequence[PlannedPartition], round_
     floor, masked = question.config.aggregation.weight_floor, question.config.aggregation.masked
     if masked:
         fewest = question.config.aggregation.min_organisations
-        warnings += [never_opened(p.low, p.high, p.sites, fewest) for p in partitions if 0 < p.sites < fewest]
+        warnings += [
+            too_few_organizations_warning(p.low, p.high, p.sites, fewest) for p in partitions if 0 < p.sites < fewest
+        ]
         warnings += [why for site in question.sites for why in _too_few_batches(site, question.config.training)]
     # A core matrix still trains ranks that no slice covers. Secure aggregation has its own warning for few sites above.
     seen = [p for p in partitions if not (masked if p.sites else question.config.adapter.core)]

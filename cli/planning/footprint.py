@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from raflora.common.errors import ConfigError
-from raflora.common.lora.adapter import AdapterSpec, numbers_of
-from raflora.common.lora.core_matrix import core_spec, taught_spec
+from raflora.common.lora.adapter import AdapterSpec, count_parameters
+from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
 
 FLOAT32_BYTES = 4  # per trained parameter: factors, gradients and both Adam moments are float32
 ADAM_MOMENTS = 2
@@ -105,14 +105,14 @@ def footprint_of(
 ) -> Footprint:
     """Compute the footprint of a step at this rank. `frozen_ranks` additional ranks are used but not trained."""
     full_spec = trained_spec(spec, rank, setting)
-    trained = trained_numbers(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
+    trained = count_trained_parameters(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
     return Footprint(
-        factors_bytes=FLOAT32_BYTES * numbers_of(full_spec, rank),
+        factors_bytes=FLOAT32_BYTES * count_parameters(full_spec, rank),
         gradient_bytes=FLOAT32_BYTES * trained,
         adam_bytes=ADAM_MOMENTS * FLOAT32_BYTES * trained,
         base_bytes=_base_bytes(base, setting),
         activation_bytes=_activation_bytes(spec, rank, base, setting),
-        remainder_bytes=DTYPE_BYTES[setting.dtype] * _frozen_numbers(spec, rank, setting, frozen_ranks),
+        remainder_bytes=DTYPE_BYTES[setting.dtype] * _count_frozen_parameters(spec, rank, setting, frozen_ranks),
         is_base_exact=setting.quantization == "none",
     )
 
@@ -121,23 +121,23 @@ def trained_spec(spec: AdapterSpec, rank: int, setting: StepSetting) -> AdapterS
     """Return the shapes of everything that a site of this rank trains."""
     if setting.trains_core:
         return core_spec(spec, rank)
-    return taught_spec(spec, setting.core_beside) if setting.core_beside else spec
+    return slice_and_core_spec(spec, setting.core_beside) if setting.core_beside else spec
 
 
-def _frozen_numbers(spec: AdapterSpec, rank: int, setting: StepSetting, frozen_ranks: int) -> int:
+def _count_frozen_parameters(spec: AdapterSpec, rank: int, setting: StepSetting, frozen_ranks: int) -> int:
     """Count the adapter's frozen parameters. A core matrix needs the frozen bases of all its directions."""
     if setting.core_beside:
-        return lora_numbers(spec, setting.core_beside) + len(spec.modules) * setting.core_beside**2
-    return lora_numbers(spec, rank if setting.trains_core else frozen_ranks)
+        return count_lora_parameters(spec, setting.core_beside) + len(spec.modules) * setting.core_beside**2
+    return count_lora_parameters(spec, rank if setting.trains_core else frozen_ranks)
 
 
-def trained_numbers(spec: AdapterSpec, rank: int, *, freezes_lora_A: bool = False) -> int:
+def count_trained_parameters(spec: AdapterSpec, rank: int, *, freezes_lora_A: bool = False) -> int:
     """Count the parameters that have a gradient."""
     frozen = rank * sum(module.in_features for module in spec.modules) if freezes_lora_A else 0
-    return numbers_of(spec, rank) - frozen
+    return count_parameters(spec, rank) - frozen
 
 
-def lora_numbers(spec: AdapterSpec, rank: int) -> int:
+def count_lora_parameters(spec: AdapterSpec, rank: int) -> int:
     """Count the parameters in lora_A and lora_B."""
     return rank * sum(module.out_features + module.in_features for module in spec.modules)
 

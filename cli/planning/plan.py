@@ -12,13 +12,13 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 
 from raflora.cli.manual import pages_folder
-from raflora.cli.planning.budget_costs import TABLE, clarity_for
-from raflora.cli.planning.census import Census, Counted, sites_of
-from raflora.cli.planning.cost import Links, Question, plan_federation
+from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
+from raflora.cli.planning.census import Census, ResolvedSites, sites_of
+from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.private import forecast_private
 from raflora.cli.planning.private_screen import private_json, private_screen
-from raflora.cli.planning.tables import Assumed, plan_json, plan_screen
+from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
@@ -35,7 +35,7 @@ from raflora.worker.guard.policy_file import with_policy_file
 _LANGUAGE_MODEL = "causal-lm"
 _MAX_LENGTH = 256  # the worker's default
 _NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examples or --site NAME=RANK:EXAMPLES."
-_NOBODY_EVALUATES = (
+_NO_EVALUATION_NOTE = (
     "Sites with a privacy budget do not evaluate unless their policy.privacy.metrics allows it: set "
     "rounds.evaluate_every = 0, or use an evaluator (`raflora docs evaluation`)."
 )
@@ -76,7 +76,7 @@ class Bandwidth:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Promised:
+class PrivacyOptions:
     """Options for differential privacy at every site."""
 
     epsilon: PositiveFloat | None = None
@@ -108,7 +108,7 @@ def plan(
     ] = "",
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),
-    promised: Promised = Promised(),
+    promised: PrivacyOptions = PrivacyOptions(),
     offline: Annotated[bool, Parameter(help="Do not use the network for --model.")] = False,
     set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
@@ -124,7 +124,7 @@ def plan(
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
     census = sites_of(config, Census(sites, site, probe, examples, is_private=budget is not None))
-    question = Question(
+    question = PlanInputs(
         config=config,
         spec=spec,
         base=base,
@@ -132,22 +132,24 @@ def plan(
         sites=census.sites,
         links=Links(links.mbit, links.coordinator_mbit),
     )
-    _tell(question, census, budget, format)
+    _print_plan(question, census, budget, format)
 
 
-def _tell(question: Question, census: Counted, budget: PrivacyPolicy | None, format: Format) -> None:
+def _print_plan(question: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
     answer, notes = plan_federation(question), census.notes
     private = None
     if budget is not None:
         setting, table = question.setting, pages_folder() / TABLE
-        curve, caveats = clarity_for(table, trains_core=setting.trains_core, has_core_beside=setting.core_beside > 0)
+        curve, caveats = utility_curve_for(
+            table, trains_core=setting.trains_core, has_core_beside=setting.core_beside > 0
+        )
         private = forecast_private(question, budget, answer.cohort, curve)
         notes += () if private is None else caveats
     if budget is not None and private is None:
         notes += (_NEEDS_RECORDS,)
     if budget is not None and question.config.rounds.evaluate_every:
-        notes += (_NOBODY_EVALUATES,)
-    assumed = Assumed(question, census.named, notes, says_what_privacy_costs=private is not None)
+        notes += (_NO_EVALUATION_NOTE,)
+    assumed = PlanAssumptions(question, census.named, notes, says_what_privacy_costs=private is not None)
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
         print(json.dumps(report, indent=2, allow_nan=False))
@@ -158,7 +160,7 @@ def _tell(question: Question, census: Counted, budget: PrivacyPolicy | None, for
     sys.stdout.flush()
 
 
-def _budget_of(worker: WorkerConfig | None, promised: Promised) -> PrivacyPolicy | None:
+def _budget_of(worker: WorkerConfig | None, promised: PrivacyOptions) -> PrivacyPolicy | None:
     """Return the privacy budget from the options or the worker's policy. Raises ConfigError if it is invalid."""
     if promised.epsilon is None:
         if promised.delta is not None:

@@ -12,23 +12,23 @@ from statistics import NormalDist
 
 import numpy as np
 
-from raflora.cli.planning.cost import PlannedSite, Question, slowest_training, weights_of
+from raflora.cli.planning.cost import PlanInputs, PlannedSite, slowest_training, weights_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.coordinator.config import TrainingConfig
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.privacy.accounting import LEAST_DELTA, LEAST_NOISE, MOST_NOISE, noise_for
+from raflora.worker.privacy.accounting import MAX_NOISE, MIN_DELTA, MIN_NOISE, noise_for
 from raflora.worker.privacy.budget import delta_of
 
 PRIVATE_STEP = 1.3  # relative time of a DP-SGD step if no probe measured it (`python -m benchmarks.worker_step`)
 LARGEST_BATCH = 4096
 FEWEST_RECORDS = 1000  # sites with fewer records lose the most to noise
 _MOST_STEPS = 10**9  # per round; larger values are unrealistic
-_FAR = 2.0  # the exact noise is recomputed whenever the number of records grows by this factor
-_WORTH_IT = 0.02  # the additional share of the gain that justifies doubling the training time
+_RECOMPUTE_FACTOR = 2.0  # the exact noise is recomputed whenever the number of records grows by this factor
+_MIN_GAIN_PER_DOUBLING = 0.02  # the additional share of the gain that justifies doubling the training time
 
 
 @dataclass(frozen=True)
-class Clarity:
+class UtilityCurve:
     """A logistic curve from the log signal-to-noise ratio to the share of the accuracy gain that is retained."""
 
     half_kept_at: float
@@ -36,7 +36,7 @@ class Clarity:
 
 
 # Fitted to docs/results/private.csv and private-settings.csv. tests/unit/test_plan_private.py verifies the fit.
-LORA = Clarity(3900.0, 1.2)
+LORA = UtilityCurve(3900.0, 1.2)
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class PrivateForecast:
 
 
 def forecast_private(
-    question: Question, budget: PrivacyPolicy, cohort: int, clarity: Clarity = LORA
+    question: PlanInputs, budget: PrivacyPolicy, cohort: int, clarity: UtilityCurve = LORA
 ) -> PrivateForecast | None:
     """Forecast the accuracy for each batch size. Returns None if no site's number of records is known."""
     if not any(site.knows_examples for site in question.sites):
@@ -69,7 +69,7 @@ def forecast_private(
     batches = tuple(_batch(question, budget, cohort, size, clarity) for size in _sizes(question))
     best = batches[0]
     for batch in batches[1:]:
-        if batch.gain_kept > best.gain_kept + _WORTH_IT * math.log2(batch.size / best.size):
+        if batch.gain_kept > best.gain_kept + _MIN_GAIN_PER_DOUBLING * math.log2(batch.size / best.size):
             best = batch
     return PrivateForecast(budget, batches, best, small_sites(question.sites))
 
@@ -86,14 +86,14 @@ def expected_gain(
     noise: Mapping[int, float],
     drawn: float = 1.0,
     *,
-    clarity: Clarity = LORA,
+    clarity: UtilityCurve = LORA,
 ) -> float:
     """Return the share of the non-private accuracy gain that is retained. See `signal_to_noise` for the arguments."""
-    snr = clearness(records, batch, steps, noise, drawn)
+    snr = signal_to_noise(records, batch, steps, noise, drawn)
     return 1 / (1 + math.pow(clarity.half_kept_at / snr, clarity.steepness))
 
 
-def clearness(
+def signal_to_noise(
     records: Sequence[int], batch: int, steps: Mapping[int, int], noise: Mapping[int, float], drawn: float = 1.0
 ) -> float:
     """Return the signal-to-noise ratio of the aggregated steps.
@@ -107,39 +107,39 @@ def clearness(
     return math.sqrt(drawn / sum((n / total) ** 2 * variance[n] for n in records))
 
 
-def noises_of(budget: PrivacyPolicy, batch: int, steps: Mapping[int, int]) -> dict[int, float]:
+def noise_multipliers(budget: PrivacyPolicy, batch: int, steps: Mapping[int, int]) -> dict[int, float]:
     """Return, by number of records, the noise multiplier at which `steps` exhaust the privacy budget.
 
     The worker's accountant is slow, so it is run for only some sizes. The rest are interpolated to within 10%.
     """
-    estimates = {records: noise_of(budget, records, batch, steps[records]) for records in sorted(steps)}
+    estimates = {records: approximate_noise(budget, records, batch, steps[records]) for records in sorted(steps)}
     sampled = [records for records in estimates if records > batch]  # smaller sites use every record in each batch
     known: dict[int, float] = {}
     for records in sampled:
-        if not known or records >= _FAR * max(known) or records == sampled[-1]:
+        if not known or records >= _RECOMPUTE_FACTOR * max(known) or records == sampled[-1]:
             planned = [(batch / records, steps[records])]
             exact = noise_for(budget.epsilon, _delta_of(budget, records), spent=(), planned=planned)
-            known[records] = math.log(min(exact, MOST_NOISE) / estimates[records])
+            known[records] = math.log(min(exact, MAX_NOISE) / estimates[records])
     if sampled:
         off = np.interp(np.log(sampled), np.log(list(known)), list(known.values())).tolist()
         estimates |= {records: estimates[records] * math.exp(by) for records, by in zip(sampled, off, strict=True)}
-    return {records: min(max(noise, LEAST_NOISE), MOST_NOISE) for records, noise in estimates.items()}
+    return {records: min(max(noise, MIN_NOISE), MAX_NOISE) for records, noise in estimates.items()}
 
 
-def noise_of(budget: PrivacyPolicy, records: int, batch: int, steps: int) -> float:
+def approximate_noise(budget: PrivacyPolicy, records: int, batch: int, steps: int) -> float:
     """Approximate the noise multiplier by treating all steps as one Gaussian mechanism.
 
     See Dong, Roth and Su, "Gaussian differential privacy". Exact for full batches, and otherwise within 50%.
     """
-    mu = _look(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
+    mu = _gdp_mu(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
     return 1 / mu if records <= batch else 1 / math.sqrt(math.log1p((mu * records / batch) ** 2))
 
 
 def _delta_of(budget: PrivacyPolicy, records: int) -> float:
-    return max(LEAST_DELTA, delta_of(budget, records))
+    return max(MIN_DELTA, delta_of(budget, records))
 
 
-def _look(epsilon: float, delta: float) -> float:
+def _gdp_mu(epsilon: float, delta: float) -> float:
     """Return the largest distance mu between two unit Gaussians for which (epsilon, delta)-DP holds."""
     cdf, low, high = NormalDist().cdf, 1e-6, 100.0
     while high / low > 1.001:
@@ -149,7 +149,7 @@ def _look(epsilon: float, delta: float) -> float:
     return low
 
 
-def _sizes(question: Question) -> Iterator[int]:
+def _sizes(question: PlanInputs) -> Iterator[int]:
     """Yield the planned batch size, then doublings that fit the largest site (every site with secure aggregation)."""
     known = [site.profile.num_examples for site in question.sites if site.knows_examples]
     most = (min(known) - 1) // (MIN_BATCHES - 1) if question.config.aggregation.masked else max(known)
@@ -159,7 +159,7 @@ def _sizes(question: Question) -> Iterator[int]:
         yield size
 
 
-def _batch(question: Question, budget: PrivacyPolicy, cohort: int, size: int, clarity: Clarity) -> Batch:
+def _batch(question: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, clarity: UtilityCurve) -> Batch:
     planned = question.config.training
     epochs = 0.0 if planned.local_steps else planned.local_epochs * size / planned.batch_size
     training = planned.model_copy(update={"batch_size": size, "local_epochs": epochs or planned.local_epochs})
@@ -167,7 +167,7 @@ def _batch(question: Question, budget: PrivacyPolicy, cohort: int, size: int, cl
     lasting = budget.rounds or rounds
     each = {records: _steps(training, records) for records in set(weights)}
     steps = {records: min(rounds, lasting) * count for records, count in each.items()}
-    noise = noises_of(budget, size, {records: lasting * count for records, count in each.items()})
+    noise = noise_multipliers(budget, size, {records: lasting * count for records, count in each.items()})
     config, ranks = question.config.model_copy(update={"training": training}), {site.rank for site in question.sites}
     seconds = [slowest_training(config, [site for site in question.sites if site.rank == rank]) for rank in ranks]
     return Batch(

@@ -10,23 +10,30 @@ from typing import Annotated, TypeVar
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 
-from raflora.cli.planning.probe_federation import asked_by_coordinator, asked_in
+from raflora.cli.planning.probe_federation import welcome_from_coordinator, welcome_from_file
 from raflora.cli.planning.probe_screen import ProbeReport, ProbeScreen, as_json, screen_of
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.worker.auth.identity import holding
+from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
-from raflora.worker.distributed.accelerate_file import settled
-from raflora.worker.distributed.sharing import Asked
-from raflora.worker.gpu_sharing.turn import Turns
+from raflora.worker.distributed.accelerate_file import apply_launch_options
+from raflora.worker.distributed.sharing import LaunchOptions
+from raflora.worker.gpu_sharing.turn import DeviceScheduler
 from raflora.worker.guard import forms, policy
 from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.messages import Welcome
+from raflora.worker.messages import HandshakeResult
 from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
-from raflora.worker.profiling.proposal import MAX_LEVELS, Answer, CannotMeasure, Question, default_levels, propose
+from raflora.worker.profiling.proposal import (
+    MAX_LEVELS,
+    CannotMeasure,
+    SearchResult,
+    SearchSpace,
+    default_levels,
+    propose,
+)
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
@@ -40,7 +47,7 @@ Choice = TypeVar("Choice")
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Measuring:
+class ProbeOptions:
     """Options for the measurements and the memory limit."""
 
     levels: str = ""
@@ -62,7 +69,7 @@ async def probe(
     coordinator: Annotated[
         str | None, Parameter(help="The coordinator's HOST:PORT. Default: the address in the settings.")
     ] = None,
-    measuring: Measuring = Measuring(),
+    measuring: ProbeOptions = ProbeOptions(),
     timeout_seconds: Annotated[
         PositiveFloat, Parameter(name="--timeout", help="Seconds to wait for the coordinator.")
     ] = 30.0,
@@ -78,20 +85,24 @@ async def probe(
     """
     address = () if coordinator is None else (f"coordinator.address={coordinator}",)
     # Apply the launch file's precision, checkpointing and micro-batch size, because training will use them.
-    settings, asked = settled(settings_of(WorkerConfig, config, overrides=(*set_, *address)))
+    settings, asked = apply_launch_options(settings_of(WorkerConfig, config, overrides=(*set_, *address)))
     _check(settings, asked, measuring)
     set_up_logs("text", "warning")
     settings = with_policy_file(settings)
-    with holding(settings.state_dir):
-        welcome = asked_in(federation) if federation else await asked_by_coordinator(settings, timeout_seconds)
-        forms.check_welcome(welcome)
-        policy.check_welcome(settings.policy, welcome)
+    with lock_state_dir(settings.state_dir):
+        welcome = (
+            welcome_from_file(federation) if federation else await welcome_from_coordinator(settings, timeout_seconds)
+        )
+        forms.check_handshake(welcome)
+        policy.check_handshake(settings.policy, welcome)
         question = _question(settings, asked, welcome, measuring)
         with ProbeScreen() as screen:
-            trainer = TrainerProcess(settings.policy.max_task_seconds, turns=Turns(settings))
+            trainer = TrainerProcess(settings.policy.max_task_seconds, turns=DeviceScheduler(settings))
             async with trainer.turn("probe", on_wait=screen.waits):
-                answer = await measured(Bench(settings, welcome, measuring.steps, trainer), question, screen)
-        found = ProbeReport(settings, question, answer, _kept(settings, welcome, question, answer))
+                answer = await run_measurements(
+                    ProbeContext(settings, welcome, measuring.steps, trainer), question, screen
+                )
+        found = ProbeReport(settings, question, answer, _save_probe(settings, welcome, question, answer))
     if format == "json":
         print(json.dumps(as_json(found), indent=2))
     else:
@@ -99,7 +110,7 @@ async def probe(
     return ExitCode.OK if answer.proposal is not None else ExitCode.FAILED
 
 
-def _check(settings: WorkerConfig, asked: Asked, measuring: Measuring) -> None:
+def _check(settings: WorkerConfig, asked: LaunchOptions, measuring: ProbeOptions) -> None:
     """Raise ConfigError or Failed if this configuration cannot be measured."""
     if measuring.steps < MIN_STEPS:
         raise ConfigError(f"--steps {measuring.steps}: must be at least {MIN_STEPS}, because two steps are warm-up")
@@ -117,16 +128,20 @@ def _check(settings: WorkerConfig, asked: Asked, measuring: Measuring) -> None:
         raise Failed('`raflora probe` needs torch and peft; install them with: pip install "raflora[worker]"')
 
 
-def _question(settings: WorkerConfig, asked: Asked, welcome: Welcome, measuring: Measuring) -> Question:
+def _question(
+    settings: WorkerConfig, asked: LaunchOptions, welcome: HandshakeResult, measuring: ProbeOptions
+) -> SearchSpace:
     batch_size = measuring.batch_size or welcome.batch_size
     if not batch_size:
         raise ConfigError("this version of the coordinator does not report its batch size; pass --batch-size N")
-    return Question(
+    return SearchSpace(
         levels=_levels(settings, welcome, measuring.levels),
         batch_size=_share_of_one_process(batch_size, asked.processes),
         memory_batch=settings.batch_size,
-        quantizations=_open(settings, "quantization", _QUANTIZATIONS, settings.model.quantization),
-        checkpointings=_open(settings, "gradient_checkpointing", (False, True), settings.model.gradient_checkpointing),
+        quantizations=_choices_for(settings, "quantization", _QUANTIZATIONS, settings.model.quantization),
+        checkpointings=_choices_for(
+            settings, "gradient_checkpointing", (False, True), settings.model.gradient_checkpointing
+        ),
         memory_share=measuring.memory_share or welcome.memory_share or DEFAULT_MEMORY_SHARE,
     )
 
@@ -136,12 +151,12 @@ def _share_of_one_process(batch_size: int, processes: int) -> int:
     return batch_size // processes if batch_size % processes == 0 else batch_size
 
 
-def _open(settings: WorkerConfig, key: str, choices: tuple[Choice, ...], chosen: Choice) -> tuple[Choice, ...]:
+def _choices_for(settings: WorkerConfig, key: str, choices: tuple[Choice, ...], chosen: Choice) -> tuple[Choice, ...]:
     """Return all choices, or only `chosen` if the site has set this key explicitly."""
     return (chosen,) if key in settings.model.model_fields_set else choices
 
 
-def _levels(settings: WorkerConfig, welcome: Welcome, wanted: str) -> tuple[int, ...]:
+def _levels(settings: WorkerConfig, welcome: HandshakeResult, wanted: str) -> tuple[int, ...]:
     """Return the candidate ranks in ascending order, within the federation's and the site's limits.
 
     In a core-only federation, every site uses the global rank. Raises ConfigError if the levels are invalid.
@@ -168,16 +183,16 @@ def _levels(settings: WorkerConfig, welcome: Welcome, wanted: str) -> tuple[int,
 
 
 @dataclass(frozen=True)
-class Bench:
+class ProbeContext:
     """The settings and the trainer process used for the measurements."""
 
     settings: WorkerConfig
-    welcome: Welcome
+    welcome: HandshakeResult
     steps: int
     trainer: TrainerProcess
 
 
-async def measured(bench: Bench, question: Question, screen: ProbeScreen) -> Answer:
+async def run_measurements(bench: ProbeContext, question: SearchSpace, screen: ProbeScreen) -> SearchResult:
     """Run the measurements in trainer processes, so that running out of memory does not stop the probe itself.
 
     Raises TaskFailed if nothing can be measured, or BaseModelMismatch, PolicyRefused or ConfigError.
@@ -227,7 +242,7 @@ async def measured(bench: Bench, question: Question, screen: ProbeScreen) -> Ans
         await bench.trainer.stop()
 
 
-def _check_base_model(settings: WorkerConfig, welcome: Welcome, digest: str) -> None:
+def _check_base_model(settings: WorkerConfig, welcome: HandshakeResult, digest: str) -> None:
     """Raise BaseModelMismatch or PolicyRefused, so that no further measurements use the wrong weights."""
     wanted = welcome.model.base_model_digest
     if wanted and digest != wanted:
@@ -238,7 +253,9 @@ def _check_base_model(settings: WorkerConfig, welcome: Welcome, digest: str) -> 
     policy.check_base_model(settings.policy, digest, "model.path")
 
 
-def _kept(settings: WorkerConfig, welcome: Welcome, question: Question, answer: Answer) -> Probe | None:
+def _save_probe(
+    settings: WorkerConfig, welcome: HandshakeResult, question: SearchSpace, answer: SearchResult
+) -> Probe | None:
     """Write probe.json and return its content. If nothing was measured, delete any earlier file and return None."""
     if answer.machine is None:
         with suppress(FileNotFoundError):

@@ -7,24 +7,24 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.errors import Unavailable
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.servicers.handshake import greeting
+from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.worker.auth.enrollment import admit
 from raflora.worker.auth.identity import enrol_key_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.messages import Welcome
+from raflora.worker.messages import HandshakeResult
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Contact
-from raflora.worker.transport.wire_messages import welcome_of
+from raflora.worker.transport.retry import Clock, Retrier
+from raflora.worker.transport.wire_messages import handshake_result_of
 
 
-def asked_in(path: Path) -> Welcome:
+def welcome_from_file(path: Path) -> HandshakeResult:
     """Build the welcome message from the operator's federation.toml. Raises ConfigError if the file is invalid."""
     # Environment overrides are meant for this worker, not for the coordinator's settings.
     config = settings_of(CoordinatorConfig, path, environ={})
-    return welcome_of(greeting(config, config.model.base_model_digest))
+    return handshake_result_of(handshake_response(config, config.model.base_model_digest))
 
 
-async def asked_by_coordinator(config: WorkerConfig, timeout_seconds: float) -> Welcome:
+async def welcome_from_coordinator(config: WorkerConfig, timeout_seconds: float) -> HandshakeResult:
     """Fetch the welcome message with a handshake. A worker with a join token enrolls first, as in a normal start.
 
     Raises Unavailable, or the coordinator's error if it rejects this worker.
@@ -32,7 +32,7 @@ async def asked_by_coordinator(config: WorkerConfig, timeout_seconds: float) -> 
     clock = Clock()
     try:
         async with asyncio.timeout(timeout_seconds):
-            admission = await admit(config, Contact(config.state_dir, clock), clock)
+            admission = await admit(config, Retrier(config.state_dir, clock), clock)
             credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
             client = CoordinatorClient(admission.where, credentials)
             try:

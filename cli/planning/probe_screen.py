@@ -16,7 +16,7 @@ from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
-from raflora.worker.profiling.proposal import Answer, Question
+from raflora.worker.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.trainer_protocol import DryRunDone, ProgressMade
 
 
@@ -25,8 +25,8 @@ class ProbeReport:
     """The inputs and results of a probe."""
 
     settings: WorkerConfig
-    question: Question
-    answer: Answer
+    question: SearchSpace
+    answer: SearchResult
     probe: Probe | None
 
 

@@ -12,7 +12,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlannedPartition, PlannedSite, Question
+from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlanInputs, PlannedPartition, PlannedSite
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES
 from raflora.cli.planning.private import FEWEST_RECORDS, small_sites
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
@@ -20,15 +20,15 @@ from raflora.cli.support.output import open_table
 from raflora.common.text.formatting import human_bytes
 
 EXACT, ESTIMATED, MEASURED, GIVEN = "exact", "estimated", "measured", "given"
-_LEVELS_A_TABLE = 5  # rank columns that fit in 80 characters
-_ENDLESS = "infinite"
+_LEVELS_PER_TABLE = 5  # rank columns that fit in 80 characters
+_INFINITE = "infinite"
 
 
 @dataclass(frozen=True)
-class Assumed:
+class PlanAssumptions:
     """The inputs and assumptions that are reported with a plan."""
 
-    question: Question
+    question: PlanInputs
     named: tuple[PlannedSite, ...] = ()  # the explicitly named sites
     notes: tuple[str, ...] = ()
     says_what_privacy_costs: bool = False  # a privacy forecast is shown; otherwise a note warns about small sites
@@ -41,21 +41,21 @@ class _Row:
     basis: str
 
 
-def plan_screen(plan: FederationPlan, assumed: Assumed) -> Group:
+def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
     """Render the complete plan."""
     parts: list[RenderableType] = [_header(plan, assumed)]
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in plan.warnings]
     if assumed.named:
         parts += [Text(), _sites_table(assumed.named)]
-    for start in range(0, len(plan.levels), _LEVELS_A_TABLE):
-        parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_A_TABLE], assumed)]
+    for start in range(0, len(plan.levels), _LEVELS_PER_TABLE):
+        parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_PER_TABLE], assumed)]
     parts += [Text(), _totals_table(plan, assumed.question.config.rounds.num_rounds)]
     parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
     parts += [Text(), *(Text(plain(note), "dim") for note in _notes(plan, assumed))]
     return Group(*parts)
 
 
-def plan_json(plan: FederationPlan, assumed: Assumed) -> dict[str, Any]:
+def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
     """Return the plan for JSON output, in bytes and seconds and grouped by basis. Unknown values are None."""
     question = assumed.question
     rounds, traffic = question.config.rounds, plan.traffic
@@ -148,7 +148,7 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
     }
 
 
-def _header(plan: FederationPlan, assumed: Assumed) -> Text:
+def _header(plan: FederationPlan, assumed: PlanAssumptions) -> Text:
     config = assumed.question.config
     about = [plain(config.name), plain(config.model.base_model), config.aggregation.method]
     about.append(f"global rank {config.adapter.global_rank}")
@@ -171,7 +171,7 @@ def _sites_table(sites: Sequence[PlannedSite]) -> Table:
     return table
 
 
-def _levels_table(levels: Sequence[LevelPlan], assumed: Assumed) -> Table:
+def _levels_table(levels: Sequence[LevelPlan], assumed: PlanAssumptions) -> Table:
     """Render one row per quantity and one column per rank, with the basis of each row."""
     table = open_table()
     table.add_column("rank")
@@ -185,13 +185,13 @@ def _levels_table(levels: Sequence[LevelPlan], assumed: Assumed) -> Table:
     return table
 
 
-def _rows(assumed: Assumed) -> tuple[_Row, ...]:
+def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
     question = assumed.question
     base_basis = EXACT if question.setting.quantization == "none" else ESTIMATED
     return (
         _Row("sites", lambda level: str(len(level.sites)), GIVEN),
         _Row("LoRA parameters", lambda level: _millions(level.lora_parameters), EXACT),
-        _Row("other trained parameters", _beside, EXACT),
+        _Row("other trained parameters", _other_parameters, EXACT),
         _Row("download per round", lambda level: _size(level.download_bytes), EXACT),
         _Row("upload per round", lambda level: _size(level.update_bytes), EXACT),
         _Row("factors, gradients, Adam", lambda level: _size(level.footprint.trained_bytes), EXACT),
@@ -244,7 +244,7 @@ def _collapse_table(partitions: Sequence[PlannedPartition]) -> Table:
     return table
 
 
-def _notes(plan: FederationPlan, assumed: Assumed) -> list[str]:
+def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
     question, setting = assumed.question, assumed.question.setting
     checkpointing = ", gradient checkpointing" if setting.checkpoints_gradients else ""
     quantized = f", {setting.quantization} linear layers" if setting.quantization != "none" else ""
@@ -278,7 +278,7 @@ def _notes(plan: FederationPlan, assumed: Assumed) -> list[str]:
     return notes
 
 
-def _missing_for_time(question: Question, ranks: Sequence[int]) -> list[str]:
+def _missing_for_time(question: PlanInputs, ranks: Sequence[int]) -> list[str]:
     """Return the options that are still needed to compute the training time of these ranks."""
     sites = [site for site in question.sites if site.rank in ranks]
     missing = []
@@ -292,7 +292,7 @@ def _missing_for_time(question: Question, ranks: Sequence[int]) -> list[str]:
 _STYLES = {EXACT: "green", MEASURED: "green", ESTIMATED: "yellow", GIVEN: "dim"}
 
 
-def _beside(level: LevelPlan) -> str:
+def _other_parameters(level: LevelPlan) -> str:
     beside = level.footprint.factors_bytes // 4 - level.lora_parameters
     return _millions(beside) if beside else NOTHING
 
@@ -311,7 +311,7 @@ def _time(seconds: float) -> str:
 
 def _half_life(rounds: float) -> str:
     if math.isinf(rounds):
-        return _ENDLESS
+        return _INFINITE
     return f"{rounds:,.1f} rounds" if rounds else NOTHING
 
 

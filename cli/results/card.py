@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 
-from raflora.cli.results.loading import Place, loading_lines
+from raflora.cli.results.loading import ModelLocation, loading_lines
 from raflora.cli.results.origin import Level, Origin
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
@@ -23,30 +23,30 @@ _PIPELINES = {
     "image-classification": "image-classification",
     "causal-lm": "text-generation",
 }
-_MANY = 50  # maximum number of clients or labels to list; the rest are only counted
+_MAX_LISTED = 50  # maximum number of clients or labels to list; the rest are only counted
 
 
 @dataclass(frozen=True)
-class Edition:
+class ExportDetails:
     """The properties of one exported copy of the adapter."""
 
     rank: int  # the number of the global adapter's directions in this copy
     written_rank: int  # including zero padding; equal to `rank` without padding
     scaling: float
     weights_digest: str  # SHA-256 of the weights file, or of the index if the weights are sharded
-    place: Place
+    place: ModelLocation
     dtype: str  # of the saved weights
     exported_with: str  # the raflora version
     made: date
 
 
-def card_of(origin: Origin, edition: Edition) -> str:
+def card_of(origin: Origin, edition: ExportDetails) -> str:
     """Return the contents of README.md."""
     sections = [
         *_front_matter(origin, edition),
         f"# {escaped(origin.federation)}: {_title(origin, edition)}",
         "",
-        _sentence(origin, edition),
+        _summary(origin, edition),
         "",
         *_loading(origin, edition),
         *_facts(origin, edition),
@@ -70,7 +70,7 @@ def is_hub_id(name: str) -> bool:
     return _HUB_ID.fullmatch(name) is not None and ".." not in name and "--" not in name
 
 
-def _front_matter(origin: Origin, edition: Edition) -> Iterator[str]:
+def _front_matter(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     """Yield the Hub's YAML metadata. JSON strings are also valid in YAML."""
     merged = edition.place.merged
     yield "---"
@@ -87,12 +87,12 @@ def _front_matter(origin: Origin, edition: Edition) -> Iterator[str]:
     yield ""
 
 
-def _title(origin: Origin, edition: Edition) -> str:
+def _title(origin: Origin, edition: ExportDetails) -> str:
     what = "merged model" if edition.place.merged else "LoRA adapter"
     return f"{what} for {escaped(origin.base_model)}, round {origin.round}"
 
 
-def _sentence(origin: Origin, edition: Edition) -> str:
+def _summary(origin: Origin, edition: ExportDetails) -> str:
     clients = f" by {counted(sum(group.clients for group in origin.groups), 'client')}" if origin.groups else ""
     truncated = "" if edition.rank == origin.global_rank else f", truncated to rank {edition.rank}"
     padded = "" if edition.written_rank == edition.rank else f" and zero-padded to rank {edition.written_rank}"
@@ -103,13 +103,13 @@ def _sentence(origin: Origin, edition: Edition) -> str:
     )
 
 
-def _loading(origin: Origin, edition: Edition) -> Iterator[str]:
+def _loading(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     lines = loading_lines(origin, edition.place)
     if lines:
         yield from ("## Usage", "", "```python", *lines, "```", "")
 
 
-def _facts(origin: Origin, edition: Edition) -> Iterator[str]:
+def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     yield from ("## Model details", "", "| | |", "|---|---|")
     facts = {
         "Base model": escaped(origin.base_model),
@@ -123,8 +123,8 @@ def _facts(origin: Origin, edition: Edition) -> Iterator[str]:
         "LoRA scaling": "" if edition.place.merged else repr(edition.scaling),
         "Adapted layers": _layers_of(origin.modules),
         "Fully trained modules": _listed(origin.modules_to_save),
-        "Prompt format": _asked(origin),
-        "Stop tokens": _ends_of(origin, edition),
+        "Prompt format": _prompt_format(origin),
+        "Stop tokens": _stop_tokens(origin, edition),
         "Data type": escaped(edition.dtype),
         "Manifest digest": _digest(origin.manifest_digest),
         "Global adapter digest": _digest(origin.adapter_digest),
@@ -186,13 +186,13 @@ def _clients(origin: Origin) -> Iterator[str]:
     yield ""
     if origin.contributors:
         yield from _head("Client", "Rank", "Training examples", "Updates")
-        for one in origin.contributors[:_MANY]:
+        for one in origin.contributors[:_MAX_LISTED]:
             yield _row(escaped(one.client_id), one.lora_rank, one.num_examples, one.updates)
-        more = len(origin.contributors) - _MANY
+        more = len(origin.contributors) - _MAX_LISTED
         yield from ("", f"{more} more are not shown.", "") if more > 0 else ("",)
 
 
-def _rank_of(edition: Edition) -> str:
+def _rank_of(edition: ExportDetails) -> str:
     if edition.place.merged:
         return f"{edition.rank}, merged into the weights"
     if edition.written_rank != edition.rank:
@@ -200,7 +200,7 @@ def _rank_of(edition: Edition) -> str:
     return str(edition.rank)
 
 
-def _asked(origin: Origin) -> str:
+def _prompt_format(origin: Origin) -> str:
     if origin.asked is None:
         return ""
     if origin.asked.chat:
@@ -208,16 +208,18 @@ def _asked(origin: Origin) -> str:
     return escaped(json.dumps(origin.asked.prompt_template, ensure_ascii=False))
 
 
-def _ends_of(origin: Origin, edition: Edition) -> str:
+def _stop_tokens(origin: Origin, edition: ExportDetails) -> str:
     """Format the stop tokens, and explain how to apply them at inference time."""
     if not origin.answer_ends:
         return ""
     named = ", ".join(f"{escaped(text)} ({number})" for text, number in origin.answer_ends.items())
-    usage = "set in generation\\_config.json" if edition.place.merged else _told_ends(origin.answer_ends.values())
+    usage = (
+        "set in generation\\_config.json" if edition.place.merged else _stop_token_usage(origin.answer_ends.values())
+    )
     return f"{named}; {usage}"
 
 
-def _told_ends(numbers: Iterable[int]) -> str:
+def _stop_token_usage(numbers: Iterable[int]) -> str:
     ends = list(numbers)
     return f'use `generate(eos_token_id={ends})`, or `"stop_token_ids": {ends}` with vLLM'
 
@@ -229,8 +231,8 @@ def _layers_of(modules: Iterable[str]) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MANY} more" if len(names) > _MANY else ""
-    return ", ".join(escaped(name) for name in names[:_MANY]) + more
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(escaped(name) for name in names[:_MAX_LISTED]) + more
 
 
 def _digest(digest: str) -> str:

@@ -18,7 +18,7 @@ from raflora.common.errors import AdapterMismatch, InvalidRequest, Unavailable, 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, name_of_lora_A, name_of_lora_B
 from raflora.common.transport.connection import messages_of, reach
-from raflora.common.transport.transfer import Expected, PartFile, check_digest
+from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 RETRY_SECONDS = (0.0, 1.0, 2.0, 4.0, 8.0)  # one delay per consecutive failure without progress; then give up
@@ -38,10 +38,10 @@ async def fetch_adapter(connection: Connection, rank: int, *, beside: Path, best
 
     Raises Unavailable, CorruptTransfer, Failed, or the coordinator's error (NothingPublished, WrongRank).
     """
-    header = await _announced(connection, rank, best=best)
+    header = await _fetch_header(connection, rank, best=best)
     check_digest(header.digest, whose="published adapter")
     whole = beside.with_name(f".{beside.name}.{header.digest}")
-    expected = Expected(header.digest, header.size_bytes, whose="published adapter")
+    expected = ExpectedBlob(header.digest, header.size_bytes, whose="published adapter")
     failures = 0
     while True:
         part = PartFile(whole.with_name(whole.name + ".part"), expected)
@@ -74,7 +74,7 @@ def read_adapter(download: Download) -> Adapter:
         raise Failed(f"the adapter from the coordinator does not match its header: {error}") from None
 
 
-async def _announced(connection: Connection, rank: int, *, best: bool) -> status_pb2.AdapterHeader:
+async def _fetch_header(connection: Connection, rank: int, *, best: bool) -> status_pb2.AdapterHeader:
     """Fetch only the adapter's header. The data is requested in a separate call, which can be retried."""
     request = status_pb2.FetchAdapterRequest(lora_rank=rank, best=best)
     async with reach(connection) as channel, aclosing(_parts(channel, connection, request)) as parts:

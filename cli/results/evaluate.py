@@ -33,7 +33,7 @@ _LANGUAGE_MODEL = "causal-lm"
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Base:
+class BaseModelOptions:
     """Options for loading the adapter's base model."""
 
     model: str | None = None
@@ -50,7 +50,7 @@ class Base:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Asking:
+class TaskOptions:
     """Options for running the benchmark tasks."""
 
     include_path: Path | None = None
@@ -73,8 +73,8 @@ def evaluate(
         tuple[str, ...],
         Parameter(consume_multiple=True, help="lm-eval task or group names, separated by commas or spaces."),
     ],
-    base: Base = Base(),
-    asking: Asking = Asking(),
+    base: BaseModelOptions = BaseModelOptions(),
+    asking: TaskOptions = TaskOptions(),
     out: Annotated[Path | None, Parameter(help="Also write the scores to this file as JSON.")] = None,
     format: Annotated[Format, Parameter(help="The output format.")] = "table",
 ) -> None:
@@ -140,7 +140,7 @@ def _origin_of(folder: Path) -> Origin | None:
     return origin
 
 
-def _base_of(folder: Path, origin: Origin | None, base: Base) -> str:
+def _base_of(folder: Path, origin: Origin | None, base: BaseModelOptions) -> str:
     """Return the base model's folder or Hub ID, or "" for a merged model. Raises ConfigError if it is unknown."""
     if _is_merged(folder):
         if base.model or base.revision:

@@ -21,12 +21,19 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
-from raflora.cli.results.card import CARD_FILE, Edition, card_of
+from raflora.cli.results.card import CARD_FILE, ExportDetails, card_of
 from raflora.cli.results.download import fetch_adapter, read_adapter
 from raflora.cli.results.hub import check_can_push, push
-from raflora.cli.results.loading import FEATURES, OWN_CODE, Place, is_of_hub, loading_lines, unknown_base
-from raflora.cli.results.origin import RECORD_FILE, Asked, Origin, origin_of, read_origin, write_origin
-from raflora.cli.results.report import Made, Use, as_json, lines_of
+from raflora.cli.results.loading import (
+    CUSTOM_TASK,
+    FEATURES,
+    ModelLocation,
+    is_namespaced_hub_id,
+    loading_lines,
+    unknown_base,
+)
+from raflora.cli.results.origin import RECORD_FILE, Origin, PromptFormat, origin_of, read_origin, write_origin
+from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     LANGUAGE_MODEL,
@@ -61,7 +68,7 @@ _READ_BYTES = 1 << 20
 _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # the first one found is hashed
 # Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
 # would prefer a leftover single weights file to new shards.
-_OF_AN_EXPORT = (
+_EXPORT_FILE_PATTERNS = (
     *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE),
     *("config.json", "generation_config.json", "model*.safetensors", "model.safetensors.index.json"),
 )
@@ -69,7 +76,7 @@ _OF_AN_EXPORT = (
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Form:
+class ExportOptions:
     """Options for the contents of the exported folder."""
 
     rank: UInt32 = 0
@@ -88,7 +95,7 @@ class Form:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Base:
+class BaseModelOptions:
     """Options that identify the base model and control how --merged loads it."""
 
     model: str | None = None
@@ -103,7 +110,7 @@ class Base:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Hub:
+class HubOptions:
     """Options for uploading the folder to the Hugging Face Hub."""
 
     push_to: str | None = None
@@ -113,7 +120,7 @@ class Hub:
 
 
 @dataclass(frozen=True)
-class Published:
+class LoadedAdapter:
     """A loaded adapter, with its scaling and provenance."""
 
     adapter: Adapter
@@ -125,13 +132,13 @@ async def export(
     folder: Annotated[Path, Parameter(help="A new folder for the weights, the model card and raflora.json.")],
     /,
     *,
-    form: Form = Form(),
+    form: ExportOptions = ExportOptions(),
     best: Annotated[bool, Parameter(help="Export the best adapter so far instead of the latest.")] = False,
     from_: Annotated[
         Path | None, Parameter(name="--from", help="Read a previously exported folder instead of a coordinator.")
     ] = None,
-    base: Base = Base(),
-    hub: Hub = Hub(),
+    base: BaseModelOptions = BaseModelOptions(),
+    hub: HubOptions = HubOptions(),
     overwrite: Annotated[bool, Parameter(help="Allow a non-empty FOLDER. Unrelated files in it are kept.")] = False,
     format: Annotated[Format, Parameter(help="The output format.")] = "table",
     connection: Connection = Connection(),
@@ -142,7 +149,7 @@ async def export(
     again to resume it. See `raflora docs export` for all export formats.
     """
     _check_flags(form, best=best, from_=from_, base=base, hub=hub)
-    folder = free_folder(folder, overwrite=overwrite)
+    folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
         published = _from_folder(from_, form.rank)
     else:
@@ -150,16 +157,16 @@ async def export(
     _check_form(form, published.origin)
     if base.model is not None:
         origin = replace(published.origin, base_model=_name_of(base.model, published.origin))
-        published = replace(published, origin=replace(origin, answer_ends=_answer_ends(origin, base)))
+        published = replace(published, origin=replace(origin, answer_ends=_stop_tokens(origin, base)))
     if form.worker is not None and published.origin.task == LANGUAGE_MODEL:
-        published = replace(published, origin=replace(published.origin, asked=asked_by(form.worker)))
+        published = replace(published, origin=replace(published.origin, asked=read_prompt_format(form.worker)))
     with staged(folder) as staging:
-        place = Place(hub.push_to or folder.name, published.origin.base_model, form.merged)
+        place = ModelLocation(hub.push_to or folder.name, published.origin.base_model, form.merged)
         edition = _write(staging, published, form, base, place)
         write_origin(staging, published.origin)
         (staging / CARD_FILE).write_text(card_of(published.origin, edition), encoding="utf-8")
         files = files_in(staging)
-    made = Made(folder, files, published.origin, edition, _use(folder, published.origin, edition, form, base))
+    made = ExportResult(folder, files, published.origin, edition, _usage(folder, published.origin, edition, form, base))
     if format == "table":
         print("\n".join(lines_of(made)))
     pushed = None if hub.push_to is None else push(folder, files, hub.push_to, private=hub.private)
@@ -169,7 +176,9 @@ async def export(
         print(f"uploaded to {pushed}")
 
 
-def _check_flags(form: Form, *, best: bool, from_: Path | None, base: Base, hub: Hub) -> None:
+def _check_flags(
+    form: ExportOptions, *, best: bool, from_: Path | None, base: BaseModelOptions, hub: HubOptions
+) -> None:
     """Validate the options before any network request. Raises ConfigError or Failed."""
     if best and from_ is not None:
         raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
@@ -190,13 +199,13 @@ def _check_flags(form: Form, *, best: bool, from_: Path | None, base: Base, hub:
         check_can_push(hub.push_to)
 
 
-def _check_form(form: Form, origin: Origin) -> None:
+def _check_form(form: ExportOptions, origin: Origin) -> None:
     if form.merged and origin.task == FEATURES:
         raise Failed(
             f"--merged: transformers cannot load the model type of the task {FEATURES!r}, merged or not; "
             "export the adapter and load it with the printed code"
         )
-    if form.merged and origin.task == OWN_CODE:
+    if form.merged and origin.task == CUSTOM_TASK:
         raise Failed(
             "--merged: only the sites' custom training script can load this base model; export the adapter, load it "
             "with the printed code, and save the result of model.merge_and_unload()"
@@ -205,7 +214,7 @@ def _check_form(form: Form, origin: Origin) -> None:
         check_served(origin)
 
 
-async def _from_coordinator(connection: Connection, form: Form, *, best: bool, beside: Path) -> Published:
+async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
     download = await fetch_adapter(connection, form.rank, beside=beside, best=best)
     try:
         adapter = read_adapter(download)
@@ -224,10 +233,10 @@ async def _from_coordinator(connection: Connection, form: Form, *, best: bool, b
     rounds = await list_rounds(connection)
     header = download.header
     origin = origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
-    return Published(adapter, header.scaling, origin)
+    return LoadedAdapter(adapter, header.scaling, origin)
 
 
-def _from_folder(folder: Path, rank: int) -> Published:
+def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
     """Load a previously exported adapter. Raises ConfigError or WrongRank."""
     origin = read_origin(folder)
     try:
@@ -237,16 +246,18 @@ def _from_folder(folder: Path, rank: int) -> Published:
     known = min(adapter.rank, origin.rank)  # zero padding does not add directions
     if rank > known:
         raise WrongRank(f"rank {rank}: the adapter in {folder} supports ranks 1 to {known}")
-    adapter = _first(adapter, rank or known)
-    return Published(adapter, scaling, replace(origin, rank=adapter.rank))
+    adapter = _truncate(adapter, rank or known)
+    return LoadedAdapter(adapter, scaling, replace(origin, rank=adapter.rank))
 
 
-def _first(adapter: Adapter, rank: int) -> Adapter:
+def _truncate(adapter: Adapter, rank: int) -> Adapter:
     modules = {n: Factors(f.lora_A[:rank], f.lora_B[:, :rank]) for n, f in adapter.modules.items()}
     return Adapter(modules, adapter.tensors)
 
 
-def _write(staging: Path, published: Published, form: Form, base: Base, place: Place) -> Edition:
+def _write(
+    staging: Path, published: LoadedAdapter, form: ExportOptions, base: BaseModelOptions, place: ModelLocation
+) -> ExportDetails:
     """Write the weights to the staging folder."""
     origin, adapter = published.origin, published.adapter
     written_rank = form.pad_to or (accepted_rank(adapter.rank) if form.for_ and not form.merged else adapter.rank)
@@ -263,7 +274,7 @@ def _write(staging: Path, published: Published, form: Form, base: Base, place: P
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
     dtype = _merge(peft, staging, origin, base) if form.merged else "float32"
-    return Edition(
+    return ExportDetails(
         rank=adapter.rank,
         written_rank=written_rank,
         scaling=published.scaling,
@@ -280,10 +291,10 @@ def _name_of(model: str, origin: Origin) -> str:
     folder = Path(model).expanduser()
     if not folder.is_dir():
         return public_name(model)
-    return origin.base_model if is_of_hub(origin.base_model) else folder.resolve().name
+    return origin.base_model if is_namespaced_hub_id(origin.base_model) else folder.resolve().name
 
 
-def _answer_ends(origin: Origin, base: Base) -> Mapping[str, int]:
+def _stop_tokens(origin: Origin, base: BaseModelOptions) -> Mapping[str, int]:
     """Return the stop tokens if the base model's tokenizer is available locally. Nothing is downloaded."""
     if origin.task != LANGUAGE_MODEL or base.model is None or find_spec("torch") is None or find_spec("peft") is None:
         return {}
@@ -295,14 +306,14 @@ def _answer_ends(origin: Origin, base: Base) -> Mapping[str, int]:
     return named_answer_ends(ModelConfig(path=base.model, revision=base.revision, offline=True))
 
 
-def _merge(peft: Path, into: Path, origin: Origin, base: Base) -> str:
+def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> str:
     """Merge the adapter into the base model, delete the adapter's folder, and return the merged model's dtype."""
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
     silence_libraries()  # must run before the next import loads them
-    from raflora.worker.trainer.model.merge import MergeOrder, merge  # noqa: PLC0415 - torch is slow and optional
+    from raflora.worker.trainer.model.merge import MergeRequest, merge  # noqa: PLC0415 - torch is slow and optional
 
-    request = MergeOrder(
+    request = MergeRequest(
         model=ModelConfig(
             path=base.model or "", revision=base.revision, dtype=base.dtype, offline=base.offline, device="cpu"
         ),
@@ -322,18 +333,18 @@ def _merge(peft: Path, into: Path, origin: Origin, base: Base) -> str:
     return dtype
 
 
-def _use(folder: Path, origin: Origin, edition: Edition, form: Form, base: Base) -> Use:
+def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOptions, base: BaseModelOptions) -> Usage:
     """Return the instructions for loading and serving the folder."""
     here = replace(edition.place, where=str(folder), base_model=base.model or origin.base_model)
     load = tuple(loading_lines(origin, here))
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
     if form.for_ != "vllm":
-        return Use(load, warnings=unknown)
+        return Usage(load, warnings=unknown)
     if form.merged:
-        return Use(load, tuple(serve_merged_lines(str(folder), origin)), tuple(unknown_request(origin)))
+        return Usage(load, tuple(serve_merged_lines(str(folder), origin)), tuple(unknown_request(origin)))
     server = Server(plain(here.base_model), edition.written_rank, tuple(origin.answer_ends.values()), origin.asked)
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
-    return Use(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
+    return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
 
 
 def _digest_of_file(path: Path) -> str:
@@ -344,7 +355,7 @@ def _digest_of_file(path: Path) -> str:
     return found.hexdigest()
 
 
-def asked_by(worker: Path) -> Asked:
+def read_prompt_format(worker: Path) -> PromptFormat:
     """Return the prompt format of the site with this settings file. Raises ConfigError if it cannot be determined."""
     # Environment overrides are meant for a worker on this machine, not for that site.
     config = settings_of(WorkerConfig, worker, environ={})
@@ -355,10 +366,10 @@ def asked_by(worker: Path) -> Asked:
             kind = format_of(read_first(data, offline=config.model.offline), data)
         except DataError as error:
             raise ConfigError(f"--worker {worker}: data.format is not set and cannot be detected: {error}") from None
-    return Asked(chat=is_chat(kind, data), prompt_template=data.prompt_template)
+    return PromptFormat(chat=is_chat(kind, data), prompt_template=data.prompt_template)
 
 
-def free_folder(folder: Path, *, overwrite: bool) -> Path:
+def prepare_destination(folder: Path, *, overwrite: bool) -> Path:
     """Create the folder's parent and return the folder's absolute path.
 
     Raises ConfigError if the path is a file, or if the folder is not empty and `overwrite` is false.
@@ -393,7 +404,7 @@ def _put_in_place(staging: Path, folder: Path) -> None:
     if not folder.exists():
         staging.rename(folder)
         return
-    for pattern in _OF_AN_EXPORT:
+    for pattern in _EXPORT_FILE_PATTERNS:
         for path in folder.glob(pattern):
             path.unlink()
     for name in files_in(staging):

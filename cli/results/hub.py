@@ -11,7 +11,7 @@ from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 
 _REPOSITORY = re.compile(r"[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}", re.ASCII)
-_MAX_SAID_CHARS = 300
+_MAX_ERROR_CHARS = 300
 
 
 def check_can_push(repository: str) -> None:
@@ -45,7 +45,7 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
         api.upload_folder(
             repo_id=repository,
             folder_path=folder,
-            allow_patterns=[_literally(name) for name in files],
+            allow_patterns=[_escape_glob(name) for name in files],
             commit_message="raflora export",
         )
     except expected as error:
@@ -54,12 +54,12 @@ def push(folder: Path, files: Sequence[str], repository: str, *, private: bool) 
 
 
 def _not_pushed(folder: Path, repository: str, error: Exception) -> Failed:
-    reason = plain(" ".join(str(error).split()))[:_MAX_SAID_CHARS] or type(error).__name__
+    reason = plain(" ".join(str(error).split()))[:_MAX_ERROR_CHARS] or type(error).__name__
     return Failed(
         f"--push-to {repository}: the upload failed: {reason}; the local folder is complete, so you can retry with "
         f"`hf upload {repository} {folder}`"
     )
 
 
-def _literally(name: str) -> str:
+def _escape_glob(name: str) -> str:
     return re.sub(r"([*?\[])", r"[\1]", name)

@@ -8,10 +8,10 @@ from pathlib import Path
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
 
-_OF_SOMEBODY = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
+_NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
 _TEXTS = "sequence-classification"
 FEATURES = "feature-classification"
-OWN_CODE = "custom"
+CUSTOM_TASK = "custom"
 _AUTO_CLASSES = {
     "sequence-classification": "AutoModelForSequenceClassification",
     "token-classification": "AutoModelForTokenClassification",
@@ -27,7 +27,7 @@ _PROCESSORS = {
 
 
 @dataclass(frozen=True)
-class Place:
+class ModelLocation:
     """The locations from which a snippet loads the model."""
 
     where: str  # a folder or Hub ID
@@ -35,23 +35,23 @@ class Place:
     merged: bool
 
 
-def is_of_hub(name: str) -> bool:
+def is_namespaced_hub_id(name: str) -> bool:
     """Return whether the name has the form USER/NAME, so that others can load the model from the Hub."""
-    return _OF_SOMEBODY.fullmatch(name) is not None
+    return _NAMESPACED_ID.fullmatch(name) is not None
 
 
 def unknown_base(name: str) -> Iterator[str]:
     """Yield a warning if the printed snippet is unlikely to find the base model under this name."""
-    if not is_of_hub(name) and not Path(name).expanduser().is_dir():
+    if not is_namespaced_hub_id(name) and not Path(name).expanduser().is_dir():
         yield (
             f"warning: the base model {plain(name)!r} is neither a local folder nor a Hub ID (USER/NAME); "
             "pass --model to set it in the code above, the model card and adapter_config.json"
         )
 
 
-def loading_lines(origin: Origin, place: Place) -> list[str]:
+def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
     """Return Python lines that load the export. They need transformers and, unless the model is merged, PEFT."""
-    if origin.task == OWN_CODE:
+    if origin.task == CUSTOM_TASK:
         lines = ["from peft import PeftModel", f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})"]
         return ["base = ...  # load the base model as your training script does", *lines]
     if origin.task not in _AUTO_CLASSES and origin.task != FEATURES:
@@ -59,13 +59,13 @@ def loading_lines(origin: Origin, place: Place) -> list[str]:
     return _merged_lines(origin, place) if place.merged else _adapter_lines(origin, place)
 
 
-def _ends(origin: Origin) -> Iterator[str]:
+def _stop_token_lines(origin: Origin) -> Iterator[str]:
     """Yield the line that sets the stop tokens. With its default EOS token, a base model may run past the answer."""
     if origin.answer_ends:
         yield f"base.generation_config.eos_token_id = {list(origin.answer_ends.values())}"
 
 
-def _merged_lines(origin: Origin, place: Place) -> list[str]:
+def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
     auto_class, (name, processor) = _AUTO_CLASSES[origin.task], _PROCESSORS[origin.task]
     where = repr(plain(place.where))
     return [
@@ -75,7 +75,7 @@ def _merged_lines(origin: Origin, place: Place) -> list[str]:
     ]
 
 
-def _adapter_lines(origin: Origin, place: Place) -> list[str]:
+def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
     base = repr(plain(place.base_model))
     lines = ["from peft import PeftModel"]
     if origin.task == FEATURES:
@@ -91,7 +91,7 @@ def _adapter_lines(origin: Origin, place: Place) -> list[str]:
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
     lines += [
         f"base = {loader}.from_pretrained({base}{labels})",
-        *_ends(origin),
+        *_stop_token_lines(origin),
         f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
     ]
     if origin.task in _PROCESSORS:

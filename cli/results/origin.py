@@ -55,7 +55,7 @@ class Level:
 
 
 @dataclass(frozen=True)
-class Measured:
+class RoundEvaluation:
     """Evaluation results of one round's adapter."""
 
     round: int
@@ -75,7 +75,7 @@ class Best:
 
 
 @dataclass(frozen=True)
-class Asked:
+class PromptFormat:
     """A language model's prompt format in training. It comes from a site's settings; the coordinator never has it."""
 
     chat: bool  # whether the chat template of the base model's tokenizer is applied
@@ -103,10 +103,10 @@ class Origin:
     software_version: str
     groups: tuple[Group, ...] = ()  # by rank, ascending
     contributors: tuple[Contributor, ...] = ()  # empty unless names were requested
-    measured: Measured | None = None  # the latest evaluation of this adapter or an earlier one
+    measured: RoundEvaluation | None = None  # the latest evaluation of this adapter or an earlier one
     best: Best | None = None
     answer_ends: Mapping[str, int] = field(default_factory=dict)  # stop token IDs by token text; empty if unknown
-    asked: Asked | None = None  # None if unknown
+    asked: PromptFormat | None = None  # None if unknown
 
 
 def origin_of(
@@ -213,7 +213,7 @@ def _groups(contributors: Sequence[Contributor]) -> tuple[Group, ...]:
     )
 
 
-def _measured(summary: status_pb2.RoundSummary) -> Measured:
+def _measured(summary: status_pb2.RoundSummary) -> RoundEvaluation:
     federated = dict(summary.federated_metrics)
     if not federated:
         reported = {name for one in summary.evaluations for name in one.metrics}
@@ -222,7 +222,7 @@ def _measured(summary: status_pb2.RoundSummary) -> Measured:
     levels = tuple(
         Level(level.lora_rank, level.clients, level.num_examples, dict(level.metrics)) for level in summary.rank_levels
     )
-    return Measured(summary.round, federated, dict(summary.central_metrics), levels)
+    return RoundEvaluation(summary.round, federated, dict(summary.central_metrics), levels)
 
 
 def _best(best: status_pb2.BestAdapter) -> Best:

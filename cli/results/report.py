@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raflora.cli.results.card import Edition
+from raflora.cli.results.card import ExportDetails
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
 from raflora.common.text.formatting import human_bytes
@@ -14,7 +14,7 @@ _WEIGHTS = ".safetensors"
 
 
 @dataclass(frozen=True)
-class Use:
+class Usage:
     """Instructions for using an exported folder, as lines that can be pasted."""
 
     load: tuple[str, ...]  # Python code
@@ -23,17 +23,17 @@ class Use:
 
 
 @dataclass(frozen=True)
-class Made:
+class ExportResult:
     """A completed export."""
 
     folder: Path
     files: Sequence[str]  # relative paths of the files that this export wrote
     origin: Origin
-    edition: Edition
-    use: Use
+    edition: ExportDetails
+    use: Usage
 
 
-def lines_of(made: Made) -> list[str]:
+def lines_of(made: ExportResult) -> list[str]:
     """Return the lines of the text report."""
     origin, edition = made.origin, made.edition
     padded = "" if edition.written_rank == edition.rank else f", padded to {edition.written_rank}"
@@ -48,7 +48,7 @@ def lines_of(made: Made) -> list[str]:
     ]
 
 
-def as_json(made: Made) -> dict[str, Any]:
+def as_json(made: ExportResult) -> dict[str, Any]:
     """Return the JSON report. Digests are SHA-256, and empty if unknown."""
     origin, edition = made.origin, made.edition
     return {
@@ -71,5 +71,5 @@ def as_json(made: Made) -> dict[str, Any]:
     }
 
 
-def _sizes(made: Made) -> dict[str, int]:
+def _sizes(made: ExportResult) -> dict[str, int]:
     return {name: (made.folder / name).stat().st_size for name in made.files}

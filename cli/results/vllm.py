@@ -11,7 +11,7 @@ from shlex import quote
 
 import numpy as np
 
-from raflora.cli.results.origin import Asked, Origin
+from raflora.cli.results.origin import Origin, PromptFormat
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
@@ -22,7 +22,7 @@ LANGUAGE_MODEL = "causal-lm"
 _USUAL_LAYERS = frozenset(
     {"q_proj", "k_proj", "v_proj", "o_proj", "qkv_proj", "gate_proj", "up_proj", "down_proj", "gate_up_proj"}
 )
-_NOT_OF_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
+_UNSAFE_CHARACTERS = re.compile(r"[^A-Za-z0-9._-]+")
 _QUESTION = "What is 2 + 3?"
 _SHOWN = 3  # layer names listed in a warning
 
@@ -99,7 +99,7 @@ class Server:
     base_model: str  # a folder or Hub ID
     rank: int  # of the adapter's tensors
     answer_ends: tuple[int, ...] = ()  # stop token IDs; for a merged model, vLLM reads them from the folder
-    asked: Asked | None = None  # the training prompt format; None if unknown
+    asked: PromptFormat | None = None  # the training prompt format; None if unknown
 
 
 def serve_lines(name: str, folder: str, server: Server) -> list[str]:
@@ -118,7 +118,7 @@ def serve_merged_lines(folder: str, origin: Origin) -> list[str]:
     return [f"vllm serve {quote(folder)}", *request]
 
 
-def _request(model: str, asked: Asked | None, answer_ends: Sequence[int] = ()) -> str:
+def _request(model: str, asked: PromptFormat | None, answer_ends: Sequence[int] = ()) -> str:
     """Return a curl command that sends an example question in the training prompt format."""
     question: Mapping[str, object]
     if asked is not None and asked.chat:
@@ -134,4 +134,4 @@ def _request(model: str, asked: Asked | None, answer_ends: Sequence[int] = ()) -
 
 def served_name(name: str) -> str:
     """Return a name that never needs quoting: only letters, digits, dots, underscores and dashes."""
-    return _NOT_OF_A_NAME.sub("-", name).strip("-.") or "adapter"
+    return _UNSAFE_CHARACTERS.sub("-", name).strip("-.") or "adapter"

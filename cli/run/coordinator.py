@@ -13,11 +13,11 @@ from cyclopts import Parameter
 
 from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.support.roles import settings_of
-from raflora.common.errors import DatabaseAway, NotFirst, TooBusy, Unavailable
-from raflora.common.settings import environment_anew, failpoints_plan, take_anew
+from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
+from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
 from raflora.common.system.durable import sweep_parts
 from raflora.common.system.failpoints import arm_as_planned
-from raflora.common.system.memory import keep_memory_flat, leave_imports_alone
+from raflora.common.system.memory import freeze_imports, keep_memory_flat
 from raflora.common.system.processes import raise_limit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raflora.coordinator.publishing import PublishedAdapter
 
 log = structlog.get_logger()
-_TURN_SECONDS = 5e-4  # how long an aggregating thread holds the GIL while callers wait for responses
+_SWITCH_INTERVAL_SECONDS = 5e-4  # how long an aggregating thread holds the GIL while callers wait for responses
 _BEST_FOLDER = "best"  # subfolder of export_dir; the top level holds the latest adapter
 
 
@@ -48,31 +48,31 @@ async def coordinator(
     arm_as_planned(failpoints_plan())
     settings = settings_of(CoordinatorConfig, config, overrides=set_)
     keep_memory_flat()
-    leave_imports_alone()
-    sys.setswitchinterval(_TURN_SECONDS)
+    freeze_imports()
+    sys.setswitchinterval(_SWITCH_INTERVAL_SECONDS)
     raise_limit()
     set_up_logs(settings.log_format, settings.log_level, role="coordinator", federation=settings.name)
-    folder, is_restarted = settings.export_dir, take_anew()
+    folder, is_restarted = settings.export_dir, take_restart_marker()
     try:
         await run_coordinator(
             settings,
             on_published=partial(_export, folder) if folder else None,
             on_best=partial(_export, folder / _BEST_FOLDER) if folder else None,
         )
-    except (NotFirst, TooBusy, Unavailable) as error:
-        if not (is_restarted or isinstance(error, NotFirst)):  # on the first start, the settings may be wrong
+    except (NotLeader, TooBusy, Unavailable) as error:
+        if not (is_restarted or isinstance(error, NotLeader)):  # on the first start, the settings may be wrong
             raise (DatabaseAway(str(error)) if isinstance(error, Unavailable) else error) from None
         for kind in (signal.SIGTERM, signal.SIGINT):
             signal.signal(kind, signal.SIG_DFL)  # the coordinator's own handlers no longer have any effect
         log.warning("beginning anew, to wait for the first place", why=str(error))
         await asyncio.to_thread(wait_for_server, settings.store.journal)
-        begin_anew()
+        restart_process()
 
 
-def begin_anew() -> NoReturn:
+def restart_process() -> NoReturn:
     """Re-execute the same command in this process, abandoning the work of all threads."""
     sys.stdout.flush()
-    os.execve(sys.executable, sys.orig_argv, environment_anew())  # noqa: S606 - our own command line
+    os.execve(sys.executable, sys.orig_argv, environment_for_restart())  # noqa: S606 - our own command line
 
 
 def _export(folder: Path, published: "PublishedAdapter") -> None:

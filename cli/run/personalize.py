@@ -12,12 +12,12 @@ from raflora.cli.admin.authority import hint
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, LiveScreen, stderr_console
-from raflora.cli.support.roles import folder_there, site_settings_of
+from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.personalization.export import HOME
-from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.personalization.progress import PersonalizationProgress
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
@@ -44,10 +44,10 @@ async def personalize(
         raise ConfigError("raflora personalize: pass either the worker's state folder or its settings with --config")
     set_up_logs("text", "warning")
     settings = None if state else _checked(site_settings_of(config, set_))
-    folder = folder_there("state_dir", settings.state_dir if settings else state or Path(), config)
+    folder = existing_folder("state_dir", settings.state_dir if settings else state or Path(), config)
     try:
         with _Screen() as screen:
-            gain = await ask_for_own(folder, screen.wait, screen.show, settings.data if settings else None)
+            gain = await request_personalization(folder, screen.wait, screen.show, settings.data if settings else None)
     except (TaskFailed, TrainerDied) as error:
         raise Failed(f"the trainer failed: {error}") from None
     if format == "json":

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, open_table, print_screen
-from raflora.cli.support.roles import folder_there, site_settings_of
+from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.formatting import human_bytes
@@ -43,7 +43,7 @@ def privacy(
     else:
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings = with_policy_file(site_settings_of(config, set_))
-        state = folder_there("state_dir", settings.state_dir, config)
+        state = existing_folder("state_dir", settings.state_dir, config)
         report = report_on(state, settings.policy.privacy)
     if format == "json":
         print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))
@@ -54,7 +54,7 @@ def privacy(
 def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
     left = report.left
     parts: list[RenderableType] = [
-        Text(_standing(report), style="bold"),
+        Text(_budget_summary(report), style="bold"),
         Text(),
         Text(
             f"Sent so far: {counted(left.private_updates + left.other_updates, 'update')} "
@@ -76,7 +76,7 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
     return Group(*parts)
 
 
-def _standing(report: PrivacyReport) -> str:
+def _budget_summary(report: PrivacyReport) -> str:
     if not report.budget:
         return "No differential privacy: policy.privacy is not set, and nothing was trained with DP-SGD."
     return (

@@ -7,7 +7,7 @@ from cyclopts import Parameter
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data, check_model, check_script
-from raflora.cli.joining.join import Joining, settings_by
+from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of, run_together
 from raflora.cli.support.roles import settings_of
@@ -26,7 +26,7 @@ async def worker(
         Parameter(help="Settings file, or a folder of them. Repeatable. `raflora config worker` lists the keys."),
     ] = (),
     set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting: KEY=VALUE. Repeatable.")] = (),
-    joining: Joining = Joining(),
+    joining: JoinOptions = JoinOptions(),
 ) -> int:
     """Run a worker that trains on this site's data.
 
@@ -37,10 +37,10 @@ async def worker(
     keep_memory_flat()  # applies only to this process; the trainer process has its own setting
     arm_as_planned(failpoints_plan())
     files = files_of(config)
-    if joining != Joining():
+    if joining != JoinOptions():
         if files:
             raise ConfigError("--config reads settings and --join writes them; pass only one of the two")
-        files = (await settings_by(joining, set_),)
+        files = (await ensure_settings(joining, set_),)
     if len(files) > 1:
         return await run_together(files, lambda file: _settings_in(file, set_))
     await run_worker(_settings_in(files[0] if files else None, set_))

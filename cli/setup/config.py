@@ -27,7 +27,7 @@ OVERRIDES = (
     "Each key can also be set with `--set section.key=value`, which takes precedence, or with the environment\n"
     f"variable `{ENVIRONMENT_PREFIX}SECTION__KEY` (`{ENVIRONMENT_PREFIX}KEY` for top-level keys)."
 )
-Told: TypeAlias = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
+SectionLinks: TypeAlias = Mapping[type[Section], str]  # section -> Markdown reference to where its keys are documented
 app = App(name="config", help="Print the settings reference of the coordinator or worker.")
 
 
@@ -44,12 +44,12 @@ def reference(model: type[Section]) -> str:
     return f"{tables(model)}\n{OVERRIDES}\n"
 
 
-def tables(model: type[Section], told: Told = MappingProxyType({})) -> str:
+def tables(model: type[Section], told: SectionLinks = MappingProxyType({})) -> str:
     """Return only the tables. Keys of the sections in `told` are replaced by a cross-reference."""
     return "\n\n".join(_tables(model, told, path=())) + "\n"
 
 
-def _tables(model: type[Section], told: Told, path: tuple[str, ...]) -> Iterator[str]:
+def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> Iterator[str]:
     """Yield the table of this section, then the tables of its subsections."""
     rows, inner = [], []
     elsewhere = {name: where for seen, where in told.items() if issubclass(model, seen) for name in seen.model_fields}
@@ -65,12 +65,14 @@ def _tables(model: type[Section], told: Told, path: tuple[str, ...]) -> Iterator
         if listed is not None:
             inner.append((f"[{name}]", listed))
     title = f"### `[{'.'.join(path)}]`" if path else "### Top level"
-    yield "\n\n".join(part for part in (title, _sentence(model.__doc__), _table(rows), _also(elsewhere, rows)) if part)
+    yield "\n\n".join(
+        part for part in (title, _sentence(model.__doc__), _table(rows), _cross_reference(elsewhere, rows)) if part
+    )
     for name, section in inner:
         yield from _tables(section, told, (*path, name))
 
 
-def _also(elsewhere: Mapping[str, str], rows: list[_Row]) -> str:
+def _cross_reference(elsewhere: Mapping[str, str], rows: list[_Row]) -> str:
     """Return the cross-reference for keys that are documented elsewhere."""
     if not elsewhere:
         return ""

@@ -14,7 +14,14 @@ from cyclopts import Parameter
 from cyclopts.types import UInt16
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
-from raflora.cli.setup.init_model import EXAMPLE, UNKNOWN_HEAD, Subject, asked_for, model_settings, narrowest_layer_of
+from raflora.cli.setup.init_model import (
+    EXAMPLE,
+    UNKNOWN_HEAD,
+    ModelOptions,
+    model_settings,
+    narrowest_layer_of,
+    prompt_for_model,
+)
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
@@ -28,8 +35,8 @@ from raflora.worker.config import CUSTOM
 _LOCAL_NAMES = ("localhost", "127.0.0.1")
 _PRIVATE = 0o600
 _STATE = "state"
-_NAMELESS = "federation"
-_MOST_LETTERS = 40
+_DEFAULT_NAME = "federation"
+_MAX_NAME_CHARS = 40
 
 _SETTINGS = """\
 name = {name}
@@ -76,7 +83,7 @@ download = "whole"                # each site downloads the full adapter and tra
 _CORE_RANK = """\
 global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
 """
-_OWN_EVALUATION = """
+_CUSTOM_EVALUATION = """
 [evaluation]
 metric = "eval_loss"              # selects the best adapter; any metric that the training script returns
 """
@@ -87,7 +94,7 @@ masked = true                     # the coordinator sees only the sum of updates
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Updates:
+class UpdateOptions:
     """Options that determine what sites train and upload."""
 
     method: Literal["raflora", "core"] = "raflora"
@@ -108,8 +115,8 @@ def init(
     port: Annotated[UInt16, Parameter(help="Port that the coordinator listens on.")] = 7070,
     if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
     ask: Annotated[bool, Parameter(help="Prompt for the base model and the task.")] = False,
-    updates: Updates = Updates(),
-    subject: Subject = Subject(),
+    updates: UpdateOptions = UpdateOptions(),
+    subject: ModelOptions = ModelOptions(),
 ) -> None:
     """Create a federation: its settings and certificates.
 
@@ -124,7 +131,7 @@ def init(
     if len(found) == len(parts):
         return
     if ask and not subject.model and settings not in found:
-        subject = asked_for()
+        subject = prompt_for_model()
     model = "" if settings in found else model_settings(subject)
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
@@ -135,7 +142,7 @@ def init(
     # A completed operator identity that is missing was moved elsewhere. Issuing a new one would invalidate it.
     was_moved = access.issuer.registry.person("operator") is not None and not _part_of(operator).exists()
     if operator not in found and not was_moved:
-        with _appearing(operator) as part:
+        with _atomic_folder(operator) as part:
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
         text = _SETTINGS.format(
@@ -146,7 +153,7 @@ def init(
             folder=json.dumps(str(authority)),
             names=json.dumps(tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES]))),
             model=model,
-            evaluation=_OWN_EVALUATION if subject.task == CUSTOM else "",
+            evaluation=_CUSTOM_EVALUATION if subject.task == CUSTOM else "",
             fewest=MIN_ORGANISATIONS if updates.masked else 2,
             **_by_method(updates, subject.model),
         )
@@ -160,7 +167,7 @@ def init(
     print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
 
 
-def _by_method(updates: Updates, model: str) -> dict[str, str]:
+def _by_method(updates: UpdateOptions, model: str) -> dict[str, str]:
     """Return the template fields that depend on the method and on the model's narrowest layer."""
     masks, rate = _MASKED if updates.masked else "", "1e-3"
     if updates.method == "core":
@@ -179,20 +186,20 @@ def _name_for(folder: Path, host: str) -> str:
     """Return the default name: that of existing state, else the folder's, or the host's if that is "federation"."""
     if (folder / _STATE / OWNER_FILE).is_file():
         return owner_of(folder / _STATE).federation
-    name = host if folder.name == _NAMELESS else folder.name
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", name)[:_MOST_LETTERS].strip("-") or _NAMELESS
+    name = host if folder.name == _DEFAULT_NAME else folder.name
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", name)[:_MAX_NAME_CHARS].strip("-") or _DEFAULT_NAME
 
 
 def _make_authority(folder: Path, federation: str, address: str) -> None:
     authority = new_authority(federation, time.time)
-    with _appearing(folder) as part:
+    with _atomic_folder(folder) as part:
         write_durably(part / certificates.KEY_FILE, authority.key, mode=_PRIVATE)
         write_durably(part / certificates.CERTIFICATE_FILE, authority.certificate, mode=_PRIVATE)
         write_durably(part / ADDRESS_FILE, f"{address}\n".encode(), mode=_PRIVATE)
 
 
 @contextmanager
-def _appearing(folder: Path) -> Iterator[Path]:
+def _atomic_folder(folder: Path) -> Iterator[Path]:
     """Yield a private temporary folder and rename it to `folder` on exit, so `folder` is never incomplete."""
     part = _part_of(folder)
     part.mkdir(mode=0o700, parents=True, exist_ok=True)

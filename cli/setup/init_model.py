@@ -9,10 +9,10 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
-from raflora.cli.setup.model_files import Description, NotDescribed, description_of, weights_of
+from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
 from raflora.cli.setup.model_heads import (
     ENTITIES,
-    PICTURES,
+    IMAGES,
     POOLER,
     TEXTS,
     has_pooler,
@@ -23,7 +23,7 @@ from raflora.cli.setup.model_heads import (
 from raflora.cli.support.formatting import named, plain
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.coordinator.tasks import refusal_of_labels
+from raflora.coordinator.tasks import labels_error
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -38,11 +38,11 @@ labels = ["no", "yes"]
 target_modules = ["q_lin", "v_lin"]                 # as in PEFT; `raflora spec` lists the matching layers
 modules_to_save = ["pre_classifier", "classifier"]  # the new head
 """
-_WITHOUT_CLASSES = "causal-lm"
+_CAUSAL_LM = "causal-lm"
 _TASKS = {
     "1": (TEXTS, "text classification"),
-    "2": (_WITHOUT_CLASSES, "text generation"),
-    "3": (PICTURES, "image classification"),
+    "2": (_CAUSAL_LM, "text generation"),
+    "3": (IMAGES, "image classification"),
     "4": (ENTITIES, "named-entity recognition"),
 }
 # A placeholder that matches no layer. The coordinator reports this line and refuses to start, before any site fails.
@@ -51,12 +51,12 @@ _EXAMPLES = """\
 # For text classification: "classifier" (BERT, RoBERTa), "pre_classifier" and "classifier" (DistilBERT), or "score"
 # (Llama, Qwen, GPT-2). If raflora[worker] is installed, `raflora init` detects these layers."""
 # Names of transformers classes that do not generate text.
-_READS_ALONE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
+_NON_GENERATIVE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
 
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Subject:
+class ModelOptions:
     """The base model and task that the sites fine-tune."""
 
     model: str = ""
@@ -72,12 +72,12 @@ class Subject:
 def narrowest_layer_of(model: str) -> int:
     """Return the width of the model's narrowest layer, which bounds the rank, or 0 if it is unknown."""
     try:
-        return description_of(model).narrowest if model else 0
-    except NotDescribed:
+        return read_metadata(model).narrowest if model else 0
+    except MetadataUnavailable:
         return 0
 
 
-def model_settings(subject: Subject) -> str:
+def model_settings(subject: ModelOptions) -> str:
     """Return the [model] section and the start of the [adapter] section. Raises ConfigError for invalid options."""
     if not subject.model and (subject.task or subject.labels or subject.head):
         raise ConfigError("--task, --labels and --head need a base model; name it with --model")
@@ -89,18 +89,18 @@ def model_settings(subject: Subject) -> str:
         return _settings_of(subject)
 
 
-def _settings_of(subject: Subject) -> str:
+def _settings_of(subject: ModelOptions) -> str:
     labels = _split(subject.labels)
-    task = subject.task or (TEXTS if labels else _WITHOUT_CLASSES)
+    task = subject.task or (TEXTS if labels else _CAUSAL_LM)
     if task == ENTITIES and labels and "O" not in labels:  # expand entity types to BIO tags
         labels = ("O", *(f"{letter}-{kind}" for kind in labels for letter in "BI"))
-    if refused := refusal_of_labels(task, labels):
+    if refused := labels_error(task, labels):
         raise ConfigError(f"--{refused}")
-    about, unknown = Description("", (), ()), ""
-    if not subject.task or task not in (_WITHOUT_CLASSES, CUSTOM):
+    about, unknown = ModelMetadata("", (), ()), ""
+    if not subject.task or task not in (_CAUSAL_LM, CUSTOM):
         try:
-            about = description_of(subject.model)
-        except NotDescribed as error:
+            about = read_metadata(subject.model)
+        except MetadataUnavailable as error:
             unknown = str(error)
     if not takes_lora(about.family):
         raise ConfigError(
@@ -108,12 +108,12 @@ def _settings_of(subject: Subject) -> str:
             "transformer, such as google/vit-base-patch16-224 or facebook/dinov2-small"
         )
     task = subject.task or _task_for(about, labels, subject.model)
-    head = _spelled_head(subject, task, labels, about, unknown)
+    head = _head_line(subject, task, labels, about, unknown)
     lines = [
         "[model]",
-        f"base_model = {_spelled(_name_of(subject.model))}",
-        f"task = {_spelled(task)}",
-        *([f"labels = {_spelled(labels)}"] if labels else []),
+        f"base_model = {_toml_value(_name_of(subject.model))}",
+        f"task = {_toml_value(task)}",
+        *([f"labels = {_toml_value(labels)}"] if labels else []),
         "",
         "[adapter]",
         'target_modules = ["all-linear"]   # all linear layers of the base model; fewer layers train faster',
@@ -126,18 +126,18 @@ def _split(given: Sequence[str]) -> tuple[str, ...]:
     return tuple(name.strip() for each in given for name in each.split(",") if name.strip())
 
 
-def _task_for(about: Description, labels: Sequence[str], model: str) -> str:
+def _task_for(about: ModelMetadata, labels: Sequence[str], model: str) -> str:
     """Infer the task when --task is omitted. Raises ConfigError if the model needs labels and none were given."""
-    is_vision = bool(head_of_family(PICTURES, about.family)) and not head_of_family(TEXTS, about.family)
+    is_vision = bool(head_of_family(IMAGES, about.family)) and not head_of_family(TEXTS, about.family)
     if labels:
-        return PICTURES if is_vision else TEXTS
-    if is_vision or any(_READS_ALONE.search(name) for name in about.classes):
+        return IMAGES if is_vision else TEXTS
+    if is_vision or any(_NON_GENERATIVE.search(name) for name in about.classes):
         existing = f" The checkpoint's labels are {named(about.labels)}." if about.labels else ""
         raise ConfigError(
             f"--model {model}: this model does not generate text, so it needs class labels: "
             f"--labels no,yes; for named-entity recognition, add --task {ENTITIES}.{existing}"
         )
-    return _WITHOUT_CLASSES
+    return _CAUSAL_LM
 
 
 def _name_of(model: str) -> str:
@@ -145,44 +145,44 @@ def _name_of(model: str) -> str:
     return Path(model).resolve().name if Path(model).is_dir() else model
 
 
-def asked_for() -> Subject:
+def prompt_for_model() -> ModelOptions:
     """Prompt the user for the base model, the task and the labels."""
     model = input("Base model to fine-tune (Hub ID or folder; leave empty for an example): ").strip()
     if not model:
-        return Subject()
+        return ModelOptions()
     kinds = ", ".join(f"{number} {what}" for number, (_, what) in _TASKS.items())
     task, _ = _TASKS.get(input(f"Task ({kinds}) [1]: ").strip() or "1", ("", ""))
     if not task:
         raise ConfigError("expected one of the listed numbers; to select any task by name, use --task")
-    names = "" if task == _WITHOUT_CLASSES else input("Class labels, separated by commas: ")
-    return Subject(model, task, (names,) if names else ())
+    names = "" if task == _CAUSAL_LM else input("Class labels, separated by commas: ")
+    return ModelOptions(model, task, (names,) if names else ())
 
 
-def _spelled_head(subject: Subject, task: str, labels: Sequence[str], about: Description, unknown: str) -> str:
+def _head_line(subject: ModelOptions, task: str, labels: Sequence[str], about: ModelMetadata, unknown: str) -> str:
     """Return the `modules_to_save` line with its comment, or an empty string if the task needs no new head."""
     line = "modules_to_save = {}  # the new head"
     if subject.head:
-        return line.format(_spelled(_split(subject.head)))
-    if task in (_WITHOUT_CLASSES, CUSTOM):
+        return line.format(_toml_value(_split(subject.head)))
+    if task in (_CAUSAL_LM, CUSTOM):
         return ""
     head = head_of_family(task, about.family)
     if not head:
         if find_spec("torch") is not None and find_spec("transformers") is not None:
             head = _head_by_torch(subject.model, task, labels)
-            return line.format(_spelled(head)) if head else ""
+            return line.format(_toml_value(head)) if head else ""
         why = unknown or f"raflora does not know the {task} head of the model family {about.family!r}"
         return f"{UNKNOWN_HEAD}  # list the head layers here: {plain(why)}\n{_EXAMPLES}"
     if needs_pooler(task, about.family) and not _has_pooler(subject.model):
-        return line.format(_spelled((POOLER, *head))) + ", and the pooler, which the checkpoint lacks"
+        return line.format(_toml_value((POOLER, *head))) + ", and the pooler, which the checkpoint lacks"
     if about.labels == tuple(labels):
-        return line.format(_spelled(head)) + "; remove this line to keep the checkpoint's head frozen"
-    return line.format(_spelled(head))
+        return line.format(_toml_value(head)) + "; remove this line to keep the checkpoint's head frozen"
+    return line.format(_toml_value(head))
 
 
 def _has_pooler(model: str) -> bool:
     try:
-        return has_pooler(weights_of(model))
-    except NotDescribed:
+        return has_pooler(read_tensor_names(model))
+    except MetadataUnavailable:
         return True  # nearly every checkpoint has a pooler, and a worker reports a missing one
 
 
@@ -199,5 +199,5 @@ def _head_by_torch(model: str, task: str, labels: Sequence[str]) -> tuple[str, .
         raise ConfigError(f"--model {error}") from None
 
 
-def _spelled(value: str | Sequence[str]) -> str:
+def _toml_value(value: str | Sequence[str]) -> str:
     return json.dumps(value, ensure_ascii=False)

@@ -16,18 +16,18 @@ from urllib.request import urlopen
 from raflora.common.settings import hub_address
 
 HUB_SECONDS = 10.0  # timeout of one Hub request
-_MOST_BYTES = 64 << 20  # limit for a JSON file or header; a checkpoint's tensor names take a few hundred kilobytes
+_MAX_BYTES = 64 << 20  # limit for a JSON file or header; a checkpoint's tensor names take a few hundred kilobytes
 _LENGTH_BYTES = 8  # a safetensors file starts with the length of its header
 _HUB_ID = re.compile(r"[\w.-]+(/[\w.-]+)?", re.ASCII)
 _UNNAMED = re.compile(r"LABEL_\d+")
 
 
-class NotDescribed(Exception):
+class MetadataUnavailable(Exception):
     """The model's metadata could not be read. The message is a clause to embed in a longer sentence."""
 
 
 @dataclass(frozen=True)
-class Description:
+class ModelMetadata:
     """The fields of config.json that `raflora init` uses."""
 
     family: str  # model_type, such as distilbert
@@ -36,13 +36,13 @@ class Description:
     narrowest: int = 0  # width of the narrowest linear layer; 0 if unknown
 
 
-def description_of(model: str) -> Description:
+def read_metadata(model: str) -> ModelMetadata:
     """Read config.json from a folder or a Hub ID. Raises NotDescribed if it cannot be read."""
     content = _content_of(model, "config.json")
     family, classes, labels = (content.get(key) for key in ("model_type", "architectures", "id2label"))
     names = [str(name) for name in labels.values()] if isinstance(labels, dict) else []
     is_named = not all(_UNNAMED.fullmatch(name) for name in names)
-    return Description(
+    return ModelMetadata(
         family if isinstance(family, str) else "",
         tuple(map(str, classes)) if isinstance(classes, list) else (),
         tuple(names) if is_named else (),
@@ -63,11 +63,11 @@ def _narrowest(config: Mapping[str, Any]) -> int:
     return min((size for size in (width, shared) if size), default=0)
 
 
-def weights_of(model: str) -> frozenset[str]:
+def read_tensor_names(model: str) -> frozenset[str]:
     """Return the names of the tensors in the model's checkpoint. Raises NotDescribed if they cannot be read."""
     try:
         return frozenset(_content_of(model, "model.safetensors"))
-    except NotDescribed:
+    except MetadataUnavailable:
         return frozenset(_content_of(model, "model.safetensors.index.json").get("weight_map") or ())
 
 
@@ -76,17 +76,17 @@ def _content_of(model: str, name: str) -> Mapping[str, Any]:
     try:
         with _opened(model, name) as file:
             is_json = name.endswith(".json")
-            length = _MOST_BYTES if is_json else int.from_bytes(file.read(_LENGTH_BYTES), "little")
-            found = json.loads(file.read(min(length, _MOST_BYTES)))
+            length = _MAX_BYTES if is_json else int.from_bytes(file.read(_LENGTH_BYTES), "little")
+            found = json.loads(file.read(min(length, _MAX_BYTES)))
     except HTTPError as error:
         why = f"{error.code} {error.reason}"
-        raise NotDescribed(f"the Hub does not serve {name} of {model} without a login ({why})") from None
+        raise MetadataUnavailable(f"the Hub does not serve {name} of {model} without a login ({why})") from None
     except (HTTPException, OSError) as error:
-        raise NotDescribed(f"{name} of {model} cannot be read ({getattr(error, 'reason', error)})") from None
+        raise MetadataUnavailable(f"{name} of {model} cannot be read ({getattr(error, 'reason', error)})") from None
     except ValueError:
         found = None
     if not isinstance(found, dict):
-        raise NotDescribed(f"{name} of {model} is not in the format that transformers writes")
+        raise MetadataUnavailable(f"{name} of {model} is not in the format that transformers writes")
     return found
 
 
@@ -96,6 +96,6 @@ def _opened(model: str, name: str) -> BinaryIO:
         return (folder / name).open("rb")
     hub = hub_address() if _HUB_ID.fullmatch(model) else ""
     if not hub:
-        raise NotDescribed(f"there is no folder {model} on this machine, and it cannot be looked up on the Hub")
+        raise MetadataUnavailable(f"there is no folder {model} on this machine, and it cannot be looked up on the Hub")
     found: BinaryIO = urlopen(f"{hub}/{model}/resolve/main/{name}", timeout=HUB_SECONDS)  # noqa: S310 - only http(s)
     return found

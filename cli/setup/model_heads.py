@@ -7,7 +7,7 @@ than text and images.
 
 from collections.abc import Iterable, Mapping
 
-TEXTS, ENTITIES, PICTURES = "sequence-classification", "token-classification", "image-classification"
+TEXTS, ENTITIES, IMAGES = "sequence-classification", "token-classification", "image-classification"
 POOLER = "pooler"
 # For each task: the head layers, and the families (`model_type` in config.json) that use these names.
 _FAMILIES: Mapping[str, Mapping[tuple[str, ...], str]] = {
@@ -44,7 +44,7 @@ _FAMILIES: Mapping[str, Mapping[tuple[str, ...], str]] = {
             qwen2_moe qwen3 qwen3_5 qwen3_moe qwen3_next seed_oss smollm3 stablelm starcoder2 t5gemma t5gemma2""",
         ("head", "classifier"): "modernbert modernvbert",
     },
-    PICTURES: {
+    IMAGES: {
         ("classifier",): """
             beit bit clip convnext convnextv2 cvt data2vec-vision dinov2 dinov2_with_registers donut-swin efficientnet
             focalnet hiera ijepa metaclip_2 mobilenet_v1 mobilenet_v2 mobilevit mobilevitv2 poolformer pvt pvt_v2 regnet
@@ -62,7 +62,7 @@ _POOLED = {
         albert bert big_bird canine ernie fnet gte luke megatron-bert mobilebert nomic_bert rembert roc_bert
         squeezebert""",
     ENTITIES: "big_bird canine fnet squeezebert",
-    PICTURES: "beit data2vec-vision hiera",
+    IMAGES: "beit data2vec-vision hiera",
 }
 # Families built from convolutions or quantized layers. LoRA adapts linear layers, and here only the head is linear.
 _WITHOUT_LINEAR_LAYERS = """

@@ -19,13 +19,13 @@ BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
 
 # Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
-_SECONDS_A_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
-_SECONDS_A_TASK = 0.05  # the fixed cost of setting up the Trainer
-_CLASSIC_EXAMPLES = 10_000  # assumed for a dataset whose size is unknown until it is read
+_SECONDS_PER_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
+_SECONDS_PER_TASK = 0.05  # the fixed cost of setting up the Trainer
+_ASSUMED_EXAMPLES = 10_000  # assumed for a dataset whose size is unknown until it is read
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ExperimentOptions:
     """The command-line options that change an experiment's settings."""
 
     seeds: tuple[int, ...] = ()
@@ -35,7 +35,7 @@ class Wanted:
 
 
 @dataclass(frozen=True)
-class Chosen:
+class ResolvedExperiment:
     """An experiment's settings and the folder that contains its file."""
 
     config: ExperimentConfig
@@ -43,7 +43,7 @@ class Chosen:
     decided: tuple[str, ...] = ()  # keys set by the command line or the environment
 
     @property
-    def on_cpu(self) -> "Chosen":
+    def on_cpu(self) -> "ResolvedExperiment":
         """The variant for a machine without a GPU."""
         others = {key: value for key, value in self.config.without_gpu.items() if key not in self.decided}
         return replace(self, config=self.config.model_copy(update={"without_gpu": others}).on_cpu())
@@ -65,7 +65,7 @@ def file_of(name: str) -> Path:
     raise ConfigError(f"{name}: no such file or built-in experiment; the built-in experiments are {known}")
 
 
-def choose(name: str, wanted: Wanted = Wanted()) -> Chosen:
+def resolve_experiment(name: str, wanted: ExperimentOptions = ExperimentOptions()) -> ResolvedExperiment:
     """Load an experiment and apply the command-line options. Raises ConfigError if the result is invalid."""
     path = file_of(name)
     config = load_settings(ExperimentConfig, path, overrides=wanted.overrides)
@@ -93,17 +93,17 @@ def choose(name: str, wanted: Wanted = Wanted()) -> Chosen:
             raise ConfigError(
                 f'{key}: every arm of {path.stem} uses the value chosen by tuning; add --set "tuning.learning_rates=[]"'
             )
-    return Chosen(config, path.absolute().parent, decided)
+    return ResolvedExperiment(config, path.absolute().parent, decided)
 
 
-def check_files(chosen: Chosen) -> None:
+def check_files(chosen: ResolvedExperiment) -> None:
     """Raise ConfigError if a local data file is missing. Datasets on the Hugging Face Hub are not checked."""
-    from raflora.simulation.data.text_data import DataPlace  # noqa: PLC0415 - imports the trainer's modules
+    from raflora.simulation.data.text_data import DataLocator  # noqa: PLC0415 - imports the trainer's modules
     from raflora.worker.readers.reading import FILE_KINDS, kind_of  # noqa: PLC0415
 
     for arm in chosen.config.arms:
         config = chosen.config.for_arm(arm)
-        place = DataPlace(config.data, chosen.folder)
+        place = DataLocator(config.data, chosen.folder)
         named: dict[str, str | Path | None] = {"data.train": config.data.train, "data.test": config.data.test}
         files = (*FILE_KINDS, ".zip")
         named = {key: name for key, name in named.items() if kind_of(str(name)) in files}
@@ -136,9 +136,9 @@ def rough_seconds(experiment: ExperimentConfig) -> float:
         kind = "layers" if model.trained_layers else "features"
     else:
         kind = "images" if data.train == "digits" else "model"
-    examples = (data.max_train or _CLASSIC_EXAMPLES) / clients.count
+    examples = (data.max_train or _ASSUMED_EXAMPLES) / clients.count
     steps = training.local_steps or math.ceil(training.local_epochs * examples / training.batch_size)
-    task_seconds = _SECONDS_A_TASK + steps * _SECONDS_A_STEP[kind]
+    task_seconds = _SECONDS_PER_TASK + steps * _SECONDS_PER_STEP[kind]
     first = [plan.experiment.rounds.num_rounds for plan in first_plans(experiment)]
     rounds = sum(first) + (number_of_runs(experiment) - len(first)) * experiment.rounds.num_rounds
     return rounds * clients.per_round * task_seconds

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 from rich.console import Console
 
-from raflora.cli.studies.chosen import RESULTS, Wanted, choose
+from raflora.cli.studies.chosen import RESULTS, ExperimentOptions, resolve_experiment
 from raflora.cli.studies.simulate import (
     CACHE,
     Arms,
@@ -22,9 +22,9 @@ from raflora.cli.studies.simulate import (
     Overrides,
     Ray,
     Seeds,
-    carry_out,
     failures_text,
-    settled,
+    run_with_progress,
+    select_variant,
     stderr_console,
 )
 from raflora.cli.support.errors import ExitCode
@@ -38,14 +38,14 @@ if TYPE_CHECKING:
     from raflora.simulation.runner import ExperimentOutcome
 
 REPORT_FILE = "report.html"
-PICTURES_FOLDER = "pictures"
+PLOTS_FOLDER = "pictures"
 
 Experiment = Annotated[str, Parameter(help="Results folders, experiment files or names of built-in experiments.")]
 Baseline = Annotated[str, Parameter(help="The arm to compare against. Default: the FlexLoRA arm, or the first arm.")]
 
 
 @dataclass(frozen=True)
-class _Compared:
+class _Comparison:
     """An experiment, its results and the folder that contains them."""
 
     experiment: "ExperimentConfig"
@@ -85,7 +85,7 @@ def compare(
     if find_spec("matplotlib") is None:
         raise ConfigError('raflora compare needs matplotlib: pip install "raflora[science]"')
     out = out / REPORT_FILE if out is not None and out.is_dir() else out
-    _check_places(out, png)
+    _check_output_paths(out, png)
     console = stdout_console() if format == "text" else stderr_console()
     summaries, failed = [], False
     for name in experiments:
@@ -98,23 +98,23 @@ def compare(
                 )
             compared = _read(Path(name), baseline)
         else:
-            chosen = choose(name, Wanted(seeds, arms, data, set_))
+            chosen = resolve_experiment(name, ExperimentOptions(seeds, arms, data, set_))
             _check_baseline(chosen.config, baseline)
-            chosen = settled(chosen, ray)
+            chosen = select_variant(chosen, ray)
             folder = results or RESULTS / chosen.config.name
-            outcome = carry_out(chosen, folder, cache, jobs, console, ray=ray)
-            compared = _Compared(chosen.config, outcome, folder, baseline)
+            outcome = run_with_progress(chosen, folder, cache, jobs, console, ray=ray)
+            compared = _Comparison(chosen.config, outcome, folder, baseline)
         report = out or compared.folder / REPORT_FILE
-        plots = png or report.parent / PICTURES_FOLDER
+        plots = png or report.parent / PLOTS_FOLDER
         _write(compared, report, plots)
-        summaries.append(_told(compared, report, plots, console))
+        summaries.append(_print_comparison(compared, report, plots, console))
         failed = failed or bool(compared.outcome.failures)
     if format == "json":
         print(json.dumps(summaries[0] if len(summaries) == 1 else summaries, allow_nan=False))
     return ExitCode.FAILED if failed else ExitCode.OK
 
 
-def _check_places(out: Path | None, png: Path | None) -> None:
+def _check_output_paths(out: Path | None, png: Path | None) -> None:
     """Raise ConfigError if a file is in the way of an output folder, before hours are spent on the simulation."""
     for option, folder in (("--out", out and out.parent), ("--png", png)):
         files = [each for each in (folder, *folder.parents) if each.is_file()] if folder else []
@@ -122,14 +122,14 @@ def _check_places(out: Path | None, png: Path | None) -> None:
             raise ConfigError(f"{option}: {files[0]} is a file, but a folder is needed; choose another path")
 
 
-def _read(folder: Path, baseline: str) -> _Compared:
+def _read(folder: Path, baseline: str) -> _Comparison:
     from raflora.simulation.runner import read_outcome  # noqa: PLC0415 - loads the coordinator's storage
 
     experiment, outcome = read_outcome(folder)
     _check_baseline(experiment, baseline)
     if not outcome.results.runs:
         raise ConfigError(f"{folder}: no run has finished yet; resume the experiment with `raflora simulate`")
-    return _Compared(experiment, outcome, folder, baseline)
+    return _Comparison(experiment, outcome, folder, baseline)
 
 
 def _check_baseline(experiment: "ExperimentConfig", baseline: str) -> None:
@@ -138,7 +138,7 @@ def _check_baseline(experiment: "ExperimentConfig", baseline: str) -> None:
         raise ConfigError(f"--baseline {baseline}: the arms of {experiment.name} are {', '.join(names)}")
 
 
-def _write(compared: _Compared, page: Path, plots: Path) -> None:
+def _write(compared: _Comparison, page: Path, plots: Path) -> None:
     """Write the HTML report and the plots."""
     from raflora.simulation.report.figures import draw_all  # noqa: PLC0415 - matplotlib
     from raflora.simulation.report.plotting import write_png  # noqa: PLC0415
@@ -163,7 +163,7 @@ def _write(compared: _Compared, page: Path, plots: Path) -> None:
             write_png(plot, plots / f"{stage}-{plot.name}.png")
 
 
-def _told(compared: _Compared, page: Path, plots: Path, console: Console) -> dict[str, Any]:
+def _print_comparison(compared: _Comparison, page: Path, plots: Path, console: Console) -> dict[str, Any]:
     """Print the comparison, and return it as data for the JSON output."""
     from raflora.cli.studies.tables import findings_screen, outcome_json, outcome_screen  # noqa: PLC0415
 

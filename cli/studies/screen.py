@@ -26,8 +26,8 @@ from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 _PER_SECOND = 4
 _NAME_WIDTH = 44
 _STEP_BAR_WIDTH = 20
-_TELL_SECONDS = 60.0  # the interval between progress lines without a terminal
-_MOST_NAMED = 3  # the maximum number of runs named in a progress line
+_REPORT_SECONDS = 60.0  # the interval between progress lines without a terminal
+_MAX_NAMED = 3  # the maximum number of runs named in a progress line
 
 
 class SimulationScreen(LiveScreen):
@@ -89,9 +89,9 @@ class SimulationScreen(LiveScreen):
     def moved(self, plan: RunPlan, progress: RunProgress) -> None:
         """Update a run's progress. Without a terminal, periodically print a line for all runs."""
         if self._running[plan.key][1] is None:
-            self._inherited += _part(replace(progress, clients_done=0))
+            self._inherited += _fraction_done(replace(progress, clients_done=0))
         self._running[plan.key] = plan, progress
-        if not self._is_terminal and self._now() - self._reported_at >= _TELL_SECONDS:
+        if not self._is_terminal and self._now() - self._reported_at >= _REPORT_SECONDS:
             self.say(self._progress_line())
             self._reported_at = self._now()
 
@@ -108,7 +108,9 @@ class SimulationScreen(LiveScreen):
 
     def failed(self, plan: RunPlan, sentence: str) -> None:
         """Print a run's error and remove the run from the live display."""
-        self._inherited += 1 - _part(self._running.get(plan.key, (plan, None))[1])  # the remaining rounds were skipped
+        self._inherited += 1 - _fraction_done(
+            self._running.get(plan.key, (plan, None))[1]
+        )  # the remaining rounds were skipped
         self._end(plan)
         self.say(Text(f"{plain(name_of(plan))}: failed: {plain(sentence)}", style="red"))
 
@@ -145,13 +147,13 @@ class SimulationScreen(LiveScreen):
         """Return a line such as "... 1 of 6 runs done, about 9 min 5 s left; raflora, seed 0: round 12/30"."""
         left = self._time_left()
         runs = [f"{plain(name_of(plan))}: {_stage(progress)}" for plan, progress in self._running.values()]
-        more = [f"{len(runs) - _MOST_NAMED} more"] if len(runs) > _MOST_NAMED else []
+        more = [f"{len(runs) - _MAX_NAMED} more"] if len(runs) > _MAX_NAMED else []
         so_far = f"... {self._done} of {counted(self._total, 'run')} done{left and f', {left}'}"
-        return "; ".join([so_far, *runs[:_MOST_NAMED], *more])
+        return "; ".join([so_far, *runs[:_MAX_NAMED], *more])
 
     def _time_left(self) -> str:
         """Estimate the time left from the progress of finished and active runs since the start."""
-        done = self._done + sum(_part(progress) for _, progress in tuple(self._running.values()))
+        done = self._done + sum(_fraction_done(progress) for _, progress in tuple(self._running.values()))
         if done <= self._inherited:
             return ""
         left = (self._now() - self._started) / (done - self._inherited) * max(0.0, self._total - done)
@@ -162,7 +164,7 @@ def _measure(plan: RunPlan) -> str:
     return "validation accuracy" if plan.key.stage == TUNING else "accuracy"
 
 
-def _part(progress: RunProgress | None) -> float:
+def _fraction_done(progress: RunProgress | None) -> float:
     """Return the completed fraction of a run, in [0, 1]."""
     if progress is None or not progress.num_rounds:
         return 0.0
@@ -180,7 +182,7 @@ def _running_line(plan: RunPlan, progress: RunProgress | None) -> tuple[Text, ..
         name = f"{name[: _NAME_WIDTH - 1]}…"
     if progress is None:
         return (Text(f"  {name}"), Text(_stage(progress), style="dim"))
-    cells = int(_STEP_BAR_WIDTH * _part(progress))
+    cells = int(_STEP_BAR_WIDTH * _fraction_done(progress))
     bar = Text("█" * cells, style="green").append("░" * (_STEP_BAR_WIDTH - cells), style="dim")
     reached = percent(progress.accuracy) if math.isfinite(progress.accuracy) else NOTHING
     return (

@@ -14,13 +14,13 @@ from rich.text import Text
 
 from raflora.cli.studies.chosen import (
     RESULTS,
-    Chosen,
-    Wanted,
+    ExperimentOptions,
+    ResolvedExperiment,
     built_in_names,
     check_files,
-    choose,
     jobs_for,
     number_of_runs,
+    resolve_experiment,
     rough_seconds,
 )
 from raflora.cli.support.errors import ExitCode
@@ -29,7 +29,7 @@ from raflora.cli.support.output import open_table, print_screen, stdout_console
 from raflora.common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raflora.simulation.executors.materials import RunPlace
+    from raflora.simulation.executors.materials import ExperimentPaths
     from raflora.simulation.executors.pool import Backend
     from raflora.simulation.experiment import ExperimentConfig
     from raflora.simulation.runner import ExperimentOutcome
@@ -93,17 +93,17 @@ def simulate(
         return ExitCode.OK
     if not experiment:
         raise ConfigError("raflora simulate: pass an experiment; `raflora simulate --list` shows the built-in ones")
-    chosen = settled(choose(experiment, Wanted(seeds, arms, data, set_)), ray)
+    chosen = select_variant(resolve_experiment(experiment, ExperimentOptions(seeds, arms, data, set_)), ray)
     folder = out or RESULTS / chosen.config.name
     console = stdout_console() if format == "text" else stderr_console()
-    outcome = carry_out(chosen, folder, cache, jobs, console, ray=ray)
+    outcome = run_with_progress(chosen, folder, cache, jobs, console, ray=ray)
     if parquet:
         write_as_parquet(outcome, folder)
-    _tell(chosen, folder, outcome, console, format)
+    _print_outcome(chosen, folder, outcome, console, format)
     return ExitCode.FAILED if outcome.failures else ExitCode.OK
 
 
-def settled(chosen: Chosen, ray: str = "") -> Chosen:
+def select_variant(chosen: ResolvedExperiment, ray: str = "") -> ResolvedExperiment:
     """Return the experiment's variant for this machine or cluster. Raises ConfigError for a missing package or file."""
     missing = [name for name in _needed_by(chosen) if find_spec(name) is None]
     if missing:
@@ -111,27 +111,27 @@ def settled(chosen: Chosen, ray: str = "") -> Chosen:
     check_files(chosen)
     if not chosen.config.without_gpu:
         return chosen
-    from raflora.simulation.executors.ray_backend import connected, has_gpu  # noqa: PLC0415
-    from raflora.simulation.executors.run_processes import sees_gpu  # noqa: PLC0415 - loads the coordinator's storage
+    from raflora.simulation.executors.ray_backend import connect_to_ray, has_gpu  # noqa: PLC0415
+    from raflora.simulation.executors.run_processes import torch_has_gpu  # noqa: PLC0415 - loads the coordinator's storage
 
     if chosen.config.model.device == "cpu":
         return chosen.on_cpu
-    return chosen if (has_gpu(connected(ray)) if ray else sees_gpu()) else chosen.on_cpu
+    return chosen if (has_gpu(connect_to_ray(ray)) if ray else torch_has_gpu()) else chosen.on_cpu
 
 
-def carry_out(
-    chosen: Chosen, folder: Path, cache: Path, jobs: int | None, console: Console, *, ray: str = ""
+def run_with_progress(
+    chosen: ResolvedExperiment, folder: Path, cache: Path, jobs: int | None, console: Console, *, ray: str = ""
 ) -> "ExperimentOutcome":
     """Execute the remaining runs, and explain how to resume after Ctrl-C. Raises ConfigError or RunsFailed."""
     from raflora.cli.studies.screen import SimulationScreen  # noqa: PLC0415 - loads the coordinator's storage
-    from raflora.simulation.executors.materials import RunPlace  # noqa: PLC0415
+    from raflora.simulation.executors.materials import ExperimentPaths  # noqa: PLC0415
     from raflora.simulation.report.stages import cpu_variant  # noqa: PLC0415 - loads the coordinator's storage
     from raflora.simulation.runner import run_experiment  # noqa: PLC0415
 
-    place = RunPlace(chosen.folder, folder.absolute(), cache.absolute())
-    backend = _fleet(chosen, place, jobs, ray)
+    place = ExperimentPaths(chosen.folder, folder.absolute(), cache.absolute())
+    backend = _create_backend(chosen, place, jobs, ray)
     with SimulationScreen(console) as screen:
-        if warning := _narrower(folder, chosen.config):
+        if warning := _selection_warning(folder, chosen.config):
             screen.say(Text(warning, "yellow"))
         if variant := cpu_variant(chosen.config):
             screen.say(Text(f"No GPU is used, so the experiment's small variant runs ({variant}).", "yellow"))
@@ -142,7 +142,9 @@ def carry_out(
             raise
 
 
-def _fleet(chosen: Chosen, place: "RunPlace", jobs: int | None, ray: str) -> "Backend | None":
+def _create_backend(
+    chosen: ResolvedExperiment, place: "ExperimentPaths", jobs: int | None, ray: str
+) -> "Backend | None":
     """Return the backend that trains the clients of all runs, or None if each run has its own process."""
     from raflora.simulation.executors.process_backend import ProcessBackend  # noqa: PLC0415
     from raflora.simulation.executors.ray_backend import RayBackend  # noqa: PLC0415
@@ -152,7 +154,7 @@ def _fleet(chosen: Chosen, place: "RunPlace", jobs: int | None, ray: str) -> "Ba
     return ProcessBackend(place, jobs) if jobs and jobs > number_of_runs(chosen.config) else None
 
 
-def _narrower(folder: Path, experiment: "ExperimentConfig") -> str:
+def _selection_warning(folder: Path, experiment: "ExperimentConfig") -> str:
     """Return a warning if the new tables will omit arms or seeds that the existing tables contain."""
     from raflora.simulation.runner import read_experiment  # noqa: PLC0415
 
@@ -184,7 +186,9 @@ def stderr_console() -> Console:
     return Console(stderr=True, markup=False, highlight=False, emoji=False)
 
 
-def _tell(chosen: Chosen, folder: Path, outcome: "ExperimentOutcome", console: Console, format: str) -> None:
+def _print_outcome(
+    chosen: ResolvedExperiment, folder: Path, outcome: "ExperimentOutcome", console: Console, format: str
+) -> None:
     from raflora.cli.studies.tables import outcome_json, outcome_screen  # noqa: PLC0415
 
     if format == "json":
@@ -202,7 +206,7 @@ def failures_text(outcome: "ExperimentOutcome") -> Text:
     return Text(f"{counted(len(outcome.failures), 'run')} failed; run the same command again to retry.", "red")
 
 
-def _needed_by(chosen: Chosen) -> tuple[str, ...]:
+def _needed_by(chosen: ResolvedExperiment) -> tuple[str, ...]:
     more: tuple[str, ...] = ()
     if "digits" in (chosen.config.data.train, chosen.config.data.test):
         more += (_DIGITS_NEED,)
@@ -223,7 +227,7 @@ def _built_in() -> Table:
     table.add_column("runs", justify="right")
     table.add_column("est. time, 1 core", no_wrap=True, justify="right")
     for name in built_in_names():
-        config = choose(name).on_cpu.config
+        config = resolve_experiment(name).on_cpu.config
         about = " ".join(config.description.split())
         table.add_row(Text(name, "bold"), about, str(number_of_runs(config)), _roughly(rough_seconds(config)))
     return table

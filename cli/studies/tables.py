@@ -15,7 +15,7 @@ from raflora.cli.support.output import GAP, open_table
 from raflora.common.text.formatting import human_bytes
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.findings import findings_of
-from raflora.simulation.report.gains import GainSummary, summarise_gains
+from raflora.simulation.report.gains import GainSummary, summarize_gains
 from raflora.simulation.report.stages import Group as ArmGroup
 from raflora.simulation.report.stages import cpu_variant, stages_of
 from raflora.simulation.report.summary import ArmSummary, differences
@@ -23,9 +23,9 @@ from raflora.simulation.report.tables import decimals, points, runs_text, share,
 from raflora.simulation.runner import ExperimentOutcome, missing_runs, name_of
 from raflora.simulation.schedule import BEST
 
-_MOST_FINDINGS = 12  # in the terminal; the HTML report lists all findings
+_MAX_FINDINGS = 12  # in the terminal; the HTML report lists all findings
 # The order in which columns are dropped in a narrow terminal. The arm, its accuracies and its runs always stay.
-_FIRST_TO_GO = ("effective rank", "rho", "down", "above r1", "own over", "over")
+_DROP_ORDER = ("effective rank", "rho", "down", "above r1", "own over", "over")
 
 
 def outcome_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, baseline: str = "") -> Group:
@@ -37,7 +37,7 @@ def outcome_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, bas
             if len(stage.groups) > 1:
                 parts.append(Text(f"\n{plain(group.title)}"))
             parts.append(ArmsTable(group))
-        if gains := summarise_gains(outcome.results.of_stage(stage.name)):
+        if gains := summarize_gains(outcome.results.of_stage(stage.name)):
             parts += [Text("\nGain over local-only training, on each client's test split", style="bold"), _gains(gains)]
     if parts and experiment.accuracy_is:
         parts.append(Text(f"accuracy: {experiment.accuracy_is}", style="dim"))
@@ -67,7 +67,7 @@ def findings_screen(experiment: ExperimentConfig, outcome: ExperimentOutcome, ba
     if not stages:
         return Group()
     found = findings_of(stages[-1].summaries, outcome.choices if stages[-1].name == BEST else ())
-    shown = [each for each in found if not each.is_detail][:_MOST_FINDINGS]
+    shown = [each for each in found if not each.is_detail][:_MAX_FINDINGS]
     lines = [
         Text(f"{'!' if each.is_against else ' '} {plain(each.sentence)}", style="yellow" if each.is_against else "")
         for each in shown
@@ -87,7 +87,7 @@ class ArmsTable:
         """Render the table for the available width."""
         columns = _columns(self.group)
         left_out = []
-        for name in _FIRST_TO_GO:
+        for name in _DROP_ORDER:
             if sum(each.width + GAP for each in columns) - GAP <= options.max_width:
                 break
             left_out += [each.heading for each in columns if each.name == name]
@@ -177,7 +177,7 @@ def outcome_json(experiment: ExperimentConfig, outcome: ExperimentOutcome, basel
                 "arms": [asdict(each) for each in stage.summaries],
                 "groups": groups,
                 "findings": [asdict(each) for each in found],
-                "gains": [asdict(each) for each in summarise_gains(outcome.results.of_stage(stage.name))],
+                "gains": [asdict(each) for each in summarize_gains(outcome.results.of_stage(stage.name))],
             }
         )
     content = {

@@ -81,7 +81,7 @@ def exit_code_of(error: RafloraError) -> ExitCode:
             return ExitCode.REFUSED
 
 
-def sentence_of(error: RafloraError) -> str:
+def error_message(error: RafloraError) -> str:
     """Return the error's message, followed by advice if there is any."""
     what = str(error) or error.reason
     advice = _ADVICE.get(type(error))

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import structlog
 
-from raflora.cli.support.errors import ExitCode, exit_code_of, sentence_of
+from raflora.cli.support.errors import ExitCode, error_message, exit_code_of
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.system.processes import ended_by_sigterm
+from raflora.common.system.processes import on_sigterm
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.worker.auth.identity import holding
+from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.run import work
 
@@ -44,18 +44,18 @@ async def run_together(files: Sequence[Path], settings_in: Callable[[Path], Work
     workers, wrong = _settings_of_all(files, settings_in)
     if not workers:
         raise ConfigError("\n".join(f"{file}: {error}" for file, error in wrong.items()))
-    _check_apart(workers)
+    _check_no_conflicts(workers)
     first = next(iter(workers.values()))
     set_up_logs(first.log_format, first.log_level)
     for file, error in wrong.items():
         log.error(f"{error}; {_STAYS}", settings=str(file))
-    running = [asyncio.create_task(_kept_running(file, config)) for file, config in workers.items()]
+    running = [asyncio.create_task(_run_with_restarts(file, config)) for file, config in workers.items()]
 
     def end() -> None:
         for task in running:
             task.cancel()
 
-    with ended_by_sigterm(end):
+    with on_sigterm(end):
         try:
             await asyncio.wait(running)
         except asyncio.CancelledError:  # Ctrl-C
@@ -79,7 +79,7 @@ def _settings_of_all(
     return workers, wrong
 
 
-def _check_apart(workers: Mapping[Path, WorkerConfig]) -> None:
+def _check_no_conflicts(workers: Mapping[Path, WorkerConfig]) -> None:
     """Raise ConfigError, naming both files, if two workers would use the same folder or port."""
     seen: dict[tuple[str, str], Path] = {}
     for file, config in workers.items():
@@ -90,20 +90,20 @@ def _check_apart(workers: Mapping[Path, WorkerConfig]) -> None:
                 raise ConfigError(f"{other} and {file} have the same {key}, {value}; give each worker its own")
 
 
-async def _kept_running(file: Path, config: WorkerConfig) -> ExitCode:
+async def _run_with_restarts(file: Path, config: WorkerConfig) -> ExitCode:
     """Run one worker, restart it after transient failures, and return its exit code."""
     structlog.contextvars.bind_contextvars(settings=str(file))
     pause_seconds = FIRST_PAUSE_SECONDS
     while True:
         try:
-            with holding(config.state_dir):
+            with lock_state_dir(config.state_dir):
                 await work(config)
             return ExitCode.OK
         except RafloraError as error:
             if exit_code_of(error) in _FINAL:
-                log.error(f"{sentence_of(error)}; {_STAYS}")
+                log.error(f"{error_message(error)}; {_STAYS}")
                 return exit_code_of(error)
-            why = sentence_of(error)
+            why = error_message(error)
         except Exception as error:
             # A bug or a full disk in one worker must not stop the others.
             log.exception("unexpected")

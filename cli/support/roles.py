@@ -48,7 +48,7 @@ def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> Worker
         return settings_of(WorkerConfig, path, overrides=(*given, f'trainer.script="{YOUR_SCRIPT}"'))
 
 
-def folder_there(key: str, named: Path, path: Path | None) -> Path:
+def existing_folder(key: str, named: Path, path: Path | None) -> Path:
     """Return the absolute path of a configured folder. Raises ConfigError if it is missing (not treated as empty)."""
     folder = named.absolute()
     if folder.is_dir():

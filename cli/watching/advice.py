@@ -2,7 +2,7 @@
 
 from raflora.v1 import status_pb2
 
-_NOBODY = (
+_UNTRAINED_RANKS = (
     "Bring back a site of that rank, or run `raflora evict` for sites that will not return. Until then, the adapter "
     "keeps what it has learned in those ranks."
 )
@@ -13,10 +13,10 @@ _ADVICE = (
     ("a worker could not join", "Check the log at that site. `raflora doctor` there also detects most causes."),
     ("uploads are refused", "Free disk space, or restart the coordinator with a larger limits.disk_bytes."),
     ("round ", "Free disk space. The coordinator retries automatically at least once a minute."),
-    ("ranks ", _NOBODY),
-    ("rank ", _NOBODY),
+    ("ranks ", _UNTRAINED_RANKS),
+    ("rank ", _UNTRAINED_RANKS),
 )
-_SAYS_WHAT_TO_DO = (
+_ADVICE_MARKERS = (
     ": found ",
     ": let ",
     "; let ",
@@ -31,12 +31,12 @@ _SAYS_WHAT_TO_DO = (
 
 def advice_for(warning: str) -> str:
     """Return advice for a coordinator warning, or an empty string if the warning already includes advice."""
-    if any(words in warning for words in _SAYS_WHAT_TO_DO):
+    if any(words in warning for words in _ADVICE_MARKERS):
         return ""
     return next((advice for beginning, advice in _ADVICE if warning.startswith(beginning)), "")
 
 
-def silent_sites(status: status_pb2.FederationStatus) -> int:
+def count_unreported_gains(status: status_pb2.FederationStatus) -> int:
     """Count the training sites that report no gain, because it is unmeasurable, private or not yet known."""
     evaluators = sum(evaluation.central for evaluation in status.last_round.evaluations)
     return max(0, status.clients_known - evaluators - status.gains.sites)

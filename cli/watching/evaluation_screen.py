@@ -21,7 +21,7 @@ def headline(summary: status_pb2.RoundSummary) -> tuple[str, str]:
     if not summary.federated_metrics:  # the coordinator does not report this field
         is_measured = any(not evaluation.central for evaluation in summary.evaluations)
         return "accuracy", percent(summary.accuracy) if is_measured else NOTHING
-    name = _share_in(summary.federated_metrics) or "accuracy"
+    name = _score_name(summary.federated_metrics) or "accuracy"
     return name, value_of(summary.federated_metrics, name)
 
 
@@ -60,7 +60,7 @@ def evaluation_lines(summary: status_pb2.RoundSummary, *, is_one_model: bool = F
 
 def central_line(summary: status_pb2.RoundSummary) -> Text:
     """Render the metrics of the central evaluators."""
-    return Text.assemble(("central  ", "dim"), _all_of(summary.central_metrics))
+    return Text.assemble(("central  ", "dim"), _format_metrics(summary.central_metrics))
 
 
 def best_line(status: status_pb2.FederationStatus) -> Text:
@@ -101,7 +101,7 @@ def evaluations_table(summaries: Iterable[status_pb2.RoundSummary]) -> Table | N
             headline(summary)[1],
             eval_loss(summary),
             _levels(summary.rank_levels, name) or NOTHING,
-            _all_of(summary.central_metrics) or NOTHING,
+            _format_metrics(summary.central_metrics) or NOTHING,
         )
     return table
 
@@ -117,11 +117,11 @@ def _levels(levels: Sequence[status_pb2.RankLevelSummary], name: str) -> str:
     return ", ".join(f"{level.lora_rank}: {value_of(level.metrics, name)}" for level in shown)
 
 
-def _all_of(metrics: Mapping[str, float]) -> str:
+def _format_metrics(metrics: Mapping[str, float]) -> str:
     """Format the main score and the loss, or up to two other metrics if both are missing."""
-    names = [name for name in (_share_in(metrics), LOSS) if name in metrics] or sorted(metrics)[:2]
+    names = [name for name in (_score_name(metrics), LOSS) if name in metrics] or sorted(metrics)[:2]
     return ", ".join(f"{plain(name)} {value_of(metrics, name)}" for name in names)
 
 
-def _share_in(metrics: Mapping[str, float]) -> str:
+def _score_name(metrics: Mapping[str, float]) -> str:
     return next((name for name in SCORES if name in metrics), "")

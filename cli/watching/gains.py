@@ -30,7 +30,7 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
     )
 
 
-class Told(Protocol):
+class SiteGain(Protocol):
     """A site's gain, read from the site's own file or from the coordinator."""
 
     @property
@@ -59,7 +59,7 @@ class Told(Protocol):
         ...
 
 
-def gain_words(gain: Told) -> str:
+def format_gain(gain: SiteGain) -> str:
     """Format a gain in percentage points, such as "+4.1 ± 2.0"."""
     federated = gain.together if gain.kept == "together" else gain.home
     # Subtract the rounded scores, so that the gain matches the numbers displayed next to it.
@@ -68,10 +68,10 @@ def gain_words(gain: Told) -> str:
 
 def gain_of(client: status_pb2.ClientSummary) -> str:
     """Format a client's gain, or return "-" if the site does not report one."""
-    return gain_words(client.gain) if client.HasField("gain") else NOTHING
+    return format_gain(client.gain) if client.HasField("gain") else NOTHING
 
 
-def gains_table(gains: Mapping[str, Told]) -> Table:
+def gains_table(gains: Mapping[str, SiteGain]) -> Table:
     """Return a table of each site's three scores and the gain of the kept adapter over the local-only baseline."""
     table = open_table()
     table.add_column("site")
@@ -81,6 +81,6 @@ def gains_table(gains: Mapping[str, Told]) -> Table:
     table.add_column("gain (points)", justify="right")
     for site, gain in sorted(gains.items()):
         shares = map(percent, (gain.alone, gain.together, gain.home))
-        better = "0.0" if gain.kept == "alone" else gain_words(gain)
+        better = "0.0" if gain.kept == "alone" else format_gain(gain)
         table.add_row(Text(plain(site)), *shares, _KEPT.get(gain.kept, NOTHING), better)
     return table

@@ -9,7 +9,7 @@ from cyclopts.types import PositiveFloat
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from raflora.cli.support.connection import Connection
-from raflora.cli.support.errors import Failed, sentence_of
+from raflora.cli.support.errors import Failed, error_message
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.transport.connection import reach
 from raflora.worker.auth.identity import is_alive
@@ -44,7 +44,7 @@ async def health(
         raise
     except RafloraError as error:
         # A health check must exit with 0 or 1, because container engines reserve the other codes.
-        raise Failed(sentence_of(error)) from None
+        raise Failed(error_message(error)) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
         word = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
         raise Failed(f"coordinator {connection.address} reports {word}")

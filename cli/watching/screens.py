@@ -16,7 +16,7 @@ from rich.text import Text
 
 from raflora.cli.support.formatting import NOTHING, counted, decimals, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
-from raflora.cli.watching.advice import silent_sites
+from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line
 from raflora.common.text.formatting import human_bytes
@@ -55,7 +55,7 @@ def status_screen(status: status_pb2.FederationStatus, notice: str = "") -> Grou
     if status.HasField("best"):
         parts.append(best_line(status))
     if status.HasField("gains"):
-        parts.append(gains_line(status.gains, silent_sites(status)))
+        parts.append(gains_line(status.gains, count_unreported_gains(status)))
     parts += [Text(), traffic_line(status)]
     if status.security:
         is_open = status.security.startswith("INSECURE")
@@ -74,11 +74,11 @@ def federation_header(status: status_pb2.FederationStatus) -> Text:
         about.append(f"global rank {status.global_rank}")
     header = Text(" · ".join(word for word in about if word), style="bold")
     header.append("\n")
-    header.append(standing_line(status))
+    header.append(state_line(status))
     return header
 
 
-def standing_line(status: status_pb2.FederationStatus) -> Text:
+def state_line(status: status_pb2.FederationStatus) -> Text:
     """Render "round 3/20  training  2 of 3 updates, quorum 2, deadline in 42 s"."""
     line = Text(f"round {status.round}/{status.num_rounds}", style="not bold")
     explanation = Text(plain(status.explanation))
@@ -127,7 +127,7 @@ def energy_bars(partitions: Partitions, width: int = BAR_WIDTH, *, rounds: int =
         *(
             Text.assemble(
                 f"{name:>{longest}}  ",
-                (energy_bar(partition.energy_share, width), _colour(partition)),
+                (energy_bar(partition.energy_share, width), _color(partition)),
                 f"  {percent(partition.energy_share):>7}  {_owners(partition, rounds)}",
             )
             for name, partition in zip(names, partitions, strict=True)
@@ -232,7 +232,7 @@ def rounds_table(summaries: Sequence[status_pb2.RoundSummary]) -> RenderableType
     Contributors are shown as ranks:clients, and seconds as training + aggregation + evaluation. The score column is
     named after its metric. If the metric changed between rounds, each metric gets a column.
     """
-    return _Fitting(partial(_rounds_without, summaries), ("up", "down", "effective rank", "rho", "seconds"))
+    return _AdaptiveTable(partial(_rounds_without, summaries), ("up", "down", "effective rank", "rho", "seconds"))
 
 
 def _rounds_without(summaries: Sequence[status_pb2.RoundSummary], left_out: Container[str]) -> Table:
@@ -263,14 +263,14 @@ def _rounds_without(summaries: Sequence[status_pb2.RoundSummary], left_out: Cont
 
 def clients_table(clients: Iterable[status_pb2.ClientSummary]) -> RenderableType:
     """Render every client that has joined. On a narrow screen, "granted by" replaces the full rank reason."""
-    return _Fitting(
+    return _AdaptiveTable(
         partial(_clients_without, tuple(clients)),
         ("rank reason", "slice", "memory", "last seen", "version", "device", "max rank", "granted by", "examples"),
     )
 
 
 @dataclass(frozen=True)
-class _Fitting:
+class _AdaptiveTable:
     """A table that drops columns until it fits the available width."""
 
     without: Callable[[Container[str]], Table]  # builds the table without the given columns
@@ -391,5 +391,5 @@ def _owners(partition: status_pb2.RankPartition, rounds: int) -> str:
     return f"no clients for {counted(partition.rounds_uncovered, 'round')}"
 
 
-def _colour(partition: status_pb2.RankPartition) -> str:
+def _color(partition: status_pb2.RankPartition) -> str:
     return "green" if partition.contributors else "yellow"

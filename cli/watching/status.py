@@ -15,7 +15,7 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
-from raflora.cli.watching.screens import round_line, standing_line, status_screen
+from raflora.cli.watching.screens import round_line, state_line, status_screen
 from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import fetch_status, messages_of, reach
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -113,10 +113,10 @@ class LineView:
     def show(self, status: status_pb2.FederationStatus) -> None:
         """Print the latest finished round, its evaluation and the current state, if they have changed."""
         self._show_evaluation(status)
-        if status.last_round.round != self._last.last_round.round or _standing(status) != _standing(self._last):
+        if status.last_round.round != self._last.last_round.round or _state_key(status) != _state_key(self._last):
             if status.last_round.round != self._last.last_round.round:
                 self._print(round_line(status.last_round, status.num_rounds))
-            self._print(standing_line(status))
+            self._print(state_line(status))
             for warning in status.warnings:
                 if warning not in self._last.warnings:
                     self._print(f"! {plain(warning)}")
@@ -169,7 +169,7 @@ def _changes(channel: grpc.aio.Channel, connection: Connection) -> AsyncGenerato
     return messages_of(call, connection, silence_seconds=WATCH_SILENCE_SECONDS)
 
 
-def _standing(status: status_pb2.FederationStatus) -> tuple[object, ...]:
+def _state_key(status: status_pb2.FederationStatus) -> tuple[object, ...]:
     done = sum(a.state == status_pb2.ASSIGNMENT_STATE_DONE for a in status.assignments)
     late = [a.client_id for a in status.assignments if a.late]
     return (status.phase, status.paused, status.round, done, late, status.clients_connected, list(status.warnings))

@@ -25,7 +25,7 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True)
-class Asking:
+class BrowserRequest:
     """The parts of an HTTP request that the access check uses."""
 
     host: str  # the Host header
@@ -47,7 +47,7 @@ class AccessCheck:
         """The name of the login cookie. It depends on the token, because all ports of a host share their cookies."""
         return f"raflora-{sha256(self.token.encode()).hexdigest()[:8]}"
 
-    def admit(self, asking: Asking) -> Verdict:
+    def admit(self, asking: BrowserRequest) -> Verdict:
         """Decide whether to serve the request, set the login cookie or reject the request."""
         host = host_of(f"//{asking.host}")
         if not (host in self.names or host == "localhost" or _is_address(host)):

@@ -14,18 +14,18 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from raflora.cli.web.follower import Source
+from raflora.cli.web.follower import CoordinatorEndpoint
 
 EXPORT_SECONDS = 900.0
-_KEPT = 4  # older exports are kept so that links in open browser tabs stay valid
+_MAX_EXPORTS = 4  # older exports are kept so that links in open browser tabs stay valid
 
 
-class NotExported(Exception):
+class ExportFailed(Exception):
     """The export failed. The message gives the reason."""
 
 
 @dataclass(frozen=True)
-class Exported:
+class ExportedAdapter:
     """A zipped adapter and the code that loads it."""
 
     path: Path
@@ -44,20 +44,20 @@ class Exported:
         return f"{self.folder}-round-{self.report['round']}.zip"
 
 
-class Adapters:
+class ExportCache:
     """A cache of exported adapters in a temporary folder. Call `close` to delete them."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: CoordinatorEndpoint) -> None:
         self._source = source
         self._lock = Lock()
         self._folder = tempfile.TemporaryDirectory(prefix="raflora-web-")
-        self._exports: dict[str, Exported] = {}  # by digest of the global adapter
+        self._exports: dict[str, ExportedAdapter] = {}  # by digest of the global adapter
 
-    def kept(self, digest: str) -> Exported | None:
+    def kept(self, digest: str) -> ExportedAdapter | None:
         """Return the cached export of an adapter, or None if it was never exported or has been evicted."""
         return self._exports.get(digest)
 
-    def export(self, digest: str, federation: str, *, best: bool) -> Exported:
+    def export(self, digest: str, federation: str, *, best: bool) -> ExportedAdapter:
         """Return the export of an adapter, creating it if needed. Concurrent callers wait for the same export.
 
         If a newer adapter was published in the meantime, the newer one is exported and cached under its own digest.
@@ -70,7 +70,7 @@ class Adapters:
             if same := self._exports.pop(exported.digest, None):
                 same.path.unlink(missing_ok=True)
             self._exports[exported.digest] = exported
-            for old in list(self._exports)[:-_KEPT]:
+            for old in list(self._exports)[:-_MAX_EXPORTS]:
                 self._exports.pop(old).path.unlink(missing_ok=True)
             return exported
 
@@ -78,7 +78,7 @@ class Adapters:
         """Delete all exports."""
         self._folder.cleanup()
 
-    def _export(self, digest: str, name: str, *, best: bool) -> Exported:
+    def _export(self, digest: str, name: str, *, best: bool) -> ExportedAdapter:
         with tempfile.TemporaryDirectory(dir=self._folder.name) as inner:
             folder = Path(inner) / name
             command = [sys.executable, "-P", "-m", "raflora.cli.main", "export", str(folder), "--format", "json"]
@@ -88,16 +88,16 @@ class Adapters:
                     [*command, *self._flags()], capture_output=True, text=True, timeout=EXPORT_SECONDS, check=False
                 )
             except subprocess.TimeoutExpired:
-                raise NotExported(f"the export did not finish within {EXPORT_SECONDS:.0f} s") from None
+                raise ExportFailed(f"the export did not finish within {EXPORT_SECONDS:.0f} s") from None
             if done.returncode:
-                raise NotExported(done.stderr.strip() or f"raflora export exited with status {done.returncode}")
+                raise ExportFailed(done.stderr.strip() or f"raflora export exited with status {done.returncode}")
             descriptor, path = tempfile.mkstemp(suffix=".zip", dir=self._folder.name)
             # Weights compress poorly, so the archive is not compressed.
             with open(descriptor, "wb") as file, zipfile.ZipFile(file, "w") as archive:
                 for part in sorted(folder.rglob("*")):
                     archive.write(part, part.relative_to(folder.parent))
             report = json.loads(done.stdout)
-            return Exported(Path(path), report["adapter_digest"] or digest, name, report)
+            return ExportedAdapter(Path(path), report["adapter_digest"] or digest, name, report)
 
     def _flags(self) -> list[str]:
         """Return the flags that connect `raflora export` to the same coordinator with the same identity."""

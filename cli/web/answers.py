@@ -10,10 +10,10 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from raflora.cli.web.board import Board
-from raflora.cli.web.glance import glance_at
+from raflora.cli.web.board import DashboardState
+from raflora.cli.web.glance import build_overview
 from raflora.cli.web.history import Total
-from raflora.cli.web.numbers import told
+from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
 _FILES = Path(__file__).with_name("page")
@@ -24,14 +24,14 @@ _TYPES = {
     ".svg": "image/svg+xml",
 }
 _JSON = "application/json"
-_KEPT = 8  # cached responses, shared by all browsers
-_PACKING = 3  # this gzip level reduces a response to a fifth in a few milliseconds
+_MAX_CACHED = 8  # cached responses, shared by all browsers
+_GZIP_LEVEL = 3  # this gzip level reduces a response to a fifth in a few milliseconds
 
 Query = Mapping[str, str]
 
 
 @dataclass(frozen=True)
-class Answer:
+class CachedResponse:
     """A compressed response body and its version, which is used as the ETag."""
 
     content_type: str
@@ -39,14 +39,14 @@ class Answer:
     edition: str
 
 
-class Answers:
+class ResponseCache:
     """A response cache that builds each version of a response once, for any number of browsers."""
 
-    def __init__(self, board: Board) -> None:
+    def __init__(self, board: DashboardState) -> None:
         self._board = board
         self._lock = Lock()
-        self._cache: OrderedDict[tuple[str, str], Answer] = OrderedDict()
-        self._files = {f"/{path.name}": _packed(path) for path in _FILES.iterdir() if path.suffix in _TYPES}
+        self._cache: OrderedDict[tuple[str, str], CachedResponse] = OrderedDict()
+        self._files = {f"/{path.name}": _static_response(path) for path in _FILES.iterdir() if path.suffix in _TYPES}
         self._files["/"] = self._files["/index.html"]
         self._routes: Mapping[str, Callable[[Query], str]] = {
             "/api/now": lambda _: self._now(),
@@ -62,7 +62,7 @@ class Answers:
             return self._files[path].edition
         return f"{self._board.past}-{self._board.version}" if path in self._routes else ""
 
-    def answer(self, path: str, query: Query) -> Answer:
+    def answer(self, path: str, query: Query) -> CachedResponse:
         """Return the current response for a known path."""
         if path in self._files:
             return self._files[path]
@@ -73,17 +73,17 @@ class Answers:
                 cached = self._build(path, query, edition)
                 self._cache[key] = cached
             self._cache.move_to_end(key)
-            while len(self._cache) > _KEPT:
+            while len(self._cache) > _MAX_CACHED:
                 self._cache.popitem(last=False)
             return cached
 
-    def _build(self, path: str, query: Query, edition: str) -> Answer:
+    def _build(self, path: str, query: Query, edition: str) -> CachedResponse:
         body = self._routes[path](query)
-        return Answer(_JSON, gzip.compress(body.encode(), _PACKING), edition)
+        return CachedResponse(_JSON, gzip.compress(body.encode(), _GZIP_LEVEL), edition)
 
     def _now(self) -> str:
         board = self._board
-        overview = None if board.status is None else glance_at(board.status, board.history.recent_seconds())
+        overview = None if board.status is None else build_overview(board.status, board.history.recent_seconds())
         return _as_json(
             {
                 "past": board.past,
@@ -117,9 +117,9 @@ def _as_list(items: Iterable[Mapping[str, Any]]) -> str:
     return f"[{','.join(map(_as_json, items))}]"
 
 
-def _packed(file: Path) -> Answer:
+def _static_response(file: Path) -> CachedResponse:
     content = file.read_bytes()
-    return Answer(_TYPES[file.suffix], gzip.compress(content), sha256(content).hexdigest()[:16])
+    return CachedResponse(_TYPES[file.suffix], gzip.compress(content), sha256(content).hexdigest()[:16])
 
 
 def _number_in(query: Query, name: str) -> int:
@@ -131,7 +131,7 @@ def _gain(client: pb.ClientSummary) -> dict[str, Any] | None:
     if not client.HasField("gain"):
         return None
     gain = client.gain
-    shares = {name: told(getattr(gain, name)) for name in ("alone", "together", "home", "give_or_take")}
+    shares = {name: json_number(getattr(gain, name)) for name in ("alone", "together", "home", "give_or_take")}
     return {**shares, "kept": gain.kept}
 
 
@@ -148,12 +148,12 @@ def _site(client: pb.ClientSummary, total: Total | None) -> dict[str, Any]:
         "device": client.device,
         "memory_bytes": client.memory_bytes,
         "quantization": client.quantization,
-        "claimed_epsilon": told(client.claimed_epsilon),
-        "claimed_delta": told(client.claimed_delta),
+        "claimed_epsilon": json_number(client.claimed_epsilon),
+        "claimed_delta": json_number(client.claimed_delta),
         "gain": _gain(client),
-        "speed": told(client.examples_per_second),
+        "speed": json_number(client.examples_per_second),
         "version": client.software_version,
-        "silent_seconds": told(client.silent_seconds),
+        "silent_seconds": json_number(client.silent_seconds),
         "failure": client.last_failure,
         "download_bytes": client.slice_bytes + client.remainder_bytes,
         "upload_bytes": client.slice_bytes,

@@ -10,7 +10,7 @@ from raflora.v1 import status_pb2 as pb
 
 
 @dataclass
-class Board:
+class DashboardState:
     """The dashboard's shared state. Fields are replaced whole, so other threads see the old or the new value."""
 
     status: pb.FederationStatus | None = None  # None until the coordinator is first reached

@@ -7,7 +7,7 @@ highest scores are kept.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raflora.cli.web.numbers import told
+from raflora.cli.web.numbers import json_number
 from raflora.common.telemetry.metric_names import LOSS, SCORES
 from raflora.v1 import status_pb2 as pb
 
@@ -26,25 +26,25 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
         "measure": next((name for name in SCORES if name in federated or name in central), ""),
         "score": _share(federated),
         "loss": _number(federated, LOSS),
-        "train_loss": told(summary.train_loss) if summary.contributions else None,
+        "train_loss": json_number(summary.train_loss) if summary.contributions else None,
         "central": _share(central),
         "central_loss": _number(central, LOSS),
         "ranks": _by_rank(summary.rank_levels),
         "sites": _by_site([one for one in summary.evaluations if not one.central]),
         "energy": [
-            [part.low, part.high, told(part.energy_share), part.contributors, part.rounds_uncovered]
+            [part.low, part.high, json_number(part.energy_share), part.contributors, part.rounds_uncovered]
             for part in summary.partitions
         ],
-        "effective_rank": told(summary.effective_rank),
+        "effective_rank": json_number(summary.effective_rank),
         "updates": len(summary.contributions),
         "examples": sum(contribution.num_examples for contribution in summary.contributions),
         "seconds": [
-            told(seconds)
+            json_number(seconds)
             for seconds in (summary.training_seconds, summary.aggregation_seconds, summary.evaluation_seconds)
         ],
         "received": summary.bytes_received,
         "sent": summary.bytes_sent,
-        "learning_rate": told(summary.learning_rate),
+        "learning_rate": json_number(summary.learning_rate),
         "digest": summary.adapter_digest,
     }
 
@@ -86,12 +86,12 @@ def _by_site(measured: Sequence[pb.EvaluationSummary]) -> list[Scores]:
 
 
 def _at(ascending: Sequence[float], quantile: float) -> float | None:
-    return told(ascending[round(quantile * (len(ascending) - 1))]) if ascending else None
+    return json_number(ascending[round(quantile * (len(ascending) - 1))]) if ascending else None
 
 
 def _share(metrics: Mapping[str, float]) -> float | None:
-    return next((told(metrics[name]) for name in SCORES if name in metrics), None)
+    return next((json_number(metrics[name]) for name in SCORES if name in metrics), None)
 
 
 def _number(metrics: Mapping[str, float], name: str) -> float | None:
-    return told(metrics[name]) if name in metrics else None
+    return json_number(metrics[name]) if name in metrics else None

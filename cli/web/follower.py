@@ -15,36 +15,36 @@ import grpc
 import grpc.aio
 
 from raflora.cli.support.formatting import counted
-from raflora.cli.web.board import Board
+from raflora.cli.web.board import DashboardState
 from raflora.common.errors import RafloraError, Unavailable
 from raflora.common.transport.channel import Tls, client_channel
 from raflora.common.transport.leader_discovery import serving_address
-from raflora.common.transport.wire_errors import meaning_of
+from raflora.common.transport.wire_errors import error_from_status
 from raflora.v1 import status_pb2 as pb
 from raflora.v1.status_pb2_grpc import StatusServiceStub
 
 if TYPE_CHECKING:
     from raflora.v1.status_pb2_grpc import StatusServiceAsyncStub
 
-ANSWER_SECONDS = 30.0  # per call or message; the status stream sends a message at least every 10 s
+TIMEOUT_SECONDS = 30.0  # per call or message; the status stream sends a message at least every 10 s
 FIRST_RETRY_SECONDS = 0.5
 LONGEST_RETRY_SECONDS = 10.0
 FINISHED_SECONDS = 5.0  # the polling interval for a finished federation
 CLIENTS_SECONDS = 30.0  # the refresh interval of the client list while no client joins or leaves and no round finishes
 MAX_PAGE = 100  # the coordinator's maximum page size
 # Pages hold fewer rounds when there are many clients, so that no response is large or blocks the coordinator for long.
-PARTS_A_PAGE = 1_000
+CONTRIBUTIONS_PER_PAGE = 1_000
 
 
 @dataclass(frozen=True)
-class Source:
+class CoordinatorEndpoint:
     """The coordinator's address and the credentials to connect with."""
 
     address: str
     tls: Tls | None  # None to connect without TLS
 
     @classmethod
-    def of(cls, address: str, files: list[str | None] | None) -> "Source":
+    def of(cls, address: str, files: list[str | None] | None) -> "CoordinatorEndpoint":
         """Create an endpoint from plain values. `files` lists the paths of a Tls in field order."""
         return cls(address, Tls(*(Path(file) if file else None for file in files)) if files is not None else None)
 
@@ -52,7 +52,7 @@ class Source:
 class Follower:
     """A client that mirrors the coordinator's status, rounds and clients into a DashboardState."""
 
-    def __init__(self, source: Source, board: Board) -> None:
+    def __init__(self, source: CoordinatorEndpoint, board: DashboardState) -> None:
         self._source = source
         self._board = board
         self._status_changed = asyncio.Event()
@@ -63,7 +63,7 @@ class Follower:
         """Follow the coordinator until canceled, reconnecting with exponential backoff."""
         while True:
             try:
-                address = await serving_address(self._source.address, self._source.tls, ANSWER_SECONDS)
+                address = await serving_address(self._source.address, self._source.tls, TIMEOUT_SECONDS)
                 async with (
                     client_channel(address, self._source.tls) as channel,
                     asyncio.TaskGroup() as group,
@@ -81,9 +81,9 @@ class Follower:
         """Store every status from the stream. Raises the error that ends the connection."""
         while True:
             is_over = False
-            async for answer in _patiently(stub.WatchStatus(pb.WatchStatusRequest())):
+            async for answer in _with_timeout(stub.WatchStatus(pb.WatchStatusRequest())):
                 if self._board.trouble:
-                    _say(f"connected to coordinator {self._source.address}")
+                    _print_status(f"connected to coordinator {self._source.address}")
                 self._board.hear(answer.status)
                 self._retry_seconds, is_over = FIRST_RETRY_SECONDS, answer.status.phase == pb.PHASE_FINISHED
                 self._status_changed.set()
@@ -102,7 +102,7 @@ class Follower:
                 await self._read_clients(stub, self._board.status)
             if not has_all:
                 rounds, sites = self._board.history.newest, len(self._board.clients)
-                _say(f"read: {counted(rounds, 'round')}, {counted(sites, 'site')}")
+                _print_status(f"read: {counted(rounds, 'round')}, {counted(sites, 'site')}")
                 has_all = True
 
     async def _read_rounds(self, stub: "StatusServiceAsyncStub", status: pb.FederationStatus) -> None:
@@ -112,12 +112,12 @@ class Follower:
         history = self._board.history
         if history.has(last):
             return
-        size = max(1, min(MAX_PAGE, PARTS_A_PAGE // max(1, status.clients_known)))
+        size = max(1, min(MAX_PAGE, CONTRIBUTIONS_PER_PAGE // max(1, status.clients_known)))
         # Fetch the latest known round again, because it may have been evaluated since.
         more, after = last.round > history.newest, max(0, history.newest - 1)
         while more:
             request = pb.ListRoundsRequest(page_size=size, after_round=after)
-            page = await stub.ListRounds(request, timeout=ANSWER_SECONDS)
+            page = await stub.ListRounds(request, timeout=TIMEOUT_SECONDS)
             for summary in page.rounds:
                 history.add(summary)
                 self._board.version += 1
@@ -137,7 +137,7 @@ class Follower:
         while more:
             after = clients[-1].client_id if clients else ""
             request = pb.ListClientsRequest(page_size=MAX_PAGE, after_client_id=after)
-            page = await stub.ListClients(request, timeout=ANSWER_SECONDS)
+            page = await stub.ListClients(request, timeout=TIMEOUT_SECONDS)
             clients.extend(page.clients)
             more = page.more and len(page.clients) > 0
         self._board.list_clients(clients)
@@ -145,18 +145,18 @@ class Follower:
 
     def _report_disconnect(self, reason: str) -> None:
         if reason != self._board.trouble:
-            _say(reason)
+            _print_status(reason)
         self._board.lose(reason)
 
     def _describe(self, error: BaseException) -> str:
         """Return a readable message that explains why the connection ended."""
         if isinstance(error, grpc.aio.AioRpcError):
             trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
-            return str(meaning_of(error.code().name, error.details() or "", trailing, self._source.address))
+            return str(error_from_status(error.code().name, error.details() or "", trailing, self._source.address))
         return str(error) or f"coordinator {self._source.address} cannot be reached: the request timed out"
 
 
-async def _patiently(
+async def _with_timeout(
     call: grpc.aio.UnaryStreamCall[pb.WatchStatusRequest, pb.WatchStatusResponse],
 ) -> AsyncIterator[pb.WatchStatusResponse]:
     """Yield the messages of a stream. Raises TimeoutError if the next message does not arrive in time."""
@@ -164,7 +164,7 @@ async def _patiently(
     try:
         while True:
             try:
-                async with asyncio.timeout(ANSWER_SECONDS):  # wait_for may lose a cancellation
+                async with asyncio.timeout(TIMEOUT_SECONDS):  # wait_for may lose a cancellation
                     message = await anext(messages)
             except StopAsyncIteration:
                 return
@@ -183,5 +183,5 @@ def _first_of(error: BaseException) -> BaseException:
     return _first_of(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
-def _say(message: str) -> None:
+def _print_status(message: str) -> None:
     print(message, file=sys.stderr, flush=True)

@@ -9,19 +9,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raflora.cli.support.formatting import named
-from raflora.cli.watching.advice import advice_for, silent_sites
-from raflora.cli.web.numbers import told
+from raflora.cli.watching.advice import advice_for, count_unreported_gains
+from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
 MAX_SHOWN = 100  # clients listed for the open round, most urgent first; the dashboard counts the rest
 # Client states, from most to least urgent.
-_NEEDS_A_LOOK = ("failed", "lost", "late", "left", "evicted", "revoked", "withdrawn")
-_ORDER = {state: index for index, state in enumerate((*_NEEDS_A_LOOK, "working", "waiting", "done"))}
-_GONE = frozenset({"lost", "left", "evicted", "revoked", "withdrawn"})
+_NEEDS_ATTENTION = ("failed", "lost", "late", "left", "evicted", "revoked", "withdrawn")
+_ORDER = {state: index for index, state in enumerate((*_NEEDS_ATTENTION, "working", "waiting", "done"))}
+_UNAVAILABLE = frozenset({"lost", "left", "evicted", "revoked", "withdrawn"})
 _WAITING = frozenset({pb.PHASE_WAITING_FOR_SPEC, pb.PHASE_WAITING_FOR_CLIENTS})
 
 
-def glance_at(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> dict[str, Any]:
+def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> dict[str, Any]:
     """Return the data of the overview page. `recent_seconds` holds the total duration of each recent round."""
     conditions = [condition_of(assignment) for assignment in status.assignments]
     return {
@@ -43,7 +43,7 @@ def glance_at(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> d
         "num_rounds": status.num_rounds,
         "finished_rounds": status.last_round.round,
         "quorum": status.quorum,
-        "deadline_seconds": told(status.deadline_seconds),
+        "deadline_seconds": json_number(status.deadline_seconds),
         "seconds_left": seconds_left(status, recent_seconds),
         "states": dict(sorted(Counter(conditions).items(), key=lambda both: _ORDER[both[0]])),
         "sites": _most_urgent(status.assignments, conditions),
@@ -57,7 +57,7 @@ def glance_at(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> d
         "bytes_received": status.bytes_received,
         "disk_bytes": status.disk_bytes,
         "disk_free_bytes": status.disk_free_bytes,
-        "uptime_seconds": told(status.uptime_seconds),
+        "uptime_seconds": json_number(status.uptime_seconds),
     }
 
 
@@ -71,7 +71,7 @@ def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mappin
         return {"kind": "look", "words": "Needs attention"}
     if status.phase in _WAITING:
         return {"kind": "waits", "words": "Waiting"}
-    if any(condition in _NEEDS_A_LOOK for condition in conditions):
+    if any(condition in _NEEDS_ATTENTION for condition in conditions):
         return {"kind": "look", "words": "Running with sites missing"}
     return {"kind": "well", "words": "Going well"}
 
@@ -82,7 +82,7 @@ def condition_of(assignment: pb.AssignmentStatus) -> str:
         return "done"
     if assignment.state == pb.ASSIGNMENT_STATE_FAILED:
         return "failed"
-    if assignment.activity in _GONE:
+    if assignment.activity in _UNAVAILABLE:
         return assignment.activity
     if assignment.late:
         return "late"
@@ -94,7 +94,7 @@ def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -
     if status.phase == pb.PHASE_FINISHED or status.paused or not recent_seconds:
         return None
     rounds = status.num_rounds - status.last_round.round
-    return told(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))
+    return json_number(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))
 
 
 def _most_urgent(assignments: Sequence[pb.AssignmentStatus], conditions: Sequence[str]) -> list[dict[str, Any]]:
@@ -105,11 +105,11 @@ def _most_urgent(assignments: Sequence[pb.AssignmentStatus], conditions: Sequenc
             "rank": assignment.lora_rank,
             "state": condition,
             "activity": assignment.activity,
-            "waiting_seconds": told(assignment.waiting_seconds),
+            "waiting_seconds": json_number(assignment.waiting_seconds),
             "step": assignment.step,
             "steps": assignment.total_steps,
-            "loss": told(assignment.train_loss) if assignment.step else None,
-            "silent_seconds": told(assignment.silent_seconds),
+            "loss": json_number(assignment.train_loss) if assignment.step else None,
+            "silent_seconds": json_number(assignment.silent_seconds),
             "failure": assignment.last_failure,
         }
         for assignment, condition in ordered[:MAX_SHOWN]
@@ -124,8 +124,8 @@ def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:
         "sites": gains.sites,
         "better": gains.better,
         "worse": gains.worse,
-        "silent": silent_sites(status),
-        "mean": told(gains.mean),
+        "silent": count_unreported_gains(status),
+        "mean": json_number(gains.mean),
     }
 
 
@@ -136,7 +136,7 @@ def _best(status: pb.FederationStatus) -> dict[str, Any] | None:
     return {
         "round": best.round,
         "metric": best.metric,
-        "value": told(best.value),
+        "value": json_number(best.value),
         "source": best.source,
         "examples": best.num_examples,
         "since": best.evaluations_since,

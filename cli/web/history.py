@@ -13,7 +13,7 @@ from threading import Lock
 from typing import Any
 
 from raflora.cli.web.curves import curve_point, round_seconds, scores_in
-from raflora.cli.web.numbers import told
+from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
 RECENT = 10  # the number of rounds used to estimate the time left
@@ -65,7 +65,7 @@ class History:
         self._points: dict[int, str] = {}  # JSON strings by round, in ascending order
         self._seconds: dict[int, float] = {}
         self._totals: dict[str, Total] = {}
-        self._newest = _mark_of(pb.RoundSummary())
+        self._newest = _round_key(pb.RoundSummary())
         self.revision = 0  # incremented on every change
         # With an empty name, SQLite creates a private temporary file that disappears with the process.
         self._database = sqlite3.connect("", check_same_thread=False, isolation_level=None)
@@ -78,7 +78,7 @@ class History:
 
     def has(self, summary: pb.RoundSummary) -> bool:
         """Return whether this is the latest stored round and is up to date, including its evaluations."""
-        return self._newest == _mark_of(summary)
+        return self._newest == _round_key(summary)
 
     def is_another_than(self, summary: pb.RoundSummary) -> bool:
         """Return whether the coordinator's history differs from this one, as after a restore or reinitialization."""
@@ -95,7 +95,7 @@ class History:
             self._database.execute("BEGIN")
             self._database.executemany("INSERT OR REPLACE INTO part VALUES (?, ?, ?, ?)", self._parts_in(summary))
             self._database.execute("COMMIT")
-            self._newest = _mark_of(summary)
+            self._newest = _round_key(summary)
             self.revision += 1
 
     def recent_seconds(self) -> list[float]:
@@ -113,7 +113,7 @@ class History:
         with self._lock:
             rows = self._database.execute("SELECT * FROM part WHERE round = ?", (number,)).fetchall()
             names = list(self._totals)
-        return (_told_part(*row) for row in sorted(rows, key=lambda row: names[row[1]]))
+        return (_contribution_json(*row) for row in sorted(rows, key=lambda row: names[row[1]]))
 
     def parts_of_client(self, client_id: str) -> Iterator[dict[str, Any]]:
         """Return a client's contributions, sorted by round."""
@@ -121,7 +121,7 @@ class History:
             total = self._totals.get(client_id)
             wanted = (total.number if total else -1,)
             rows = self._database.execute("SELECT * FROM part WHERE client = ? ORDER BY round", wanted).fetchall()
-        return (_told_part(*row) for row in rows)
+        return (_contribution_json(*row) for row in rows)
 
     def total_of(self, client_id: str) -> Total | None:
         """Return a client's totals, or None if it has not contributed."""
@@ -148,12 +148,12 @@ class History:
             yield summary.round, self._totals[client_id].number, None, only
 
 
-def _mark_of(summary: pb.RoundSummary) -> tuple[int, str, int]:
+def _round_key(summary: pb.RoundSummary) -> tuple[int, str, int]:
     """Return a key that distinguishes rounds, and a round before and after its evaluation."""
     return summary.round, summary.adapter_digest, len(summary.evaluations)
 
 
-def _told_part(number: int, _: int, sent: bytes | None, measured: bytes | None) -> dict[str, Any]:
+def _contribution_json(number: int, _: int, sent: bytes | None, measured: bytes | None) -> dict[str, Any]:
     update = pb.Contribution.FromString(sent or b"")
     evaluation = pb.EvaluationSummary.FromString(measured or b"")
     return {
@@ -162,9 +162,9 @@ def _told_part(number: int, _: int, sent: bytes | None, measured: bytes | None) 
         "rank": update.lora_rank or evaluation.lora_rank,
         "examples": update.num_examples or evaluation.num_examples,
         "bytes": update.size_bytes,
-        "train_loss": told(update.train_loss) if sent else None,
-        "seconds": told(update.training_seconds) if sent else None,
+        "train_loss": json_number(update.train_loss) if sent else None,
+        "seconds": json_number(update.training_seconds) if sent else None,
         "digest": update.digest,
-        "clipped": [update.clipped_part, told(update.clipped)] if update.clipped else None,
-        "metrics": {name: told(value) for name, value in evaluation.metrics.items()},
+        "clipped": [update.clipped_part, json_number(update.clipped)] if update.clipped else None,
+        "metrics": {name: json_number(value) for name, value in evaluation.metrics.items()},
     }

@@ -5,6 +5,6 @@ import math
 _DIGITS = 5
 
 
-def told(value: float) -> float | None:
+def json_number(value: float) -> float | None:
     """Round to five significant digits. Return None for NaN or infinity, such as a diverged loss."""
     return float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else None

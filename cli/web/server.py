@@ -23,15 +23,15 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
 
-from raflora.cli.web.access_check import AccessCheck, Asking, Verdict, host_of
-from raflora.cli.web.adapters import Adapters, NotExported
-from raflora.cli.web.answers import Answers
-from raflora.cli.web.board import Board
-from raflora.cli.web.follower import Follower, Source
-from raflora.common.system.file_stamp import mark_of
+from raflora.cli.web.access_check import AccessCheck, BrowserRequest, Verdict, host_of
+from raflora.cli.web.adapters import ExportCache, ExportFailed
+from raflora.cli.web.answers import ResponseCache
+from raflora.cli.web.board import DashboardState
+from raflora.cli.web.follower import CoordinatorEndpoint, Follower
+from raflora.common.system.file_stamp import file_stamp_of
 
 MAX_BROWSERS = 200  # concurrent requests; further connections are closed, and the browser retries
-PATIENCE_SECONDS = 20.0  # the socket timeout for an idle browser
+IDLE_TIMEOUT_SECONDS = 20.0  # the socket timeout for an idle browser
 _SENT_BYTES = 1 << 18
 _REFUSALS = {
     Verdict.WRONG_NAME: (
@@ -56,7 +56,7 @@ _HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-cache",
 }
-_PACKED = ("gzip", "x-gzip")
+_GZIP_CODINGS = ("gzip", "x-gzip")
 _WEIGHT = re.compile(r"\s*q\s*=\s*(0(?:\.\d*)?|1(?:\.0*)?)\s*")
 
 
@@ -74,17 +74,17 @@ class Settings:
     files: list[str | None] | None  # the Tls files for the connection to the coordinator; None for no TLS
 
 
-class PageServer(ThreadingHTTPServer):
+class DashboardServer(ThreadingHTTPServer):
     """An HTTP server with one thread per request. Connections are short, so a hundred browsers need few threads."""
 
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, settings: Settings, board: Board, adapters: Adapters) -> None:
+    def __init__(self, settings: Settings, board: DashboardState, adapters: ExportCache) -> None:
         """Start listening. Raises OSError if the address cannot be bound."""
         self.address_family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
         super().__init__((settings.host, settings.port), _Handler)
-        self.board, self.adapters, self.answers = board, adapters, Answers(board)
+        self.board, self.adapters, self.answers = board, adapters, ResponseCache(board)
         scheme = "https" if settings.certificate else "http"
         host = f"[{settings.host}]" if ":" in settings.host else settings.host
         self.url = settings.url.rstrip("/") or f"{scheme}://{host}:{self.server_address[1]}"
@@ -92,7 +92,9 @@ class PageServer(ThreadingHTTPServer):
             frozenset({host_of(self.url)}), secrets.token_urlsafe(24) if settings.needs_login else ""
         )
         self._slots = threading.BoundedSemaphore(MAX_BROWSERS)
-        self._tls = _Papers(Path(settings.certificate), settings.key or None) if settings.certificate else None
+        self._tls = (
+            _ReloadingTlsContext(Path(settings.certificate), settings.key or None) if settings.certificate else None
+        )
 
     @property
     def is_secure(self) -> bool:
@@ -109,7 +111,7 @@ class PageServer(ThreadingHTTPServer):
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         """Handle a request in its thread, including the TLS handshake, so that a slow browser blocks no others."""
         try:
-            request.settimeout(PATIENCE_SECONDS)
+            request.settimeout(IDLE_TIMEOUT_SECONDS)
             if self._tls is not None:
                 request = self._tls.newest().wrap_socket(request, server_side=True)
             super().process_request_thread(request, client_address)
@@ -124,18 +126,18 @@ class PageServer(ThreadingHTTPServer):
             super().handle_error(request, client_address)
 
 
-class _Papers:
+class _ReloadingTlsContext:
     """The server's TLS context, reloaded when the certificate file changes."""
 
     def __init__(self, certificate: Path, key: str | None) -> None:
         self._certificate, self._key = certificate, key
         self._context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        self._mark = mark_of(certificate)
+        self._mark = file_stamp_of(certificate)
         self._context.load_cert_chain(certificate, key)
 
     def newest(self) -> ssl.SSLContext:
         """Return the context for a new connection. Keep the previous one while the new files fail to load."""
-        if (mark := mark_of(self._certificate)) != self._mark:
+        if (mark := file_stamp_of(self._certificate)) != self._mark:
             context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
             with suppress(OSError):
                 context.load_cert_chain(self._certificate, self._key)
@@ -144,9 +146,9 @@ class _Papers:
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: PageServer
+    server: DashboardServer
     server_version, sys_version = "raflora", ""
-    timeout = PATIENCE_SECONDS
+    timeout = IDLE_TIMEOUT_SECONDS
 
     def do_GET(self) -> None:
         path, _, query_string = self.path.partition("?")
@@ -154,7 +156,7 @@ class _Handler(BaseHTTPRequestHandler):
         header = self.headers.get
         is_foreign = header("Sec-Fetch-Site") == "cross-site" and header("Sec-Fetch-Mode") != "navigate"
         fields = header("Host", ""), header("Origin", ""), header("Cookie", ""), query.get("token", "")
-        request = Asking(*fields, is_foreign=is_foreign)
+        request = BrowserRequest(*fields, is_foreign=is_foreign)
         access = self.server.doors
         match access.admit(request):
             case Verdict.COME_IN if path == "/api/adapter":
@@ -196,7 +198,7 @@ class _Handler(BaseHTTPRequestHandler):
             return self._send_text(HTTPStatus.NOT_FOUND, "No adapter is published yet.")
         try:
             export = self.server.adapters.export(digest, status.federation, best=best)
-        except NotExported as error:
+        except ExportFailed as error:
             return self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
         body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings")}
         body |= {"digest": export.digest, "name": export.name, "size": export.path.stat().st_size, "load": export.load}
@@ -247,19 +249,19 @@ def wants_gzip(accepted: str) -> bool:
         coding, has_weight, weight = entry.partition(";")
         found = _WEIGHT.fullmatch(weight)
         weights[coding.strip()] = float(found[1]) if found else float(not has_weight)  # a malformed weight counts as 0
-    gzip_weight = max((weights[coding] for coding in _PACKED if coding in weights), default=weights.get("*", 0.0))
+    gzip_weight = max((weights[coding] for coding in _GZIP_CODINGS if coding in weights), default=weights.get("*", 0.0))
     return gzip_weight > 0 and gzip_weight >= weights.get("identity", 0.0)
 
 
 async def serve(settings: Settings) -> None:
     """Serve the dashboard until SIGTERM or SIGINT. Raises OSError if the address cannot be bound."""
-    board, source = Board(), Source.of(settings.coordinator, settings.files)
-    adapters = Adapters(source)
+    board, source = DashboardState(), CoordinatorEndpoint.of(settings.coordinator, settings.files)
+    adapters = ExportCache(source)
     following = asyncio.create_task(Follower(source, board).follow())
     for kind in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(kind, following.cancel)
     try:
-        with PageServer(settings, board, adapters) as server:
+        with DashboardServer(settings, board, adapters) as server:
             threading.Thread(target=server.serve_forever, daemon=True).start()
             login = f"/?token={server.doors.token}" if server.doors.token else "/"
             print(f"open {server.url}{login}", flush=True)

@@ -27,7 +27,7 @@ _ALLOCATOR = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "65536", "MALLO
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Page:
+class DashboardOptions:
     """The dashboard's address, certificate and login options."""
 
     listen: str = "127.0.0.1:7071"
@@ -46,7 +46,7 @@ class Page:
     """Allow a non-loopback address without TLS. Use this only behind a TLS proxy or on a private network."""
 
 
-def web(*, page: Page = Page(), connection: Connection = Connection()) -> None:
+def web(*, page: DashboardOptions = DashboardOptions(), connection: Connection = Connection()) -> None:
     """Serve a live web dashboard for the federation.
 
     The dashboard shows everything that an observer may see. It runs until Ctrl-C and reconnects when the coordinator
@@ -61,7 +61,7 @@ def web(*, page: Page = Page(), connection: Connection = Connection()) -> None:
     os.execve(sys.executable, arguments, environment_with(**_ALLOCATOR))  # noqa: S606 - our own module
 
 
-def settings_for(page: Page, connection: Connection) -> Settings:
+def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
     """Build the server's settings. Raises ConfigError if the flags conflict or would expose the dashboard."""
     host, _, port = page.listen.rpartition(":")
     host = host.strip("[]")
@@ -75,7 +75,7 @@ def settings_for(page: Page, connection: Connection) -> Settings:
     if has_tls + page.plain_http + (page.authority is not None and page.page_certificate is not None) > 1:
         raise ConfigError("--authority, --page-certificate and --plain-http are mutually exclusive")
     if page.page_certificate is not None and page.page_key is not None:
-        _check_papers(page.page_certificate, page.page_key)
+        _check_certificate(page.page_certificate, page.page_key)
     is_local = is_loopback(page.listen)
     if not is_local and not has_tls and not page.plain_http:
         raise ConfigError(
@@ -95,7 +95,7 @@ def settings_for(page: Page, connection: Connection) -> Settings:
     )
 
 
-def _check_papers(certificate: Path, key: Path) -> None:
+def _check_certificate(certificate: Path, key: Path) -> None:
     try:
         ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(certificate, key)
     except OSError as error:

@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 from raflora.common.auth.identity import Subject, subject_of
 from raflora.common.errors import ConfigError, InvalidRequest, NotAuthenticated
 from raflora.common.text.formatting import plain
-from raflora.common.text.timestamps import moment
+from raflora.common.text.timestamps import format_timestamp
 
 MAX_REQUEST_BYTES = 8_192
 _MAX_COMMON_NAME = 64  # the X.520 limit; the URI carries the full name
@@ -125,7 +125,7 @@ def digest_of_key(key: CertificatePublicKeyTypes) -> str:
     return hashlib.sha256(encoded).hexdigest()
 
 
-def signed(key_pem: bytes, content: bytes) -> bytes:
+def sign_content(key_pem: bytes, content: bytes) -> bytes:
     """Sign `content` with a P-256 key and return the signature."""
     return private_key(key_pem).sign(content, ec.ECDSA(hashes.SHA256()))
 
@@ -164,7 +164,7 @@ _LONGEST_NAME = 100  # characters of a name from an untrusted certificate that a
 
 
 @dataclass(frozen=True)
-class Description:
+class CertificateDescription:
     """The names, issuer and validity period of any certificate, including one that raFLoRA did not issue."""
 
     names: tuple[str, ...]  # the DNS names and IP addresses that it is valid for
@@ -174,10 +174,10 @@ class Description:
 
     def validity(self, now: float) -> str:
         """Format the validity period together with this machine's current time."""
-        return f"valid from {moment(self.not_before)} to {moment(self.not_after)}; this machine's clock: {moment(now)}"
+        return f"valid from {format_timestamp(self.not_before)} to {format_timestamp(self.not_after)}; this machine's clock: {format_timestamp(now)}"
 
 
-def describe(der: bytes) -> Description:
+def describe(der: bytes) -> CertificateDescription:
     """Describe a DER or PEM certificate. Raises ConfigError if the bytes are not a certificate."""
     try:
         load = x509.load_pem_x509_certificate if der.startswith(b"-----") else x509.load_der_x509_certificate
@@ -192,7 +192,7 @@ def describe(der: bytes) -> Description:
     except ValueError:
         raise ConfigError("this is not a certificate") from None
     issuer = certificate.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return Description(
+    return CertificateDescription(
         names=tuple(plain(name, _LONGEST_NAME) for name in names),
         issuer=plain(str(issuer[0].value) if issuer else certificate.issuer.rfc4514_string(), _LONGEST_NAME),
         not_before=certificate.not_valid_before_utc.timestamp(),

@@ -71,7 +71,7 @@ class AdapterSpec:
 
     def check_size(self, rank: int) -> None:
         """Raise InvalidRequest if an adapter of this rank would have more than MAX_NUMBERS parameters."""
-        count = numbers_of(self, rank)
+        count = count_parameters(self, rank)
         if count > MAX_NUMBERS:
             raise InvalidRequest(f"adapter spec: {count} parameters at rank {rank}; at most {MAX_NUMBERS} are allowed")
 
@@ -85,7 +85,7 @@ class AdapterSpec:
         return min(min(m.out_features, m.in_features) for m in self.modules)
 
 
-def numbers_of(spec: AdapterSpec, rank: int) -> int:
+def count_parameters(spec: AdapterSpec, rank: int) -> int:
     """Return the number of parameters in an adapter of this rank."""
     factors = sum(module.out_features + module.in_features for module in spec.modules)
     return rank * factors + sum(prod(tensor.shape) for tensor in spec.tensors)
@@ -144,7 +144,7 @@ class Adapter:
 
 
 @dataclass(frozen=True)
-class UnevenAdapter:
+class MixedRankAdapter:
     """An adapter whose modules have different ranks, as produced by PEFT's `rank_pattern`."""
 
     modules: Mapping[str, Factors]

@@ -30,8 +30,10 @@ from raflora.common.lora.adapter import (
     initial_tensors,
 )
 
-_TRACE = 1e-4  # the minimum strength of a direction
-_NOTHING = np.float32(1e-6)  # below this norm, client and server could disagree on the direction of a lora_B column
+_MIN_STRENGTH = 1e-4  # the minimum strength of a direction
+_MIN_COLUMN_NORM = np.float32(
+    1e-6
+)  # below this norm, client and server could disagree on the direction of a lora_B column
 CORE_STEP = 5.0  # step size of a core matrix trained with a slice, relative to the factors; both use one learning rate
 
 
@@ -41,7 +43,7 @@ def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
     return AdapterSpec((), (*cores, *spec.tensors))
 
 
-def taught_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
+def slice_and_core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
     """Return the spec of an update that holds a rank slice and core matrices of the global rank `rank`."""
     return AdapterSpec(spec.modules, core_spec(spec, rank).tensors)
 
@@ -104,7 +106,7 @@ def directions(module: ModuleShape, rank: int) -> Factors:
     return Factors(_orthonormal(into, rank, module.in_features), _orthonormal(out, rank, module.out_features).T)
 
 
-def with_idle_cores(update: Adapter, rank: int) -> Adapter:
+def with_zero_cores(update: Adapter, rank: int) -> Adapter:
     """Add zero core matrices to the update of a site that trained only its slice."""
     return Adapter(update.modules, {**update.tensors, **_zeros(rank, update.modules)})
 
@@ -115,8 +117,8 @@ def directions_of(module: str, factors: Factors) -> Factors:
     A column of lora_B that is still zero is replaced by the fixed direction with the same index.
     """
     lengths: Array = np.linalg.norm(factors.lora_B, axis=0).astype(np.float32)
-    is_there = lengths > _NOTHING
-    own = np.asarray(factors.lora_B / np.maximum(lengths, _NOTHING), np.float32)
+    is_there = lengths > _MIN_COLUMN_NORM
+    own = np.asarray(factors.lora_B / np.maximum(lengths, _MIN_COLUMN_NORM), np.float32)
     rows = factors.lora_A / np.linalg.norm(factors.lora_A, axis=1, keepdims=True)
     if not is_there.all():
         shape = ModuleShape(module, len(factors.lora_B), factors.lora_A.shape[1])
@@ -136,27 +138,27 @@ def balanced(module: str, factors: Factors) -> Factors:
     A direction of zero strength gets a small positive one, because two zero factors could never learn.
     """
     units = directions_of(module, factors)
-    roots = np.sqrt(np.maximum(strengths_of(factors), _TRACE)).astype(np.float32)
+    roots = np.sqrt(np.maximum(strengths_of(factors), _MIN_STRENGTH)).astype(np.float32)
     return Factors(units.lora_A * roots[:, None], units.lora_B * roots)
 
 
-def started_from(adapter: Adapter) -> Adapter:
+def prepare_for_core_training(adapter: Adapter) -> Adapter:
     """Convert an effective global adapter to the starting point of clients that train a slice and a core matrix."""
     modules = {name: balanced(name, factors) for name, factors in adapter.modules.items()}
-    return with_idle_cores(Adapter(modules, adapter.tensors), adapter.rank)
+    return with_zero_cores(Adapter(modules, adapter.tensors), adapter.rank)
 
 
-def cores_beside(modules: Iterable[str], tensors: Iterable[str]) -> frozenset[str]:
+def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozenset[str]:
     """Return the names in `tensors` that are core matrices of these LoRA modules."""
     return frozenset(tensors) & {name_of_core(module) for module in modules}
 
 
-def step_of(tensor: str, cores: Set[str]) -> float:
+def step_scale(tensor: str, cores: Set[str]) -> float:
     """Return a tensor's step size relative to a LoRA factor. `cores` names the core matrices trained with slices."""
     return CORE_STEP if tensor in cores else 1.0
 
 
-def taught_to(module: str, previous: Factors, core: Array) -> Array:
+def core_delta(module: str, previous: Factors, core: Array) -> Array:
     """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
     return directions_of(module, previous).lora_B @ core
 

@@ -97,7 +97,7 @@ class RemainderLayout(TensorFile):
 
 
 @dataclass(frozen=True)
-class CoarseAdapter:
+class QuantizedAdapter:
     """A full effective adapter in quantized form. Every client's remainder is a part of it."""
 
     spec: AdapterSpec
@@ -110,13 +110,13 @@ class CoarseAdapter:
         return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in layout.shapes)]
 
 
-def coarsened(adapter: Adapter) -> CoarseAdapter:
+def quantize_adapter(adapter: Adapter) -> QuantizedAdapter:
     """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
     codes = {}
     for name, factors in adapter.modules.items():
-        codes[name_of_lora_A(name)] = _coarse(factors.lora_A)
-        codes[name_of_lora_B(name)] = _coarse(factors.lora_B.T)
-    return CoarseAdapter(adapter.spec, codes)
+        codes[name_of_lora_A(name)] = _quantize(factors.lora_A)
+        codes[name_of_lora_B(name)] = _quantize(factors.lora_B.T)
+    return QuantizedAdapter(adapter.spec, codes)
 
 
 def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose: str) -> Remainder:
@@ -131,7 +131,7 @@ def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose
     def read(name: str, width: int) -> Array:
         rows, size_bytes = layout.shapes[name]
         codes = np.frombuffer(view, np.uint8, rows * size_bytes, layout.offsets[name]).reshape(rows, size_bytes)
-        return _fine(codes, width, f"{whose}: {name}")
+        return _dequantize(codes, width, f"{whose}: {name}")
 
     return {
         module.name: Factors(
@@ -148,7 +148,7 @@ def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
         yield name_of_lora_B(module.name), module.out_features
 
 
-def _coarse(matrix: Array) -> Codes:
+def _quantize(matrix: Array) -> Codes:
     """Quantize each row of the matrix to a row of scales and codes."""
     rows, width = matrix.shape
     blocks = _Blocks(width)
@@ -182,7 +182,7 @@ def _pack(blocks: Array, quantized: Codes) -> None:
     quantized[:, :, _SCALE_BYTES:] = packed
 
 
-def _fine(codes: Codes, width: int, whose: str) -> Array:
+def _dequantize(codes: Codes, width: int, whose: str) -> Array:
     """Dequantize rows of scales and codes."""
     blocks = _Blocks(width)
     parts = codes.reshape(len(codes), blocks.count, -1)

@@ -33,7 +33,7 @@ def public_of(key: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw()
 
 
-def agreed(key: bytes, other: bytes, purpose: bytes) -> bytes:
+def derive_shared_key(key: bytes, other: bytes, purpose: bytes) -> bytes:
     """Derive the secret shared by the owners of the private key `key` and the public key `other`.
 
     Raises InvalidRequest if the public key cannot produce a secure shared secret.
@@ -45,7 +45,7 @@ def agreed(key: bytes, other: bytes, purpose: bytes) -> bytes:
     return HKDF(SHA256(), KEY_BYTES, None, purpose).derive(shared)
 
 
-class Pad:
+class MaskStream:
     """A sequential stream of uniform mask words, derived from a seed and a segment index."""
 
     def __init__(self, seed: bytes, segment: int) -> None:

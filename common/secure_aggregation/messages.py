@@ -70,7 +70,7 @@ class Shares:
 
 
 @dataclass(frozen=True)
-class Opening:
+class RevealedShares:
     """The shares that a member reveals: for each member, either of its unmasked segments' seeds or of its mask key."""
 
     shares: Mapping[str, tuple[bytes, ...]]
@@ -112,16 +112,16 @@ def read_shares(content: bytes, roster: Roster, member: Member) -> Shares:
     )
 
 
-def read_opening(
+def read_revealed_shares(
     content: bytes, roster: Roster, sharers: Collection[str], arrived: Collection[str], whose: str
-) -> Opening:
+) -> RevealedShares:
     """Parse and validate the shares that one member reveals after it learns whose vectors arrived."""
     payload = _by_member(_read(content, whose, None), set(sharers), whose)
     shares = {}
     for client_id, texts in payload.items():
         count = len(open_segments(roster, client_id, arrived)) if client_id in arrived else 1
         shares[client_id] = tuple(_bytes(text, SHARE_BYTES, whose) for text in _list(texts, count, whose))
-    return Opening(shares)
+    return RevealedShares(shares)
 
 
 def open_segments(roster: Roster, client_id: str, arrived: Collection[str]) -> tuple[int, ...]:

@@ -21,7 +21,9 @@ _ROSTER_BYTES = 4_000_000
 _MEMBER_BYTES = 1500  # name, keys, signature and a certificate issued by raFLoRA
 _SEGMENT_BYTES = 45  # one share of a segment's secret
 _NAME_BYTES = 200  # a member's name and numeric fields, excluding its keys
-_MOST = 2 / 3  # the largest weight of one organization in a sum after dropouts; only the rest hides its update
+_MAX_ORGANIZATION_WEIGHT = (
+    2 / 3
+)  # the largest weight of one organization in a sum after dropouts; only the rest hides its update
 
 
 class MaskedStep(StrEnum):
@@ -155,7 +157,9 @@ class Roster:
         owners = [member for member in self.owners(segment) if member.client_id in arrived]
         weights = self.weights(segment)
         sent = _by_organisation({m.client_id: weights[m.client_id] for m in owners}, owners)
-        return len(sent) >= self.min_organisations and max(sent.values()) <= _MOST * sum(sent.values())
+        return len(sent) >= self.min_organisations and max(sent.values()) <= _MAX_ORGANIZATION_WEIGHT * sum(
+            sent.values()
+        )
 
 
 def _by_organisation(amounts: Mapping[str, float], members: Collection[Member]) -> dict[str, float]:

@@ -8,7 +8,7 @@ SECRET_BYTES = 32
 SHARE_BYTES = 33  # enough for any number below the prime
 
 
-def divide(secret: bytes, threshold: int, holders: int) -> list[bytes]:
+def split_secret(secret: bytes, threshold: int, holders: int) -> list[bytes]:
     """Split a secret into one share for each of the holders 1, 2, ... Any `threshold` shares recover it."""
     coefficients = [int.from_bytes(secret), *(secrets.randbelow(PRIME) for _ in range(threshold - 1))]
     return [_value(coefficients, holder).to_bytes(SHARE_BYTES) for holder in range(1, holders + 1)]

@@ -5,15 +5,15 @@ Without certificates, offers are unsigned and each client counts as its own orga
 
 from dataclasses import replace
 
-from raflora.common.auth.certificates import Certificate, check_issued, check_signed, signed
+from raflora.common.auth.certificates import Certificate, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
 from raflora.common.secure_aggregation.messages import Offer
 from raflora.common.secure_aggregation.roster import Attempt, Member
 
 
-def vouched(offer: Offer, attempt: Attempt, client_id: str, certificate: bytes, key: bytes) -> Offer:
+def sign_offer(offer: Offer, attempt: Attempt, client_id: str, certificate: bytes, key: bytes) -> Offer:
     """Return the offer with the member's certificate and signature attached."""
-    signature = signed(key, _content(offer, attempt, client_id))
+    signature = sign_content(key, _content(offer, attempt, client_id))
     return replace(offer, certificate=certificate.decode(), signature=signature)
 
 

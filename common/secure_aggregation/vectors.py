@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import prod
 
-from raflora.common.lora.adapter import AdapterSpec, numbers_of
+from raflora.common.lora.adapter import AdapterSpec, count_parameters
 from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
 from raflora.common.secure_aggregation.quantization import WORD_BYTES
 
@@ -40,7 +40,7 @@ class Piece:
 
 def vector_bytes(spec: AdapterSpec, rank: int) -> int:
     """Return the size in bytes of a vector of this rank."""
-    return WORD_BYTES * (len(METERS) + numbers_of(spec, rank))
+    return WORD_BYTES * (len(METERS) + count_parameters(spec, rank))
 
 
 def segment_words(spec: AdapterSpec, segment: tuple[int, int]) -> int:

@@ -24,7 +24,7 @@ from raflora.common.system.failpoints import reach
 
 DIGEST = re.compile(r"[0-9a-f]{64}")  # hex SHA-256, the name of a content-addressed file
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-_CROWDED = frozenset({errno.EMFILE, errno.ENFILE})
+_TOO_MANY_FILES = frozenset({errno.EMFILE, errno.ENFILE})
 _BROKEN = frozenset({errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE})
 _lost: set[Path] = set()  # paths for which an fsync has failed in this process
 
@@ -119,7 +119,7 @@ def sync(descriptor: int, path: Path) -> None:
 
     After a StorageFailed, no thread of this process syncs the path again, because a success would be meaningless.
     """
-    with _kept(path):
+    with _recording_failures(path):
         reach("bytes.syncing")
         os.fsync(descriptor)
     reach("bytes.synced")
@@ -127,7 +127,7 @@ def sync(descriptor: int, path: Path) -> None:
 
 def begin_sync(descriptor: int, path: Path, offset: int, size_bytes: int) -> None:
     """Start write-back of a byte range so that the following `sync` waits less. Raises the same errors as `sync`."""
-    with _kept(path):
+    with _recording_failures(path):
         reach("bytes.leaving")
         begin_writing(descriptor, offset, size_bytes)
 
@@ -143,7 +143,7 @@ def begin_writing(descriptor: int, offset: int, size_bytes: int) -> None:
 
 
 @contextmanager
-def _kept(path: Path) -> Iterator[None]:
+def _recording_failures(path: Path) -> Iterator[None]:
     if path in _lost:
         raise StorageFailed(f"{path}: the disk failed to persist an earlier write")
     try:
@@ -164,7 +164,7 @@ def named_failures(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno in _FULL | _CROWDED | _BROKEN:
+        if error.errno in _FULL | _TOO_MANY_FILES | _BROKEN:
             raise _named(error, path) from error
         raise
 
@@ -178,7 +178,7 @@ def shortage_of(error: BaseException) -> str:
     """Describe the temporary resource shortage behind an error, or return "" if it has another cause."""
     if is_disk_full(error):
         return "the disk is full"
-    return "too many files are open" if isinstance(error, OSError) and error.errno in _CROWDED else ""
+    return "too many files are open" if isinstance(error, OSError) and error.errno in _TOO_MANY_FILES else ""
 
 
 def _named(error: OSError, path: Path) -> TooBusy | StorageFailed:

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-Mark = tuple[int, int, int]
-NO_FILE: Mark = (0, 0, 0)
+FileStamp = tuple[int, int, int]
+NO_FILE: FileStamp = (0, 0, 0)
 
 
-def mark_of(path: Path | None) -> Mark:
+def file_stamp_of(path: Path | None) -> FileStamp:
     """Return a stamp that changes when the file is rewritten, or NO_FILE if `stat` fails."""
     try:
         found = path.stat() if path else None

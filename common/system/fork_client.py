@@ -16,7 +16,7 @@ import sys
 from contextlib import suppress
 
 READY = b"!"  # sent by the fork server when its imports are done and it accepts the request
-BORN = b"+"  # sent by the fork server once the child exists
+FORKED = b"+"  # sent by the fork server once the child exists
 LENGTH_BYTES = 4  # size of the request's length prefix, which is sent together with the three pipes
 STATUS_BYTES = 2  # size of the exit status, which is negative for a signal
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -26,17 +26,17 @@ def main() -> None:
     """Run the command through the fork server, or exec it if that fails."""
     socket_path, *command = sys.argv[1:]
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    if not _is_born(connection, socket_path, command):
+    if not _request_fork(connection, socket_path, command):
         os.execv(command[0], command)  # noqa: S606 # our own command line
     for kind in _PASSED_ON:
-        signal.signal(kind, lambda number, _: _tell(connection, number))
+        signal.signal(kind, lambda number, _: _forward_signal(connection, number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
     for pipe in (0, 1, 2):
         os.close(pipe)  # the pipes now belong to the child, and their readers must see EOF when it exits
     _end_as(_status_from(connection))
 
 
-def _is_born(connection: socket.socket, socket_path: str, command: list[str]) -> bool:
+def _request_fork(connection: socket.socket, socket_path: str, command: list[str]) -> bool:
     """Request a child and return whether it was forked.
 
     Waits for the fork server to finish its imports. Signals that arrive after that are meant for the child.
@@ -50,7 +50,7 @@ def _is_born(connection: socket.socket, socket_path: str, command: list[str]) ->
         signal.pthread_sigmask(signal.SIG_BLOCK, _PASSED_ON)
         socket.send_fds(connection, [len(content).to_bytes(LENGTH_BYTES, "big")], (0, 1, 2))
         connection.sendall(content)
-        if connection.recv(1) == BORN:
+        if connection.recv(1) == FORKED:
             return True
     except OSError:  # the fork server has exited or never existed, or the working directory was deleted
         pass
@@ -58,7 +58,7 @@ def _is_born(connection: socket.socket, socket_path: str, command: list[str]) ->
     return False
 
 
-def _tell(connection: socket.socket, number: int) -> None:
+def _forward_signal(connection: socket.socket, number: int) -> None:
     with suppress(OSError):  # the child has just exited
         connection.send(bytes([number]))
 

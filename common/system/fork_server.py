@@ -22,17 +22,17 @@ from typing import Any
 
 from raflora.common.settings import read_at_import, replace_environment
 from raflora.common.system import fork_client
-from raflora.common.system.fork_client import BORN, LENGTH_BYTES, READY, STATUS_BYTES
-from raflora.common.system.memory import leave_imports_alone
+from raflora.common.system.fork_client import FORKED, LENGTH_BYTES, READY, STATUS_BYTES
+from raflora.common.system.memory import freeze_imports
 from raflora.common.system.processes import signal_all
 
-ORDER_SECONDS = 60.0  # timeout for a client to send its request after READY; only a suspended process takes long
+REQUEST_SECONDS = 60.0  # timeout for a client to send its request after READY; only a suspended process takes long
 _PR_SET_PDEATHSIG = 1
 _TO_END = (signal.SIGTERM,)
 _LIFELINE = 0  # standard input reaches EOF when the process that started the fork server exits
 
 
-def through(nursery: Path | None, command: Sequence[str]) -> tuple[str, ...]:
+def via_fork_server(nursery: Path | None, command: Sequence[str]) -> tuple[str, ...]:
     """Wrap a command so that it runs in a child of the fork server, or return it unchanged if there is no server."""
     if nursery is None:
         return tuple(command)
@@ -46,11 +46,11 @@ def serve(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
     `imported_with` is the result of `read_at_import` before the imports. A client whose environment differs in these
     variables gets no child. The server itself never returns: it exits with all its children when standard input closes.
     """
-    leave_imports_alone()  # otherwise garbage collection in the children would copy the shared pages
+    freeze_imports()  # otherwise garbage collection in the children would copy the shared pages
     if not _is_fit_to_fork():
         sys.exit("a library started threads on import, and they would not survive a fork")
     signal.pthread_sigmask(signal.SIG_BLOCK, _TO_END)  # from here on, EOF on standard input stops the server
-    _Nursery(listener, imported_with).serve()
+    _ForkServer(listener, imported_with).serve()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _TO_END)
 
 
@@ -61,7 +61,7 @@ class _Child:
     connection: socket.socket  # the connection to the child's proxy process
 
 
-class _Nursery:
+class _ForkServer:
     def __init__(self, listener: socket.socket, imported_with: Mapping[str, str]) -> None:
         self._listener = listener
         self._imported_with = imported_with
@@ -89,7 +89,7 @@ class _Nursery:
     def _handle_request(self) -> bool:
         """Handle one request, and return True in the child and False in the server."""
         connection, _ = self._listener.accept()
-        connection.settimeout(ORDER_SECONDS)
+        connection.settimeout(REQUEST_SECONDS)
         pipes: list[int] = []
         try:
             connection.sendall(READY)
@@ -124,7 +124,7 @@ class _Nursery:
         self._selector.register(child.ended, selectors.EVENT_READ, pid)
         self._selector.register(connection, selectors.EVENT_READ, pid)
         with suppress(OSError):  # the selector detects a dead client later
-            connection.sendall(BORN)
+            connection.sendall(FORKED)
         return False
 
     def _forward_signal(self, child: _Child) -> None:

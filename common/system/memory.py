@@ -33,7 +33,7 @@ def keep_memory_flat() -> bool:
     return all([library.mallopt(option, value) == 1 for option, value in _OPTIONS])
 
 
-def leave_imports_alone() -> None:
+def freeze_imports() -> None:
     """Exclude all existing objects from garbage collection for good. Call this after all imports.
 
     Otherwise every full collection traverses all modules and functions, and blocks the event loop while it does.

@@ -23,7 +23,7 @@ def signal_all(leader: int, kind: signal.Signals = signal.SIGKILL) -> None:
         os.killpg(leader, kind)
 
 
-def how_it_ended(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe a child's unexpected exit, as a phrase that follows the child's name in a message."""
     if status >= 0:
         return f"ended with exit code {status}"
@@ -32,7 +32,7 @@ def how_it_ended(status: int) -> str:
 
 
 @contextmanager
-def ended_by_sigterm(end: Callable[[], object]) -> Iterator[None]:
+def on_sigterm(end: Callable[[], object]) -> Iterator[None]:
     """Call `end` if SIGTERM arrives while the block runs. The signal does not stop anything else."""
     loop = asyncio.get_running_loop()
     _to_end.append(end)

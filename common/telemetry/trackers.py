@@ -37,8 +37,8 @@ CLOSE_SECONDS = 20.0  # for all libraries together; importing one takes seconds
 _RUNS = "tracking.json"
 _LONGEST_NAME = 200
 _LONGEST_CAUSE = 600  # characters quoted from an MLflow error, which explains how a folder can still be used
-_STRANGE = re.compile(r"[^A-Za-z0-9_./ -]")
-_KEEPING = threading.Lock()  # guards the file of run ids, which every library's thread writes to
+_INVALID_CHARS = re.compile(r"[^A-Za-z0-9_./ -]")
+_RUNS_LOCK = threading.Lock()  # guards the file of run ids, which every library's thread writes to
 _USER = re.compile(r"//[^/@\s]*@")
 _HOW_TO_INSTALL = 'pip install "raflora[tracking]"'
 
@@ -99,7 +99,7 @@ def destinations(config: TrackingConfig) -> tuple[str, ...]:
 
 def leaves_this_machine(config: TrackingConfig) -> bool:
     """Return whether any tracker sends metrics to another machine."""
-    return bool(config.wandb) or (bool(config.mlflow) and not _is_here(config.mlflow))
+    return bool(config.wandb) or (bool(config.mlflow) and not _is_local(config.mlflow))
 
 
 def check_installed(config: TrackingConfig) -> None:
@@ -114,7 +114,7 @@ def check_installed(config: TrackingConfig) -> None:
                 load()
             except ImportError as error:
                 raise ConfigError(f"tracking.{name} is set, but {error.name} is missing; {_HOW_TO_INSTALL}") from None
-    if config.mlflow and _is_here(config.mlflow):
+    if config.mlflow and _is_local(config.mlflow):
         _check_store(config.mlflow)
 
 
@@ -140,7 +140,7 @@ class Trackers:
     def __init__(self, open_sinks: Sequence[tuple[str, Callable[[], Sink]]]) -> None:
         self._names: set[str] = set()
         self._names_dropped = 0
-        self._feeders = [_Hand(name, open_sink) for name, open_sink in open_sinks]
+        self._feeders = [_SinkFeeder(name, open_sink) for name, open_sink in open_sinks]
 
     @classmethod
     def of(cls, config: TrackingConfig, run: Run) -> "Trackers":
@@ -172,7 +172,7 @@ class Trackers:
 
     def _sanitize(self, name: str) -> str:
         """Sanitize a metric name for all libraries. Returns "" for a new name beyond MAX_NAMES."""
-        plain = _STRANGE.sub("_", name)[:_LONGEST_NAME].replace("..", "__").strip("/ ")
+        plain = _INVALID_CHARS.sub("_", name)[:_LONGEST_NAME].replace("..", "__").strip("/ ")
         if plain not in self._names:
             if len(self._names) >= MAX_NAMES:
                 self._names_dropped += 1
@@ -192,7 +192,7 @@ class Trackers:
             log.warning("tracking is incomplete", dropped=self.dropped, still_waiting=waiting)
 
 
-class _Hand:
+class _SinkFeeder:
     """A queue and a thread that feed one library, so that a slow or failed library does not delay the others."""
 
     def __init__(self, name: str, open_sink: Callable[[], Sink]) -> None:
@@ -342,7 +342,7 @@ def _load_wandb() -> Any:
     return wandb
 
 
-def _is_here(uri: str) -> bool:
+def _is_local(uri: str) -> bool:
     """Return whether an MLflow URI is local: a path, a file or a SQLite database. Anything else is a server."""
     parts = urlsplit(uri)
     if not parts.scheme:
@@ -361,7 +361,7 @@ def _runs_in(folder: Path) -> dict[str, str]:
 
 def _keep_run(folder: Path, place: str, run_id: str) -> None:
     try:
-        with _KEEPING:
+        with _RUNS_LOCK:
             content = json.dumps({**_runs_in(folder), place: run_id}, indent=2)
             write_durably(folder / _RUNS, content.encode())
     except (OSError, RafloraError) as error:

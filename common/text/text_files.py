@@ -25,13 +25,13 @@ _NO_TEXT = {
     b"\x89PNG": "an image",
     b"\xff\xd8\xff": "an image",
 }
-_MARKS = {
+_BOMS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",  # must come before UTF-16, whose BOM is a prefix of this one
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_LOOKED_AT = 4096  # bytes used to detect the encoding
+_SNIFF_BYTES = 4096  # bytes used to detect the encoding
 # The encodings of Western Windows, Excel on a Mac, DOS and sqlcmd, Russian Windows and Chinese Windows.
 _LEGACY = ("windows-1252", "macintosh", "cp850", "windows-1251", "gb18030")
 _AROUND = 12  # bytes of context on each side of an invalid byte, so that the user can recognize the encoding
@@ -42,7 +42,7 @@ class NoText(ValueError):
     """Raised when a file is not readable text. The message says what the file is and what to do."""
 
 
-def what_begins(start: bytes) -> str:
+def describe_binary_format(start: bytes) -> str:
     """Describe the non-text format that starts with these bytes and what to do, or return "" if it may be text."""
     return next((what for first, what in _NO_TEXT.items() if start.startswith(first)), "")
 
@@ -52,7 +52,7 @@ def encoding_of(start: bytes) -> str:
 
     Never raises.
     """
-    marked = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
+    marked = next((name for mark, name in _BOMS.items() if start.startswith(mark)), None)
     if marked:
         return marked
     # In UTF-16, a newline is two bytes of which one is zero, and so is a quote or letter at the start of the file.
@@ -71,7 +71,7 @@ def open_text(path: Path, newline: str | None = None) -> TextIO:
     Raises OSError or NoText. Later reads raise EOFError or zlib.error if a gzip file is truncated or corrupt.
     """
     file, start = _open(path)
-    if found := what_begins(start):
+    if found := describe_binary_format(start):
         file.close()
         raise NoText(f"not text, but {found}")
     return TextIOWrapper(file, encoding=encoding_of(start), newline=newline)
@@ -112,7 +112,7 @@ def _open(path: Path) -> tuple[BinaryIO, bytes]:
     if file.peek(len(_PACKED)).startswith(_PACKED):
         file.close()
         file = gzip.open(path)  # noqa: SIM115
-    return file, file.peek(_LOOKED_AT)[:_LOOKED_AT]
+    return file, file.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]
 
 
 def _readings(line: bytes, place: int) -> str:

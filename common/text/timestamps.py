@@ -5,7 +5,7 @@ import time
 DAY_SECONDS = 86_400.0
 
 
-def moment(seconds: float) -> str:
+def format_timestamp(seconds: float) -> str:
     """Format Unix seconds, for example as "2026-11-23 04:05 UTC"."""
     try:
         return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

@@ -54,7 +54,7 @@ class Keepalive:
 
 
 # For clients that can fail over: detects a dead coordinator within 20 s. Servers allow a client ping every 10 s.
-IMPATIENT = Keepalive(client_ping_seconds=12.0, timeout_seconds=8.0)
+FAILOVER_KEEPALIVE = Keepalive(client_ping_seconds=12.0, timeout_seconds=8.0)
 
 
 @dataclass(frozen=True)

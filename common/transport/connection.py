@@ -18,7 +18,7 @@ from raflora.common.errors import ConfigError, NotAllowed, NotUnderstood, Raflor
 from raflora.common.settings import coordinator_address, identity_folder
 from raflora.common.transport.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback, proxy_for
 from raflora.common.transport.leader_discovery import serving_address
-from raflora.common.transport.wire_errors import meaning_of
+from raflora.common.transport.wire_errors import error_from_status
 from raflora.v1 import status_pb2, status_pb2_grpc
 
 # Without a raFLoRA reason, these codes mean that the server does not offer the service or denies us access.
@@ -130,7 +130,7 @@ def error_of(error: grpc.aio.AioRpcError, connection: Connection) -> RafloraErro
     details = error.details() or "no details"
     if REASON_KEY not in trailing and error.code() in _REFUSALS:
         return Refused(f"coordinator {connection.address} answered {error.code().name}: {details}")
-    typed = meaning_of(error.code().name, details, trailing, connection.address)
+    typed = error_from_status(error.code().name, details, trailing, connection.address)
     if isinstance(typed, NotAllowed):
         return NotAllowed(
             f"{typed}; create an authorized identity with `raflora access add` and pass --identity FOLDER"

@@ -103,7 +103,7 @@ class _Piece:
             if not self._is_over:
                 self._follower = follower
                 return
-        _go_on(self._outcome.exception(), follower)
+        _start_follower(self._outcome.exception(), follower)
 
     def _do(self) -> None:
         try:
@@ -122,14 +122,14 @@ class _Piece:
         with self._lock:
             self._is_over, self._work = True, _nothing  # release the callable, which may hold a megabyte of data
             follower, self._follower = self._follower, None
-        _go_on(error, follower)
+        _start_follower(error, follower)
 
 
 def _nothing() -> None:
     pass
 
 
-def _go_on(error: BaseException | None, follower: _Piece | None) -> None:
+def _start_follower(error: BaseException | None, follower: _Piece | None) -> None:
     if follower is None:
         return
     if error is None:

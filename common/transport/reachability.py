@@ -13,9 +13,9 @@ from enum import StrEnum
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raflora.common.auth.certificates import Description, describe
+from raflora.common.auth.certificates import CertificateDescription, describe
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.text.timestamps import moment
+from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Pem, Tls
 
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # HTTP/2 preface and empty SETTINGS
@@ -39,13 +39,13 @@ class ContactStep(StrEnum):
 
 
 @dataclass(frozen=True)
-class Probed:
+class ProbeResult:
     """The result of probing an address."""
 
     failed: ContactStep  # DONE: nothing failed
     cause: str  # an explanation for the user; empty if nothing failed
     addresses: tuple[str, ...] = ()  # the IP addresses that the name resolves to
-    server: Description | None = None  # the certificate that the server presented
+    server: CertificateDescription | None = None  # the certificate that the server presented
     seconds: float = 0.0  # the time taken to establish the TCP connection
 
 
@@ -62,23 +62,23 @@ def host_and_port(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def probe(address: str, tls: Tls | Pem | None, timeout_seconds: float, now: float | None = None) -> Probed:
+def probe(address: str, tls: Tls | Pem | None, timeout_seconds: float, now: float | None = None) -> ProbeResult:
     """Try each connection step up to HTTP/2 and report the first that fails. The timeout applies per step.
 
     This call blocks, and name resolution uses the system's own timeout. `now` is this machine's time in Unix seconds.
     """
     clock = time.time() if now is None else now
     if address.startswith("unix:"):
-        return Probed(ContactStep.DONE, "")
+        return ProbeResult(ContactStep.DONE, "")
     try:
         host, port = host_and_port(address)
     except ConfigError as error:
-        return Probed(ContactStep.ADDRESS, str(error))
+        return ProbeResult(ContactStep.ADDRESS, str(error))
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         why = getattr(error, "strerror", None) or error
-        return Probed(ContactStep.NAME, f"the name {host} cannot be resolved: {why}")
+        return ProbeResult(ContactStep.NAME, f"the name {host} cannot be resolved: {why}")
     addresses = tuple(dict.fromkeys(str(entry[4][0]) for entry in found))
     try:
         began = time.monotonic()
@@ -86,12 +86,12 @@ def probe(address: str, tls: Tls | Pem | None, timeout_seconds: float, now: floa
             took = time.monotonic() - began
             connection.settimeout(timeout_seconds)
             if tls is None:
-                failed, cause, server = *_in_the_clear(connection, host, port, timeout_seconds), None
+                failed, cause, server = *_without_tls(connection, host, port, timeout_seconds), None
             else:
                 failed, cause, server = _over_tls(connection, host, port, _Tls(tls, timeout_seconds, clock))
     except OSError as error:
-        return Probed(ContactStep.TCP, _no_connection(error, address, timeout_seconds), addresses)
-    return Probed(failed, cause, addresses, server, took)
+        return ProbeResult(ContactStep.TCP, _no_connection(error, address, timeout_seconds), addresses)
+    return ProbeResult(failed, cause, addresses, server, took)
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ class _Tls:
 
 def _over_tls(
     connection: socket.socket, host: str, port: int, how: _Tls
-) -> tuple[ContactStep, str, Description | None]:
+) -> tuple[ContactStep, str, CertificateDescription | None]:
     try:
         context = _context(how.files)
     except (ConfigError, OSError, UnicodeDecodeError) as error:  # ssl.SSLError is an OSError
@@ -118,10 +118,10 @@ def _over_tls(
             server = describe(shown) if shown else None
             failed, cause = _hello(secured, "TLS")
             if failed is ContactStep.HTTP2 and cause.endswith(_CLOSED):
-                return ContactStep.TLS, _why_not_welcome(how.pem, how.now), server
+                return ContactStep.TLS, _why_rejected(how.pem, how.now), server
             return failed, cause, server
     except ssl.SSLCertVerificationError as error:
-        server = _shown(host, port, how.timeout_seconds)
+        server = _fetch_certificate(host, port, how.timeout_seconds)
         return ContactStep.TLS, _why_not_trusted(error, server, host, how.now), server
     except ssl.SSLError as error:
         return ContactStep.TLS, _why_no_tls(error), None
@@ -137,17 +137,17 @@ def _over_tls(
 
 _CLOSED = "closed the connection"
 _SILENT = "the coordinator is suspended or too busy, or another program uses this port"
-THEY_SPEAK_TLS = (
+SERVER_USES_TLS = (
     "it uses TLS, but this side does not: pass --identity FOLDER (fed/operator after `raflora init fed`), "
     "or on a worker set coordinator.join_token_file (the operator has the token) or [coordinator.tls]"
 )
 
 
-def _in_the_clear(connection: socket.socket, host: str, port: int, timeout_seconds: float) -> tuple[ContactStep, str]:
+def _without_tls(connection: socket.socket, host: str, port: int, timeout_seconds: float) -> tuple[ContactStep, str]:
     failed, cause = _hello(connection, "without TLS")
     # A gRPC server with TLS closes the connection on a plaintext preface without sending an error.
-    if cause.endswith(_CLOSED) and _shown(host, port, timeout_seconds) is not None:
-        return failed, THEY_SPEAK_TLS
+    if cause.endswith(_CLOSED) and _fetch_certificate(host, port, timeout_seconds) is not None:
+        return failed, SERVER_USES_TLS
     return failed, cause
 
 
@@ -167,7 +167,7 @@ def _hello(connection: socket.socket, how: str) -> tuple[ContactStep, str]:
     if answer.startswith(b"HTTP/1"):
         return ContactStep.HTTP2, f"connected ({how}), but a web server answers (HTTP/1), not a coordinator"
     if answer[0] in _TLS_RECORDS and how != "TLS":
-        return ContactStep.HTTP2, THEY_SPEAK_TLS
+        return ContactStep.HTTP2, SERVER_USES_TLS
     return ContactStep.HTTP2, f"connected ({how}), but the peer is not a gRPC server"
 
 
@@ -188,7 +188,7 @@ def _context(files: Tls | Pem) -> ssl.SSLContext:
     return context
 
 
-def _shown(host: str, port: int, timeout_seconds: float) -> Description | None:
+def _fetch_certificate(host: str, port: int, timeout_seconds: float) -> CertificateDescription | None:
     """Fetch a server's certificate without verifying it. No data is sent after the handshake."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -200,7 +200,9 @@ def _shown(host: str, port: int, timeout_seconds: float) -> Description | None:
     return None
 
 
-def _why_not_trusted(error: ssl.SSLCertVerificationError, server: Description | None, host: str, now: float) -> str:
+def _why_not_trusted(
+    error: ssl.SSLCertVerificationError, server: CertificateDescription | None, host: str, now: float
+) -> str:
     validity = f" ({server.validity(now)})" if server else ""
     if error.verify_code == _EXPIRED:
         return f"the coordinator's certificate has expired, or this machine's clock is wrong{validity}"
@@ -230,7 +232,7 @@ def _why_no_tls(error: ssl.SSLError) -> str:
     return f"the TLS handshake failed: {reason.lower().replace('_', ' ')}"
 
 
-def _why_not_welcome(pem: Pem, now: float) -> str:
+def _why_rejected(pem: Pem, now: float) -> str:
     """Explain why the server rejected this client by closing the connection after the handshake."""
     if pem.certificate is None:
         return "the coordinator requires a certificate, but this side has none: use a join token or certificate files"
@@ -244,7 +246,7 @@ def _why_not_welcome(pem: Pem, now: float) -> str:
         return f"this side's certificate is not valid yet: one of the two clocks is wrong ({mine.validity(now)})"
     return (
         f"the coordinator does not accept this side's certificate from the CA {mine.issuer!r} "
-        f"(valid until {moment(mine.not_after)}): the coordinator trusts a different CA, or its clock is wrong"
+        f"(valid until {format_timestamp(mine.not_after)}): the coordinator trusts a different CA, or its clock is wrong"
     )
 
 

@@ -76,7 +76,7 @@ def pieces_from(
 
 
 @dataclass(frozen=True)
-class Expected:
+class ExpectedBlob:
     """The digest and size that the sender announced before the transfer."""
 
     digest: str
@@ -113,7 +113,7 @@ class PartFile:
     """
 
     def __init__(
-        self, path: Path, expected: Expected, digest: RunningDigest | None = None, *, is_durable: bool = True
+        self, path: Path, expected: ExpectedBlob, digest: RunningDigest | None = None, *, is_durable: bool = True
     ) -> None:
         self._path = path
         self._expected = expected

@@ -8,7 +8,7 @@ from raflora.common.text.formatting import plain
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY, host_of, proxy_for
 
 _OFFSET = re.compile(r"[0-9]{1,19}")
-_NOBODY_ANSWERED = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"})
+_NO_RESPONSE = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"})
 OWN_ERROR = "Internal error from Core"  # reported by the local gRPC library when a call ends during a write
 # Text that proxies and broken connections leave in the details, with any status code.
 _BROKEN_OFF = ("RST_STREAM", "Stream removed", "Received http2 header", OWN_ERROR)
@@ -36,7 +36,7 @@ _LONGEST_QUOTE = 200
 _LONGEST_SENTENCE = 1000
 
 
-def meaning_of(code: str, details: str, trailing: Mapping[str, str], address: str) -> RafloraError:
+def error_from_status(code: str, details: str, trailing: Mapping[str, str], address: str) -> RafloraError:
     """Return the error for a gRPC status name (such as "UNAVAILABLE"), its details and its trailing metadata.
 
     A status with a reason comes from the coordinator. A status without one comes from gRPC, a proxy or a crash.
@@ -52,7 +52,7 @@ def meaning_of(code: str, details: str, trailing: Mapping[str, str], address: st
 
 
 def _without_reason(code: str, details: str, address: str) -> RafloraError:
-    if code in _NOBODY_ANSWERED or any(sign in details for sign in _BROKEN_OFF):
+    if code in _NO_RESPONSE or any(sign in details for sign in _BROKEN_OFF):
         return Unavailable(
             f"coordinator {address} cannot be reached{_through(address)}: {_in_plain_words(code, details)}"
         )

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 # In order: no decomposition; QR and SVD of the stack; Golub-Kahan iteration on the factors; SVD of the dense product.
-Way: TypeAlias = Literal["none", "exact", "iteration", "dense"]
+SvdAlgorithm: TypeAlias = Literal["none", "exact", "iteration", "dense"]
 
 
 @dataclass(frozen=True)
 class MergeCertificate:
     """The algorithm and accuracy of one module's decomposition."""
 
-    way: Way
+    way: SvdAlgorithm
     half_passes: int = 0  # multiplications by the stack or its transpose
     # ||W^T U - V S|| / S_r of the triplets before the last half pass, which can only improve them. It is 0 for a
     # direct LAPACK decomposition in float64.

@@ -26,7 +26,7 @@ from raflora.coordinator.aggregation.updates import Part
 
 Span: TypeAlias = tuple[int, int]  # a half-open range of rank indices
 
-BESIDE: Span = (0, 0)  # the empty range, which stands for the non-LoRA tensors
+NON_LORA: Span = (0, 0)  # the empty range, which stands for the non-LoRA tensors
 _FIRST_PACE = 1.0
 
 
@@ -56,7 +56,7 @@ class Clipped:
         return f"ranks {self.low + 1}-{self.high}" if self.high > self.low + 1 else f"rank {self.high}"
 
 
-def told_change(part: str, times: float) -> str:
+def describe_change(part: str, times: float) -> str:
     """Describe an oversized change, such as "it changed ranks 1-4 1,200 times as much as usual"."""
     return f"it changed {part} {float(f'{times:.2g}'):,.15g} times as much as usual"
 
@@ -80,7 +80,7 @@ class Clipping:
         return cls(**{**content, "clipped": tuple(Clipped(**each) for each in content.get("clipped", ()))})
 
 
-NOBODY_CLIPPED = Clipping()
+NO_CLIPPING = Clipping()
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ class Changes:
 
 
 @dataclass(frozen=True)
-class Kept:
+class KeptFractions:
     """The fraction of each client's change that is kept, by client id. Clients that are not listed keep all of it."""
 
     factors: dict[str, Array] = field(default_factory=dict)  # [rank]
@@ -127,18 +127,18 @@ def square_of(previous: Array, values: Iterable[Array]) -> Matrix:
     return np.array([np.vdot(change, change) for change in changes])
 
 
-def clip(rule: ChangeRule, changes: Changes) -> tuple[Kept, Clipping]:
+def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     """Return the fraction of each change to keep, and the clipping statistics for the report."""
     steps, overall = np.asarray(changes.steps, np.float64), _distances(changes) / rule.learning_rate
     usual = np.array([_usual(rule, overall, steps, client) for client in range(len(steps))])
-    kept, clipped, furthest = Kept(), [], 0.0
+    kept, clipped, furthest = KeptFractions(), [], 0.0
     for (low, high), distances in _by_partition(changes):
         times = distances / rule.learning_rate / usual
         furthest = max(furthest, float(times.max()))
         for client in np.flatnonzero(times > rule.times):
             client_id, share = changes.client_ids[client], 1.0 / float(times[client])
             clipped.append(Clipped(client_id, low, high, float(times[client])))
-            if (low, high) == BESIDE:
+            if (low, high) == NON_LORA:
                 kept.beside[client_id] = share
             else:
                 kept.factors.setdefault(client_id, np.ones(changes.ranks[client], np.float32))[low:high] = share
@@ -147,7 +147,7 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[Kept, Clipping]:
     return kept, Clipping(_pace(rule, overall / steps, is_unclipped), furthest, tuple(clipped))
 
 
-def taken(changed: Array, previous: Array, kept: Array | float) -> Array:
+def scale_change(changed: Array, previous: Array, kept: Array | float) -> Array:
     """Return `previous` plus the fraction `kept` of the change."""
     return previous + (changed - previous) * np.float32(kept)
 
@@ -156,8 +156,8 @@ def clipped_factors(changed: Factors, previous: Factors, kept: Array) -> Factors
     """Apply the clipping fractions to one module of a client."""
     rank = changed.rank
     return Factors(
-        taken(changed.lora_A, previous.lora_A[:rank], kept[:rank, None]),
-        taken(changed.lora_B, previous.lora_B[:, :rank], kept[:rank]),
+        scale_change(changed.lora_A, previous.lora_A[:rank], kept[:rank, None]),
+        scale_change(changed.lora_B, previous.lora_B[:, :rank], kept[:rank]),
     )
 
 
@@ -193,7 +193,7 @@ def _by_partition(changes: Changes) -> Iterator[tuple[Span, Matrix]]:
     for low, high in zip((0, *bounds), bounds, strict=False):
         yield (low, high), _root(changes.squares[:, low:high].sum(axis=1), of_index * (high - low))
     if beside:
-        yield BESIDE, _root(changes.beside, beside)
+        yield NON_LORA, _root(changes.beside, beside)
 
 
 def _root(squares: Matrix, numbers: Matrix | int) -> Matrix:

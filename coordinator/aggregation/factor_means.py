@@ -33,7 +33,7 @@ def mean_factors(previous: Factors, updates: Sequence[Factors], weights: Matrix)
     return lora_B, lora_A
 
 
-def as_they_are(lora_B: Matrix, lora_A: Matrix, base_change: Factors | None = None) -> MergedModule:
+def without_decomposition(lora_B: Matrix, lora_A: Matrix, base_change: Factors | None = None) -> MergedModule:
     """Use the mean factors as the next global factors, without decomposition or truncation."""
     factors = Factors(to_single(lora_A), to_single(lora_B))
     singular_values = np.zeros(factors.rank)
@@ -42,7 +42,7 @@ def as_they_are(lora_B: Matrix, lora_A: Matrix, base_change: Factors | None = No
     return MergedModule(factors, singular_values, 0.0, base_change)
 
 
-def moved(previous: Factors, lora_B: Matrix, lora_A: Matrix) -> MergedModule:
+def apply_changes(previous: Factors, lora_B: Matrix, lora_A: Matrix) -> MergedModule:
     """Add the given changes to the previous factors and decompose the product into the next global factors."""
     left, right = previous.lora_B + lora_B, previous.lora_A + lora_A
     return canonical(truncate_product(left, right, reserve=previous.lora_A.astype(np.float64)))

@@ -43,7 +43,7 @@ def forecast_collapse(census: Sequence[tuple[int, int]], cohort: int = 0) -> Col
     drawn = min(cohort, clients) if cohort > 0 else clients
     factor = energy_factor(share, clients, drawn)
     half_life_rounds = half_life_of(factor)
-    decay = _fate(factor, half_life_rounds)
+    decay = _describe_decay(factor, half_life_rounds)
     sentence = f"under a rank-agnostic average the energy above rank {smallest} would {decay}"
     return CollapseForecast(smallest, largest, factor, half_life_rounds, sentence)
 
@@ -62,7 +62,7 @@ def half_life_of(factor: float) -> float:
     return math.inf if factor >= 1.0 else math.log(2.0) / -math.log(factor)
 
 
-def _fate(factor: float, half_life_rounds: float) -> str:
+def _describe_decay(factor: float, half_life_rounds: float) -> str:
     if half_life_rounds < 0.95:
         return f"be multiplied by {factor:.2g} every round"
     return f"halve every {half_life_rounds:,.1f} rounds"

@@ -17,16 +17,16 @@ from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec, Array
 from raflora.common.lora.codec import Layout, WireDtype, name_of_lora_A, name_of_lora_B, read_module, read_tensor
 from raflora.common.secure_aggregation import crypto
-from raflora.common.secure_aggregation.messages import Opening, open_segments
+from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, from_words
 from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.shamir import recover
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
-from raflora.coordinator.aggregation.factor_means import moved
+from raflora.coordinator.aggregation.factor_means import apply_changes
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import weight_rule
 from raflora.coordinator.aggregation.report import Participation
-from raflora.coordinator.aggregation.round import Aggregated, assembled, blas
+from raflora.coordinator.aggregation.round import AggregationResult, assembled, blas
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class MaskedInputs:
     roster: Roster
     seed_digests: Mapping[str, Sequence[bytes]]  # by client, for every client that shared its secrets
     vectors: Mapping[str, Path]  # by client, for every vector that arrived in time
-    openings: Mapping[str, Opening]  # by the client that revealed the shares
+    openings: Mapping[str, RevealedShares]  # by the client that revealed the shares
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class MaskedSum:
     train_loss: float | None  # None if no client reported a loss
 
 
-def aggregate_masked(job: MaskedJob) -> tuple[Aggregated, MaskedSum]:
+def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
     """Compute the next global adapter.
 
     Raises InvalidRequest if no segment may be unmasked, or CorruptTransfer if a revealed share is invalid.
@@ -75,7 +75,7 @@ def aggregate_masked(job: MaskedJob) -> tuple[Aggregated, MaskedSum]:
         for module in job.spec.modules:
             lora_A, lora_B = (mean.changes[name(module.name)] for name in (name_of_lora_A, name_of_lora_B))
             previous = read_module(job.previous, layout, module.name)
-            merged[module.name] = moved(previous, lora_B * shrinkage, shrinkage[:, None] * lora_A)
+            merged[module.name] = apply_changes(previous, lora_B * shrinkage, shrinkage[:, None] * lora_A)
         tensors: dict[str, Array] = {}
         for tensor in job.spec.tensors:
             before = read_tensor(job.previous, layout, tensor.name)
@@ -136,11 +136,13 @@ class _Unmasking:
             if member.client_id not in arrived:
                 continue
             total += np.memmap(arrived[member.client_id], "<u2", "r", offset * WORD_BYTES, (count,))
-            crypto.Pad(self._seed(member.client_id, segment), segment).subtract_from(total)
+            crypto.MaskStream(self._seed(member.client_id, segment), segment).subtract_from(total)
             for lost, key in self._lost_keys.items():
                 if self._roster.member(lost).rank < self._roster.segments[segment][1]:
                     continue
-                pad = crypto.Pad(crypto.agreed(key, member.mask_key, b"mask" + self._roster.digest), segment)
+                pad = crypto.MaskStream(
+                    crypto.derive_shared_key(key, member.mask_key, b"mask" + self._roster.digest), segment
+                )
                 if member.client_id < lost:  # the client with the smaller id added the pairwise mask
                     pad.subtract_from(total)
                 else:

@@ -43,7 +43,7 @@ class MethodOptions:
 # Arguments: the previous global factors, the clients' effective factors (scaling folded in) and their num_examples.
 Merge: TypeAlias = Callable[[Factors, Sequence[Factors], Sequence[int]], MergedModule]
 # The same arguments, plus what the clients' mean core matrix adds to the previous lora_B, [out_features, global_rank].
-MergeTaught: TypeAlias = Callable[[Factors, Sequence[Factors], Sequence[int], Array], MergedModule]
+MergeWithCore: TypeAlias = Callable[[Factors, Sequence[Factors], Sequence[int], Array], MergedModule]
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Method:
     freezes_lora_A: bool = False  # clients train only lora_B
     trains_core: bool = False  # clients train a core matrix instead of LoRA factors, and `merge` is never called
     averages_changes: bool = False  # averages changes per rank index, so an index that clients freeze is preserved
-    merge_taught: MergeTaught | None = None  # for clients that train a slice and a core matrix; None: unsupported
+    merge_taught: MergeWithCore | None = None  # for clients that train a slice and a core matrix; None: unsupported
     service_refusal: str = ""  # the message that explains why a coordinator cannot run the method; empty if it can
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from raflora.coordinator.aggregation.certificate import NO_ROUND_CERTIFICATE, RoundCertificate
-from raflora.coordinator.aggregation.clipping import NOBODY_CLIPPED, Clipping
+from raflora.coordinator.aggregation.clipping import NO_CLIPPING, Clipping
 from raflora.coordinator.aggregation.low_rank import Matrix
 
 _MOST_OF_THE_ENERGY = 0.99
@@ -46,7 +46,7 @@ class RoundReport:
     norm: float  # the square root of the energy, which is the Frobenius norm over all modules
     # The algorithms and accuracy of the decompositions. Older journals lack this field and get the default.
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE
-    clipping: Clipping = NOBODY_CLIPPED  # also missing from older journals
+    clipping: Clipping = NO_CLIPPING  # also missing from older journals
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""

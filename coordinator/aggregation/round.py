@@ -17,30 +17,30 @@ import numpy as np
 from threadpoolctl import ThreadpoolController, threadpool_limits
 
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NotFinite
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, UnevenAdapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, MixedRankAdapter
 from raflora.common.lora.codec import Layout, WireDtype, read_module, read_tensor
 from raflora.common.lora.core_matrix import (
     balanced,
+    core_delta,
     core_spectra,
-    cores_beside,
     name_of_core,
-    started_from,
-    step_of,
-    taught_to,
+    prepare_for_core_training,
+    slice_core_names,
+    step_scale,
 )
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.certificate import worst_of
 from raflora.coordinator.aggregation.clipping import (
-    NOBODY_CLIPPED,
+    NO_CLIPPING,
     ChangeRule,
     Changes,
     Clipping,
-    Kept,
+    KeptFractions,
     clip,
     clipped_factors,
+    scale_change,
     square_of,
     squares_of,
-    taken,
 )
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
@@ -54,7 +54,7 @@ _S = TypeVar("_S")
 _T = TypeVar("_T")
 
 
-class Run(Protocol):
+class MapFunction(Protocol):
     """A map function that runs in this process or in a pool and returns results in input order."""
 
     def __call__(self, function: Callable[[_S], _T], each: Sequence[_S], /) -> Iterable[_T]:
@@ -94,7 +94,7 @@ class AggregationJob:
     @cached_property
     def cores(self) -> frozenset[str]:
         """The names of the core matrices that clients train with their slices."""
-        return cores_beside((m.name for m in self.spec.modules), (t.name for t in self.spec.tensors))
+        return slice_core_names((m.name for m in self.spec.modules), (t.name for t in self.spec.tensors))
 
     @cached_property
     def previous_spec(self) -> AdapterSpec:
@@ -108,14 +108,14 @@ class EffectiveUpdate:
     """One client's trained adapter in memory, with its scaling folded in (raflora.common.lora.adapter.effective)."""
 
     client_id: str
-    adapter: Adapter | UnevenAdapter
+    adapter: Adapter | MixedRankAdapter
     num_examples: int
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
     scaling: float = 1.0  # the scaling that is folded in; used by a ChangeRule
 
 
 @dataclass(frozen=True)
-class Aggregated:
+class AggregationResult:
     """The result of a round's aggregation."""
 
     adapter: Adapter  # the next global adapter
@@ -141,7 +141,7 @@ class _Module:
     core: Array | None = None  # the clients' mean core matrix, if they trained one with their slices
 
 
-def aggregate(job: AggregationJob, run: Run = map) -> Aggregated:
+def aggregate(job: AggregationJob, run: MapFunction = map) -> AggregationResult:
     """Compute the next global adapter and its report, module by module through `run` (`map` or a pool's map).
 
     The method's errors propagate. NotFinite names the module and the client with the largest update.
@@ -154,7 +154,7 @@ def aggregate(job: AggregationJob, run: Run = map) -> Aggregated:
         merged = dict(zip(names, run(partial(_merge_stored, job, kept), names), strict=True))
         tensors = dict(zip(tensor_names, run(partial(_average_stored, job, kept), tensor_names), strict=True))
     ranks, num_examples = zip(*((entry.rank, entry.num_examples) for entry in job.inputs), strict=True)
-    return _telling(
+    return _with_clipping(
         assembled(merged, tensors, Participation(ranks, num_examples, job.levels, bool(job.cores))), clipping
     )
 
@@ -166,8 +166,8 @@ def aggregate_adapters(
     levels: Sequence[int] = (),
     rule: ChangeRule | None = None,
     *,
-    run: Run = map,
-) -> Aggregated:
+    run: MapFunction = map,
+) -> AggregationResult:
     """Aggregate in-memory adapters, reproducibly to the bit. `levels` and `rule` are as in AggregationJob."""
     updates = sorted(updates, key=lambda update: update.client_id)
     cohort = _Cohort(
@@ -175,7 +175,11 @@ def aggregate_adapters(
         num_examples=tuple(update.num_examples for update in updates),
     )
     _check_ids(cohort.client_ids)
-    started = started_from(previous) if cores_beside(previous.modules, updates[0].adapter.tensors) else previous
+    started = (
+        prepare_for_core_training(previous)
+        if slice_core_names(previous.modules, updates[0].adapter.tensors)
+        else previous
+    )
     shapes = _shapes_of(started)
     for update in updates:
         if _shapes_of(update.adapter) != shapes:
@@ -192,16 +196,16 @@ def aggregate_adapters(
         ]
         merged = dict(zip(previous.modules, run(partial(_merge_held, options, cohort), held), strict=True))
     ranks = tuple(update.adapter.rank for update in updates)
-    return _telling(
+    return _with_clipping(
         assembled(merged, tensors, Participation(ranks, cohort.num_examples, tuple(levels), started is not previous)),
         clipping,
     )
 
 
-def _clipped_stored(job: AggregationJob, run: Run) -> tuple[Kept, Clipping]:
+def _clipped_stored(job: AggregationJob, run: MapFunction) -> tuple[KeptFractions, Clipping]:
     """Compute the fraction of each stored update's change to keep, and the clipping statistics."""
     if job.rule is None:
-        return Kept(), NOBODY_CLIPPED
+        return KeptFractions(), NO_CLIPPING
     spec = job.spec
     changes = Changes(
         client_ids=tuple(entry.client_id for entry in job.inputs),
@@ -221,12 +225,12 @@ def _clipped(
 ) -> tuple[Sequence[EffectiveUpdate], Clipping]:
     """Return the clipped updates and the clipping statistics."""
     if rule is None:
-        return updates, NOBODY_CLIPPED
+        return updates, NO_CLIPPING
     modules, tensors = sorted(previous.modules.items()), sorted(previous.tensors.items())  # the order of a spec
-    scalings, cores = [update.scaling for update in updates], cores_beside(previous.modules, previous.tensors)
+    scalings, cores = [update.scaling for update in updates], slice_core_names(previous.modules, previous.tensors)
     squares = (squares_of(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules)
     beside = (
-        square_of(before, [u.adapter.tensors[name] for u in updates]) / step_of(name, cores) ** 2
+        square_of(before, [u.adapter.tensors[name] for u in updates]) / step_scale(name, cores) ** 2
         for name, before in tensors
     )
     changes = Changes(
@@ -238,7 +242,7 @@ def _clipped(
         numbers=(sum(f.lora_B.shape[0] + f.lora_A.shape[1] for _, f in modules), sum(t.size for _, t in tensors)),
     )
     kept, clipping = clip(rule, changes)
-    return [replace(update, adapter=_taken(previous, update, kept)) for update in updates], clipping
+    return [replace(update, adapter=_apply_clipping(previous, update, kept)) for update in updates], clipping
 
 
 def _summed(parts: Iterable[Matrix], *shape: int) -> Matrix:
@@ -249,21 +253,21 @@ def _summed(parts: Iterable[Matrix], *shape: int) -> Matrix:
     return total
 
 
-def _taken(previous: Adapter, update: EffectiveUpdate, kept: Kept) -> Adapter | UnevenAdapter:
+def _apply_clipping(previous: Adapter, update: EffectiveUpdate, kept: KeptFractions) -> Adapter | MixedRankAdapter:
     adapter, client_id = update.adapter, update.client_id
     modules, tensors = adapter.modules, adapter.tensors
     if (of_factors := kept.factors.get(client_id)) is not None:
         modules = {name: clipped_factors(f, previous.modules[name], of_factors) for name, f in modules.items()}
     if (of_tensors := kept.beside.get(client_id)) is not None:
-        tensors = {name: taken(tensor, previous.tensors[name], of_tensors) for name, tensor in tensors.items()}
+        tensors = {name: scale_change(tensor, previous.tensors[name], of_tensors) for name, tensor in tensors.items()}
     return replace(adapter, modules=modules, tensors=tensors)
 
 
-def _telling(aggregated: Aggregated, clipping: Clipping) -> Aggregated:
+def _with_clipping(aggregated: AggregationResult, clipping: Clipping) -> AggregationResult:
     return replace(aggregated, report=replace(aggregated.report, clipping=clipping))
 
 
-def initialise_pool() -> None:
+def initialize_pool() -> None:
     """Initialize a pool process for `run`. It uses one BLAS thread, because results can depend on the thread count."""
     threadpool_limits(limits=1)
     keep_memory_flat()  # megabyte-sized matrices are allocated and freed as often as the coordinator's messages
@@ -276,7 +280,7 @@ def blas() -> ThreadpoolController:
     return ThreadpoolController()
 
 
-def _merge_stored(job: AggregationJob, kept: Kept, name: str) -> MergedModule:
+def _merge_stored(job: AggregationJob, kept: KeptFractions, name: str) -> MergedModule:
     """Aggregate one module of a job, reading only that module from the files."""
     previous = _previous_module(job, name)
     started = balanced(name, previous) if job.cores and kept.factors else previous
@@ -295,12 +299,12 @@ def _merge_stored(job: AggregationJob, kept: Kept, name: str) -> MergedModule:
     return _merge(job.options, _Module(name, previous, mean), StoredUpdates(parts), cohort)
 
 
-def _average_stored(job: AggregationJob, kept: Kept, name: str) -> Array:
+def _average_stored(job: AggregationJob, kept: KeptFractions, name: str) -> Array:
     values = _values(job, name)
     if kept.beside:
         previous = _previous_tensor(job, name)
         shares = [kept.beside.get(entry.client_id) for entry in job.inputs]
-        values = (v if s is None else taken(v, previous, s) for v, s in zip(values, shares, strict=True))
+        values = (v if s is None else scale_change(v, previous, s) for v, s in zip(values, shares, strict=True))
     return _average(values, [entry.num_examples for entry in job.inputs])
 
 
@@ -327,7 +331,7 @@ def _squares_stored(job: AggregationJob, name: str) -> Matrix:
 
 
 def _square_stored(job: AggregationJob, name: str) -> Matrix:
-    return square_of(_previous_tensor(job, name), _values(job, name)) / step_of(name, job.cores) ** 2
+    return square_of(_previous_tensor(job, name), _values(job, name)) / step_scale(name, job.cores) ** 2
 
 
 def _previous_module(job: AggregationJob, name: str) -> Factors:
@@ -357,7 +361,7 @@ def _merge(options: MethodOptions, module: _Module, updates: Sequence[Factors], 
             return method.merge(module.previous, updates, cohort.num_examples)
         if method.merge_taught is None:
             raise AdapterMismatch(f"{module.name}: {options.name} cannot aggregate the core matrices in the updates")
-        taught = taught_to(module.name, module.previous, module.core)
+        taught = core_delta(module.name, module.previous, module.core)
         return method.merge_taught(module.previous, updates, cohort.num_examples, taught)
     except NotFinite as error:
         sizes = [_size_of(updates, index) for index in range(len(updates))]
@@ -384,7 +388,7 @@ def _average(values: Iterable[Array], num_examples: Sequence[int]) -> Array:
 
 def assembled(
     merged: Mapping[str, MergedModule], tensors: dict[str, Array], participation: Participation
-) -> Aggregated:
+) -> AggregationResult:
     """Assemble a round's modules and tensors into one adapter with its report."""
     adapter = Adapter({name: module.factors for name, module in merged.items()}, tensors)
     energy_lost = sum(module.energy_lost for module in merged.values())
@@ -392,10 +396,10 @@ def assembled(
     certificate = worst_of(module.certificate for module in merged.values())
     report = report_round(spectra, energy_lost, participation, certificate)
     changes = {name: module.base_change for name, module in merged.items() if module.base_change is not None}
-    return Aggregated(adapter, report, changes)
+    return AggregationResult(adapter, report, changes)
 
 
-def _shapes_of(adapter: Adapter | UnevenAdapter) -> tuple[dict[str, tuple[int, int]], dict[str, tuple[int, ...]]]:
+def _shapes_of(adapter: Adapter | MixedRankAdapter) -> tuple[dict[str, tuple[int, int]], dict[str, tuple[int, ...]]]:
     """Return the names and shapes without building a spec, whose validation is too slow for a thousand updates."""
     modules = {name: (f.lora_B.shape[0], f.lora_A.shape[1]) for name, f in adapter.modules.items()}
     return modules, {name: tensor.shape for name, tensor in adapter.tensors.items()}

@@ -16,7 +16,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
-from raflora.coordinator.aggregation.svd.stack import Weighted
+from raflora.coordinator.aggregation.svd.stack import WeightedPart
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Product:
     middle: Matrix | None = None
 
 
-def factors_of(entries: Sequence[Weighted]) -> Product:
+def factors_of(entries: Sequence[WeightedPart]) -> Product:
     """Stack [B_k] and [diag(v_k) A_k], omitting directions of weight zero."""
     out_features, in_features = entries[0].part.shape
     used = [np.flatnonzero(entry.weights) for entry in entries]
@@ -42,7 +42,7 @@ def factors_of(entries: Sequence[Weighted]) -> Product:
     return Product(left, right)
 
 
-def changes_of(entries: Sequence[Weighted], previous: Factors, weights: Matrix) -> Product:
+def changes_of(entries: Sequence[WeightedPart], previous: Factors, weights: Matrix) -> Product:
     """Stack [B | D_k], M and [A ; E_k]. `weights` are the weights of the previous global adapter's directions."""
     out_features, in_features = entries[0].part.shape
     rank, directions = previous.rank, previous.rank + sum(map(len, entries))
@@ -64,7 +64,7 @@ def changes_of(entries: Sequence[Weighted], previous: Factors, weights: Matrix) 
     return Product(left, right, middle)
 
 
-def _read(entries: Sequence[Weighted]) -> Iterator[tuple[Array, Array]]:
+def _read(entries: Sequence[WeightedPart]) -> Iterator[tuple[Array, Array]]:
     """Yield each client's lora_A and lora_B, in buffers that the next iteration overwrites."""
     out_features, in_features = entries[0].part.shape
     largest = max(map(len, entries))

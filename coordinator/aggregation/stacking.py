@@ -18,8 +18,8 @@ from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, truncate_b
 from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.aggregation.side_by_side import changes_of, factors_of
 from raflora.coordinator.aggregation.svd.iterated import is_large, truncate_stack
-from raflora.coordinator.aggregation.svd.stack import KEPT_BYTES, Weighted
-from raflora.coordinator.aggregation.updates import HeldPart, Updates, parts_of
+from raflora.coordinator.aggregation.svd.stack import KEPT_BYTES, WeightedPart
+from raflora.coordinator.aggregation.updates import InMemoryPart, Updates, parts_of
 
 _HELD_TWICE_BYTES = 256 << 20  # the budget for a stacked copy of one module's factors that are already in memory
 
@@ -82,7 +82,7 @@ def truncated_stack(
     check_shapes(previous, updates, num_examples)
     parts = parts_of(updates)
     weights = rule([part.rank for part in parts], num_examples, previous.rank)
-    entries = [Weighted(part, share[: part.rank]) for part, share in zip(parts, weights.updates, strict=True)]
+    entries = [WeightedPart(part, share[: part.rank]) for part, share in zip(parts, weights.updates, strict=True)]
     reserve, check = previous.lora_A.astype(np.float64), partial(check_finite, updates)
     iterates = is_large(sum(part.rank for part in parts), parts[0].shape, previous.rank)
     keeps_previous = bool(weights.previous.any())
@@ -100,12 +100,12 @@ def truncated_stack(
     return truncate_product(product.left, product.right, reserve, product.middle)
 
 
-def _kept(previous: Factors, weights: Matrix, taught: Array | None) -> Weighted:
+def _kept(previous: Factors, weights: Matrix, taught: Array | None) -> WeightedPart:
     """Return the previous global adapter's stack entry. Folding `taught` into it avoids extra stacked directions."""
     if taught is None:
-        return Weighted(HeldPart(previous), weights)
+        return WeightedPart(InMemoryPart(previous), weights)
     moved = Factors(previous.lora_A, to_single(previous.lora_B * weights + taught))
-    return Weighted(HeldPart(moved), np.ones(previous.rank))
+    return WeightedPart(InMemoryPart(moved), np.ones(previous.rank))
 
 
 def canonical(result: LowRank) -> MergedModule:

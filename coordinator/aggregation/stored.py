@@ -10,7 +10,7 @@ import numpy as np
 from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, read_into, read_module
-from raflora.coordinator.aggregation.clipping import clipped_factors, taken
+from raflora.coordinator.aggregation.clipping import clipped_factors, scale_change
 from raflora.coordinator.aggregation.updates import Part, Updates
 
 
@@ -72,12 +72,12 @@ class ClippedPart(StoredPart):
     def read_lora_A(self, target: Array) -> None:
         """Read lora_A into `target` and clip it in place."""
         super().read_lora_A(target)
-        target[:] = taken(target, self.previous.lora_A[: self.rank], self.kept[:, None])
+        target[:] = scale_change(target, self.previous.lora_A[: self.rank], self.kept[:, None])
 
     def read_lora_B(self, scratch: Array) -> Array:
         """Read lora_B into `scratch` and clip it in place."""
         lora_B = super().read_lora_B(scratch)
-        lora_B[:] = taken(lora_B, self.previous.lora_B[:, : self.rank], self.kept)
+        lora_B[:] = scale_change(lora_B, self.previous.lora_B[:, : self.rank], self.kept)
         return lora_B
 
     def factors(self) -> Factors:

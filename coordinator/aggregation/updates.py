@@ -40,7 +40,7 @@ class Updates(Sequence[Factors]):
 
 
 @dataclass(frozen=True)
-class HeldPart:
+class InMemoryPart:
     """A Part whose factors are in memory."""
 
     factors: Factors
@@ -66,4 +66,4 @@ class HeldPart:
 
 def parts_of(updates: Sequence[Factors]) -> Sequence[Part]:
     """Return the updates as parts, whether they are in memory or in files."""
-    return updates.parts if isinstance(updates, Updates) else [HeldPart(update) for update in updates]
+    return updates.parts if isinstance(updates, Updates) else [InMemoryPart(update) for update in updates]

@@ -17,51 +17,53 @@ import grpc.aio
 import structlog
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from raflora.common.errors import DatabaseAway, NotFirst, OnStandby, TooBusy, Unavailable
+from raflora.common.errors import DatabaseAway, NotLeader, OnStandby, TooBusy, Unavailable
 from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.failover.standby import Place
+from raflora.coordinator.failover.standby import Leadership
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import LeaderLock, Term
 from raflora.coordinator.stores.lock import StateLock
 from raflora.coordinator.stores.replay import Replayed, replay
-from raflora.coordinator.stores.term_folders import check_shared, clear_left, enter
+from raflora.coordinator.stores.term_folders import check_shared, enter, remove_old_terms
 
-_PATIENCE_SECONDS = 1.0  # wait this long for a lock that is being released before entering standby mode
-_TAKE_SECONDS = 5.0  # per attempt; the database server responds as soon as the lock is free
+_INITIAL_WAIT_SECONDS = 1.0  # wait this long for a lock that is being released before entering standby mode
+_ACQUIRE_SECONDS = 5.0  # per attempt; the database server responds as soon as the lock is free
 _PAUSE_SECONDS = 1.0  # between attempts while the database server is unreachable
-_TIDY_SECONDS = 60.0
-_ELSEWHERE = OnStandby("this coordinator is on standby: another one serves the federation")
-_NOWHERE = DatabaseAway("this coordinator is waiting to take over, but the journal's database does not respond")
-_NOT_AGAIN = ("grpc-retry-pushback-ms", "-1")  # disables gRPC's retries, which would get the same response
+_CLEANUP_SECONDS = 60.0
+_ON_STANDBY = OnStandby("this coordinator is on standby: another one serves the federation")
+_DATABASE_UNREACHABLE = DatabaseAway(
+    "this coordinator is waiting to take over, but the journal's database does not respond"
+)
+_NO_RETRY = ("grpc-retry-pushback-ms", "-1")  # disables gRPC's retries, which would get the same response
 
 log = structlog.get_logger()
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
-class Quarters:
+class LeaderResources:
     """The resources of the coordinator that has become the leader."""
 
     folder: Path  # no other coordinator writes here
-    place: Place
+    place: Leadership
     replayed: Replayed  # read after the lock was acquired, so no other coordinator can have written since
 
     async def tidy(self, state_dir: Path) -> None:
         """Remove the files of earlier leaders once their processes have exited."""
-        clear = partial(clear_left, state_dir, self.folder, self.place.term)
+        clear = partial(remove_old_terms, state_dir, self.folder, self.place.term)
         while await asyncio.to_thread(clear):  # noqa: ASYNC110 - there is no notification of their exit
-            await asyncio.sleep(_TIDY_SECONDS)
+            await asyncio.sleep(_CLEANUP_SECONDS)
 
 
-class Waiting:
+class LeaderCandidate:
     """One coordinator's attempt to become the leader."""
 
     def __init__(self, config: CoordinatorConfig, journal: SqlJournal, bind: Callable[[grpc.aio.Server], str]) -> None:
         self.address = ""  # the address served in standby mode; empty if the lock was acquired right away
-        self._refusal: Unavailable = _ELSEWHERE  # returned to every caller in standby mode
+        self._refusal: Unavailable = _ON_STANDBY  # returned to every caller in standby mode
         self._waits_since = math.inf  # the start of the wait for the lock, counted from the server's first response
         self._throttle = LogThrottle()
         self._config = config
@@ -71,14 +73,14 @@ class Waiting:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="seat")
 
     @asynccontextmanager
-    async def first_place(self, stopping: asyncio.Event) -> AsyncIterator[Quarters | None]:
+    async def first_place(self, stopping: asyncio.Event) -> AsyncIterator[LeaderResources | None]:
         """Wait until this coordinator is the leader. Yields None if it is stopped first.
 
         Raises ConfigError if this coordinator could not resume from the other coordinators' state.
         """
         term = None
         try:
-            term = await self._acquire(_PATIENCE_SECONDS) or await self._wait(stopping)
+            term = await self._acquire(_INITIAL_WAIT_SECONDS) or await self._wait(stopping)
         finally:
             if term is None:
                 self._leader_lock.lines.hang_up()  # aborts the attempt in progress
@@ -90,12 +92,12 @@ class Waiting:
             return
         # A dead leader's lock expires after SILENCE_SECONDS, so a longer wait means that another coordinator was alive.
         had_others = time.monotonic() - self._waits_since >= SILENCE_SECONDS
-        place = Place(self._leader_lock, self._journal, term, had_others=had_others)
+        place = Leadership(self._leader_lock, self._journal, term, had_others=had_others)
         try:
             folder, lock, replayed = await asyncio.to_thread(self._start_term, term)
             try:
-                yield Quarters(folder, place, replayed)
-            except NotFirst:
+                yield LeaderResources(folder, place, replayed)
+            except NotLeader:
                 raise  # our threads may still write to the folder, so its lock is held until the process exits
             except BaseException:
                 lock.release()
@@ -112,10 +114,10 @@ class Waiting:
         asked_at = time.monotonic()
         try:
             answer = await asyncio.get_running_loop().run_in_executor(self._thread, query)
-            self._refusal, self._waits_since = _ELSEWHERE, min(self._waits_since, asked_at)
+            self._refusal, self._waits_since = _ON_STANDBY, min(self._waits_since, asked_at)
             return answer
         except (TooBusy, Unavailable) as error:
-            self._refusal = _NOWHERE
+            self._refusal = _DATABASE_UNREACHABLE
             if self._throttle.unsaid(type(error).__name__, asked_at) >= 0:
                 log.warning("the journal's server cannot be reached; trying again", why=str(error))
             await asyncio.sleep(_PAUSE_SECONDS)
@@ -136,16 +138,16 @@ class Waiting:
         server, healthy = grpc.aio.server(), health.aio.HealthServicer()
         await healthy.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
         health_pb2_grpc.add_HealthServicer_to_server(healthy, server)
-        server.add_generic_rpc_handlers((_Elsewhere(lambda: self._refusal),))
+        server.add_generic_rpc_handlers((_RejectAllHandler(lambda: self._refusal),))
         self.address = self._bind(server)
         await server.start()
         try:
             has_checked = False
             while not stopping.is_set():
                 if not has_checked:
-                    has_checked = bool(await unless(stopping, self._query(self._check_leader)))
+                    has_checked = bool(await unless_stopped(stopping, self._query(self._check_leader)))
                     continue
-                term = await unless(stopping, self._acquire(_TAKE_SECONDS))
+                term = await unless_stopped(stopping, self._acquire(_ACQUIRE_SECONDS))
                 if term is not None:
                     return term
             return None
@@ -161,7 +163,9 @@ class Waiting:
         return True
 
 
-async def unless(stopping: asyncio.Event, work: Awaitable[_T | None], place: Place | None = None) -> _T | None:
+async def unless_stopped(
+    stopping: asyncio.Event, work: Awaitable[_T | None], place: Leadership | None = None
+) -> _T | None:
     """Return the work's result, or None as soon as `stopping` is set. Raises NotFirst if the leadership is lost."""
     task, stopped = asyncio.ensure_future(work), asyncio.create_task(stopping.wait())
     lost = None if place is None else asyncio.create_task(place.watch())
@@ -176,7 +180,7 @@ async def unless(stopping: asyncio.Event, work: Awaitable[_T | None], place: Pla
             each.cancel()
 
 
-class _Elsewhere(grpc.GenericRpcHandler):
+class _RejectAllHandler(grpc.GenericRpcHandler):
     """A gRPC handler that rejects every method of every service."""
 
     def __init__(self, refusal: Callable[[], Unavailable]) -> None:
@@ -188,4 +192,4 @@ class _Elsewhere(grpc.GenericRpcHandler):
 
     async def _refuse(self, _requests: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         why = self._refusal()
-        await context.abort(grpc.StatusCode.UNAVAILABLE, str(why), ((REASON_KEY, why.reason), _NOT_AGAIN))
+        await context.abort(grpc.StatusCode.UNAVAILABLE, str(why), ((REASON_KEY, why.reason), _NO_RETRY))

@@ -12,19 +12,19 @@ from typing import NoReturn
 
 import structlog
 
-from raflora.common.errors import NotFirst, OnStandby, TooBusy, Unavailable
+from raflora.common.errors import NotLeader, OnStandby, TooBusy, Unavailable
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import LeaderLock, Term
 
 RENEW_SECONDS = 2.0
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 _REMEMBERED_SECONDS = 60.0  # how long a standby is assumed to exist while the server is unreachable
 
 log = structlog.get_logger()
 
 
-class Place:
+class Leadership:
     """The held leader lock. A dedicated thread renews it, because the event loop can block past the timeout."""
 
     def __init__(self, seat: LeaderLock, journal: SqlJournal, term: Term, *, had_others: bool) -> None:
@@ -54,14 +54,14 @@ class Place:
     async def watch(self) -> NoReturn:
         """Raise NotFirst as soon as this coordinator loses the leadership or should step down."""
         while self._failure is None:
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
             now = time.monotonic()
             if now - max(self._heard_at, self._tried_at) <= SILENCE_SECONDS:
                 continue
             self.hang_up()
             self._tried_at = now
             if now - self._others_at <= _REMEMBERED_SECONDS + SILENCE_SECONDS:
-                raise NotFirst(
+                raise NotLeader(
                     f"the journal's database server has not responded for {now - self._heard_at:.0f} s, and a standby "
                     "coordinator is waiting to take over"
                 )

@@ -13,7 +13,7 @@ from raflora.coordinator.federation.events import (
     RoundExtended,
     RoundOpened,
 )
-from raflora.coordinator.federation.masked_rounds import ANSWERS, after_step, given_up, needed
+from raflora.coordinator.federation.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
@@ -84,7 +84,7 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return FederationStopped(reason)
     if not _has_enough(state):
         return None
-    if _stood_still(state, now) and state.missing_members and now < (state.rejoin_until or now + rules.rejoin_seconds):
+    if _has_stalled(state, now) and state.missing_members and now < (state.rejoin_until or now + rules.rejoin_seconds):
         return None if state.rejoin_until else MembersAwaited(now + rules.rejoin_seconds)
     number, attempt = state.round + 1, state.attempt + 1
     cohort = select_cohort(rules, state.training_clients, number, attempt)
@@ -96,7 +96,7 @@ def _has_enough(state: State) -> bool:
     return len(state.clients) >= fewest and len(state.training_clients) >= fewest
 
 
-def _stood_still(state: State, now: float) -> bool:
+def _has_stalled(state: State, now: float) -> bool:
     """Return whether the next round was delayed, which happens only for lack of clients or during a pause."""
     if not state.history or state.attempt:
         return False
@@ -119,13 +119,13 @@ def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room
         return after_step(rules, opened, now)
     if have + opened.tally.outstanding < fewest:
         reason = f"only {have} of {fewest} {what}, and too many clients failed: {_failures(opened)}"
-        return given_up(rules, opened, reason)
+        return abandon_attempt(rules, opened, reason)
     # Once unmasking has begun, keep extending: a second sum over different members would leak information.
     if is_late and (is_opening or had_no_room or not opened.is_extended):
         return _extended(state, now)
     if is_late:
         reason = f"only {have} of {fewest} {what} after the deadline was extended once"
-        return given_up(rules, opened, reason)
+        return abandon_attempt(rules, opened, reason)
     return None
 
 

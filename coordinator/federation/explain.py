@@ -53,7 +53,7 @@ def _between_rounds(state: State, now: float) -> str:
     if is_waiting_for_members(state):
         names, left = ", ".join(state.missing_members[:3]), max(0.0, state.rejoin_until - now)
         more = f" and {len(state.missing_members) - 3} more" if len(state.missing_members) > 3 else ""
-        return f"waiting up to {_span(left)} for {names}{more} from the last round; {here} are active"
+        return f"waiting up to {_format_duration(left)} for {names}{more} from the last round; {here} are active"
     evaluators = len(state.active_clients) - here
     noun = "evaluator" if evaluators == 1 else "evaluators"
     beside = f", not counting {evaluators} {noun}" if evaluators else ""
@@ -70,7 +70,7 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     names = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
     waiting = f"; waiting for {names}" if missing else ""
     if opened.kind is Kind.EVALUATE:
-        return f"evaluating round {opened.number}: {done} of {total} clients, at most {_span(left)} more{waiting}"
+        return f"evaluating round {opened.number}: {done} of {total} clients, at most {_format_duration(left)} more{waiting}"
     if opened.step is not MaskedStep.WORK:
         fewest, what = needed(state.known_rules, opened), ANSWERS[opened.step]
         away = [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
@@ -81,9 +81,9 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     absent = [a.client_id for a in undone if a.is_failed]
     absent += [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
     lost = f"; lost or failed: {', '.join(absent[:3])}" if absent else ""
-    return f"{done} of {total} updates, quorum {quorum}, deadline in {_span(left)}{extended}{waiting}{lost}"
+    return f"{done} of {total} updates, quorum {quorum}, deadline in {_format_duration(left)}{extended}{waiting}{lost}"
 
 
-def _span(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     """Format a duration, in minutes if it is long: 42 -> "42 s", 3422 -> "57 min"."""
     return f"{seconds:.0f} s" if seconds < 180 else f"{seconds / 60:.0f} min"

@@ -25,13 +25,13 @@ def with_membership(
     state = state.with_client(replace(client, membership=membership, last_failure=failure, heard_at=heard_at))
     if len(state.training_clients) < state.known_rules.min_clients:
         state = replace(state, rejoin_until=0.0)  # a new stall begins, so the rejoin timer is reset
-    return _without_part(state, client_id) if membership is Membership.EVICTED else state
+    return _without_assignment(state, client_id) if membership is Membership.EVICTED else state
 
 
 def without_identity(state: State, client_id: str, reason: str) -> State:
     """Record that the operator revoked a client's identity."""
     client = replace(state.clients[client_id], membership=Membership.LEFT, last_failure=reason)
-    return _without_part(state.with_client(client), client_id)
+    return _without_assignment(state.with_client(client), client_id)
 
 
 def withdrawn(state: State, client_id: str) -> State:
@@ -55,7 +55,7 @@ def withdrawn(state: State, client_id: str) -> State:
         rounds_contributed=known.rounds_contributed,
     )
     history = tuple(_without_name(record, client_id) for record in state.history)
-    return _without_part(replace(state.with_client(kept), history=history), client_id)
+    return _without_assignment(replace(state.with_client(kept), history=history), client_id)
 
 
 def _without_name(record: RoundRecord, client_id: str) -> RoundRecord:
@@ -65,7 +65,7 @@ def _without_name(record: RoundRecord, client_id: str) -> RoundRecord:
     return replace(record, evaluations=tuple(evaluations))
 
 
-def _without_part(state: State, client_id: str) -> State:
+def _without_assignment(state: State, client_id: str) -> State:
     """Remove the client from the open round, unless the round's inputs are already frozen."""
     if state.open is None or state.phase is Phase.AGGREGATING:
         return state

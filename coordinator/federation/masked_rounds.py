@@ -10,7 +10,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
 from raflora.coordinator.federation.events import RoundAbandoned, RoundClosed, StepAnswered, StepOpened
 from raflora.coordinator.federation.requests import NOTHING, AnswerStep, Decision, Outcome
 from raflora.coordinator.federation.rounds import Kind, OpenRound
-from raflora.coordinator.federation.state import Phase, Rules, State, check_lease_was_given
+from raflora.coordinator.federation.state import Phase, Rules, State, check_lease_was_issued
 
 _NEXT = {MaskedStep.WORK: MaskedStep.SHARE, MaskedStep.SHARE: MaskedStep.MASK, MaskedStep.MASK: MaskedStep.OPEN}
 ANSWERS = {  # what each step collects, as shown in status messages
@@ -40,7 +40,7 @@ def after_step(rules: Rules, opened: OpenRound, now: float) -> RoundClosed | Ste
     return RoundClosed(opened.contributions, now)
 
 
-def given_up(rules: Rules, opened: OpenRound, reason: str) -> RoundAbandoned:
+def abandon_attempt(rules: Rules, opened: OpenRound, reason: str) -> RoundAbandoned:
     """Return the event that abandons an attempt. The federation pauses after too many attempts.
 
     It pauses immediately if unmasking has begun. A second sum over different members would reveal the update of a
@@ -70,7 +70,7 @@ def answer_step(state: State, request: AnswerStep, _now: float) -> Decision:
         )
     if state.phase is Phase.AGGREGATING or assignment.step is not request.step or assignment.is_failed:
         return Outcome.ROUND_CLOSED, ()
-    check_lease_was_given(assignment, request.lease_token, whose, newest=state.last_lease_token)
+    check_lease_was_issued(assignment, request.lease_token, whose, newest=state.last_lease_token)
     if request.lease_token != assignment.lease_token:
         return Outcome.SUPERSEDED, ()
     return Outcome.ACCEPTED, (StepAnswered(request.client_id, request.step, request.digest),)

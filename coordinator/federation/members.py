@@ -8,7 +8,7 @@ from raflora.coordinator.federation.ranks import grant_rank, keep_rank
 from raflora.coordinator.federation.requests import Join, check_join
 from raflora.coordinator.federation.state import Client, Membership, State
 
-UNTOLD_EVAL_FACTOR = 10  # a worker that reports no evaluation size may evaluate this multiple of num_examples
+UNDECLARED_EVAL_FACTOR = 10  # a worker that reports no evaluation size may evaluate this multiple of num_examples
 
 
 def member(state: State, client_id: str, enrol_key: str) -> Client:
@@ -31,7 +31,7 @@ def member(state: State, client_id: str, enrol_key: str) -> Client:
 def check_num_evaluated(client: Client, num_examples: int) -> None:
     """Raise InvalidRequest if an evaluation is weighted by more examples than its client declared when joining."""
     declared = client.profile.num_eval_examples
-    allowed = declared or UNTOLD_EVAL_FACTOR * client.profile.num_examples
+    allowed = declared or UNDECLARED_EVAL_FACTOR * client.profile.num_examples
     if num_examples > allowed:
         bound = f"it joined with {declared}" if declared else f"it declared no count, so the limit is {allowed}"
         raise InvalidRequest(f"client {client.client_id!r}: an evaluation on {num_examples} examples, but {bound}")
@@ -51,7 +51,7 @@ def enrolled(state: State, request: Join) -> Client:
     if known is None and len(state.clients) >= rules.max_clients:
         raise TooBusy(f"client {request.client_id!r}: the federation is full; {len(state.clients)} clients have joined")
     if known is not None:
-        _refuse_change_of_part(state, known, request)
+        _reject_role_change(state, known, request)
     # Evaluators are not counted, so that they do not affect the rank levels that training clients get.
     order = known.order if known else sum(not c.profile.evaluates_only for c in state.clients.values())
     if known is not None and known.rank_is_set:
@@ -72,7 +72,7 @@ def enrolled(state: State, request: Join) -> Client:
     )
 
 
-def _refuse_change_of_part(state: State, known: Client, request: Join) -> None:
+def _reject_role_change(state: State, known: Client, request: Join) -> None:
     """Reject a role change while the client holds a task, since the meaning of its num_examples would change."""
     if known.profile.evaluates_only == request.profile.evaluates_only or state.open is None:
         return

@@ -11,7 +11,7 @@ from raflora.coordinator.federation.events import (
     RankSet,
     RoundAbandoned,
 )
-from raflora.coordinator.federation.masked_rounds import after_step, given_up, is_masked, needed
+from raflora.coordinator.federation.masked_rounds import abandon_attempt, after_step, is_masked, needed
 from raflora.coordinator.federation.members import known_client
 from raflora.coordinator.federation.requests import (
     NOTHING,
@@ -62,7 +62,7 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
     opened = _named_round(state, request.number, may_aggregate=True)
     if opened.kind is Kind.EVALUATE:
         return Outcome.ACCEPTED, (EvaluationClosed(now),)
-    return Outcome.ACCEPTED, (given_up(state.known_rules, opened, request.reason),)
+    return Outcome.ACCEPTED, (abandon_attempt(state.known_rules, opened, request.reason),)
 
 
 def _named_round(state: State, number: int, *, may_aggregate: bool = False) -> OpenRound:
@@ -80,7 +80,7 @@ def evict(state: State, request: Evict, _now: float) -> Decision:
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
     evicted = MembershipChanged(request.client_id, Membership.EVICTED, request.reason)
-    return Outcome.ACCEPTED, (evicted, *_unmerged(state, request.client_id, "was evicted"))
+    return Outcome.ACCEPTED, (evicted, *_abandon_if_contributed(state, request.client_id, "was evicted"))
 
 
 def revoke(state: State, request: Revoke, _now: float) -> Decision:
@@ -88,7 +88,7 @@ def revoke(state: State, request: Revoke, _now: float) -> Decision:
     client, opened = known_client(state, request.client_id), state.open
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
-    abandoned = _unmerged(state, request.client_id, "was revoked")
+    abandoned = _abandon_if_contributed(state, request.client_id, "was revoked")
     is_frozen = opened is None or state.phase is Phase.AGGREGATING
     has_part = opened is not None and not is_frozen and opened.without(request.client_id) != opened
     if client.membership is Membership.LEFT and not has_part and not abandoned:
@@ -103,11 +103,11 @@ def withdraw(state: State, request: Withdraw, _now: float) -> Decision:
         return NOTHING
     return Outcome.ACCEPTED, (
         ClientWithdrawn(request.client_id),
-        *_unmerged(state, request.client_id, "has withdrawn"),
+        *_abandon_if_contributed(state, request.client_id, "has withdrawn"),
     )
 
 
-def _unmerged(state: State, client_id: str, why: str) -> tuple[RoundAbandoned, ...]:
+def _abandon_if_contributed(state: State, client_id: str, why: str) -> tuple[RoundAbandoned, ...]:
     """Abandon a closed round if it contains an update from this client.
 
     The update must not be aggregated and the frozen input list must not change, so the round is retried. A secure
@@ -118,7 +118,7 @@ def _unmerged(state: State, client_id: str, why: str) -> tuple[RoundAbandoned, .
         return ()
     if is_masked(state.known_rules, opened):
         return ()
-    return (given_up(state.known_rules, opened, f"{client_id} {why}"),)
+    return (abandon_attempt(state.known_rules, opened, f"{client_id} {why}"),)
 
 
 def _contributed(opened: OpenRound, client_id: str) -> bool:

@@ -64,7 +64,7 @@ def select_cohort(rules: Rules, clients: tuple[Client, ...], number: int, attemp
     size = max(rules.min_clients, part_of(rules.fraction, len(clients)))
     if rules.masks_updates:
         size = min(size, largest_roster(len({client.rank for client in clients})))
-    drawn = sorted(clients, key=lambda c: _lot(rules.seed, number, attempt, c.client_id))[:size]
+    drawn = sorted(clients, key=lambda c: _sampling_key(rules.seed, number, attempt, c.client_id))[:size]
     return tuple(sorted((c.client_id, c.rank) for c in drawn))
 
 
@@ -128,6 +128,6 @@ def _listed(levels: Sequence[int]) -> str:
     return ", ".join(map(str, levels))
 
 
-def _lot(seed: int, number: int, attempt: int, client_id: str) -> bytes:
+def _sampling_key(seed: int, number: int, attempt: int, client_id: str) -> bytes:
     # Hashing each client separately makes its draw independent of the order and number of the other clients.
     return hashlib.sha256(f"{seed}/{number}/{attempt}/{client_id}".encode()).digest()

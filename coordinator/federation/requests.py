@@ -189,7 +189,7 @@ class SetRank:
 
 
 @dataclass(frozen=True)
-class Found:
+class Initialize:
     """A request to initialize the federation, once its manifest and initial adapter are durable."""
 
     rules: Rules
@@ -245,7 +245,7 @@ Request: TypeAlias = (
     | Revoke
     | Withdraw
     | SetRank
-    | Found
+    | Initialize
     | ChangeRules
     | NoteSilence
     | Publish

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from math import fsum, isclose, isfinite, isnan, nan
 
 from raflora.coordinator.federation.rounds import Best, Evaluation, RoundRecord
-from raflora.coordinator.federation.state import Stopping
+from raflora.coordinator.federation.state import StoppingRules
 
 MAX_NAMES = 64  # metric names reported; clients choose the names and can send new ones in every round
 _SHOWN = 8  # metric names listed in a message
@@ -49,27 +49,29 @@ def scores_of(record: RoundRecord) -> Scores:
         else:
             own.append(result)
             by_rank[rank].append(result)
-    names = _reported(own)
+    names = _most_reported_names(own)
     return Scores(
         federated=_score(own, names),
         by_rank=tuple((rank, _score(by_rank[rank], names)) for rank in sorted(by_rank)),
-        central=_score(central, _reported(central)),  # limited separately, so clients cannot displace these metrics
+        central=_score(
+            central, _most_reported_names(central)
+        ),  # limited separately, so clients cannot displace these metrics
     )
 
 
-def counted_value(record: RoundRecord, stopping: Stopping) -> float:
+def counted_value(record: RoundRecord, stopping: StoppingRules) -> float:
     """Return the mean of the tracked metric, or NaN if no client of the configured source reported it."""
-    mean = _mean(_told(record, stopping))
+    mean = _mean(_tracked_values(record, stopping))
     return mean if isfinite(mean) else nan
 
 
-def counted_examples(record: RoundRecord, stopping: Stopping) -> int:
+def counted_examples(record: RoundRecord, stopping: StoppingRules) -> int:
     """Return the number of examples that `counted_value` is based on."""
-    return sum(num_examples for _, num_examples in _told(record, stopping))
+    return sum(num_examples for _, num_examples in _tracked_values(record, stopping))
 
 
 def best_after(
-    best: Best | None, record: RoundRecord, stopping: Stopping, history: Sequence[RoundRecord] = ()
+    best: Best | None, record: RoundRecord, stopping: StoppingRules, history: Sequence[RoundRecord] = ()
 ) -> Best | None:
     """Return the best adapter after this round's evaluation. A NaN result changes nothing.
 
@@ -79,7 +81,7 @@ def best_after(
     value, evaluations_since = counted_value(record, stopping), 0
     if isnan(value):
         return best
-    if best is not None and _counts_alike(best, stopping):
+    if best is not None and _is_comparable(best, stopping):
         # Identical predictions can give sums that differ in their last digits because of rounding.
         is_tie = bool(stopping.tie_metric) and isclose(value, best.value, rel_tol=1e-9)
         if is_tie or not _is_better(value, best.value, stopping):
@@ -97,9 +99,9 @@ def best_after(
     )
 
 
-def reason_to_stop(best: Best | None, stopping: Stopping) -> str:
+def reason_to_stop(best: Best | None, stopping: StoppingRules) -> str:
     """Return the reason for stopping early, or an empty string if training should continue."""
-    if best is None or not _counts_alike(best, stopping) or not 0 < stopping.patience <= best.evaluations_since:
+    if best is None or not _is_comparable(best, stopping) or not 0 < stopping.patience <= best.evaluations_since:
         return ""
     noun = "evaluation" if best.evaluations_since == 1 else "evaluations"
     return (
@@ -108,7 +110,7 @@ def reason_to_stop(best: Best | None, stopping: Stopping) -> str:
     )
 
 
-def reason_not_counted(record: RoundRecord, stopping: Stopping) -> str:
+def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     """Return why a round's evaluation does not count, or an empty string if it counts or no client evaluated."""
     if not stopping.metric or not record.evaluations or not isnan(counted_value(record, stopping)):
         return ""
@@ -117,39 +119,39 @@ def reason_not_counted(record: RoundRecord, stopping: Stopping) -> str:
         return "evaluation.source is central, but no evaluator took part"
     if not counting:
         return "evaluation.source is federated, but only evaluators took part"
-    names = sorted(_reported(counting))
+    names = sorted(_most_reported_names(counting))
     reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
 
 
-def _counting(record: RoundRecord, stopping: Stopping) -> list[Evaluation]:
+def _counting(record: RoundRecord, stopping: StoppingRules) -> list[Evaluation]:
     return [result for _, _, result in record.evaluations if result.is_central == stopping.is_central]
 
 
-def _counts_alike(best: Best, stopping: Stopping) -> bool:
+def _is_comparable(best: Best, stopping: StoppingRules) -> bool:
     """Return whether new values are comparable with the best one. The operator may have changed the metric."""
     asked = (stopping.metric, stopping.is_larger_better, stopping.is_central)
     return (best.metric, best.is_larger_better, best.is_central) == asked
 
 
-def _wins_tie(record: RoundRecord, best: Best, stopping: Stopping, history: Sequence[RoundRecord]) -> bool:
+def _wins_tie(record: RoundRecord, best: Best, stopping: StoppingRules, history: Sequence[RoundRecord]) -> bool:
     rule = replace(stopping, metric=stopping.tie_metric)
     before = next((counted_value(r, rule) for r in reversed(history) if r.number == best.round), nan)
     return counted_value(record, rule) < before  # False if either value is NaN
 
 
-def _told(record: RoundRecord, stopping: Stopping) -> list[tuple[float, int]]:
+def _tracked_values(record: RoundRecord, stopping: StoppingRules) -> list[tuple[float, int]]:
     """Return (value, num_examples) for every evaluation that reports a finite value of the tracked metric."""
     reported = ((e.metrics.get(stopping.metric, nan), e.num_examples) for e in _counting(record, stopping))
     return [pair for pair in reported if isfinite(pair[0])]
 
 
-def _is_better(value: float, best: float, stopping: Stopping) -> bool:
+def _is_better(value: float, best: float, stopping: StoppingRules) -> bool:
     gain = value - best if stopping.is_larger_better else best - value
     return gain > stopping.min_delta
 
 
-def _reported(evaluations: Sequence[Evaluation]) -> Set[str]:
+def _most_reported_names(evaluations: Sequence[Evaluation]) -> Set[str]:
     """Return the MAX_NAMES most frequently reported metric names."""
     reported = Counter(name for e in evaluations for name, value in e.metrics.items() if isfinite(value))
     return set(sorted(reported, key=lambda name: (-reported[name], name))[:MAX_NAMES])

@@ -64,7 +64,7 @@ def part_of(share: float, count: int) -> int:
 
 
 @dataclass(frozen=True)
-class Stopping:
+class StoppingRules:
     """The rules for selecting the best adapter and for early stopping."""
 
     metric: str = ""  # empty: no metric is tracked
@@ -95,7 +95,7 @@ class Rules:
     rank_table: tuple[tuple[str, int], ...] = ()  # (client-id pattern, rank), first match wins
     rank_levels: tuple[int, ...] = ()  # for the cycle and hardware policies
     memory_share: float = 0.9  # for the hardware policy: the fraction of a client's memory that a step may use
-    stopping: Stopping = Stopping()
+    stopping: StoppingRules = StoppingRules()
     rejoin_seconds: float = 0.0  # how long a round waits after a stall for the previous round's clients
     masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
@@ -287,23 +287,23 @@ class State:
         return self.round % every == 0 or self.round >= self.known_rules.num_rounds
 
 
-def check_lease_was_given(assignment: Assignment | None, lease_token: int, whose: str, *, newest: int = 0) -> None:
+def check_lease_was_issued(assignment: Assignment | None, lease_token: int, whose: str, *, newest: int = 0) -> None:
     """Raise UnknownTask if this lease cannot have been issued for this task. A superseded lease passes.
 
     `newest` is the federation's latest lease token. While the task is unclaimed (after a failure, or in a retried
     round), any token up to that one may have been this client's.
     """
-    if not 0 < lease_token <= (_present(assignment) or newest):
+    if not 0 < lease_token <= (_current_token(assignment) or newest):
         raise UnknownTask(f"{whose}: lease {lease_token} was never issued for this task; poll for the task again")
 
 
 def check_lease_holds(assignment: Assignment | None, lease_token: int, whose: str, *, newest: int = 0) -> None:
     """Raise UnknownTask for a lease that was never issued, and LeaseSuperseded for an outdated one."""
-    check_lease_was_given(assignment, lease_token, whose, newest=newest)
-    if lease_token != (present := _present(assignment)):
+    check_lease_was_issued(assignment, lease_token, whose, newest=newest)
+    if lease_token != (present := _current_token(assignment)):
         what = f"was superseded by {present}" if present else "has ended"
         raise LeaseSuperseded(f"{whose}: lease {lease_token} {what}; drop this task")
 
 
-def _present(assignment: Assignment | None) -> int:
+def _current_token(assignment: Assignment | None) -> int:
     return assignment.lease_token if assignment else 0

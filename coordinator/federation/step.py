@@ -48,7 +48,7 @@ from raflora.coordinator.federation.requests import (
     Decision,
     Evict,
     Fail,
-    Found,
+    Initialize,
     Join,
     Leave,
     NoteSilence,
@@ -66,7 +66,7 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound
-from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_given
+from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
 
 _MAX_CASCADE = 8  # one request can at most close, publish and open a round; more events would indicate a loop
 
@@ -250,7 +250,7 @@ def _is_in_history(state: State, request: SubmitUpdate | SubmitEvaluation) -> bo
 def _does_lease_hold(state: State, assignment: Assignment, request: SubmitUpdate | SubmitEvaluation) -> bool:
     """Return whether the submission was made under the task's current lease. Raises UnknownTask, StaleSlice."""
     whose = f"client {request.client_id!r}, round {request.number}"
-    check_lease_was_given(assignment, request.lease_token, whose, newest=state.last_lease_token)
+    check_lease_was_issued(assignment, request.lease_token, whose, newest=state.last_lease_token)
     if request.lease_token != assignment.lease_token:
         return False
     if request.slice_digest != assignment.slice_digest:
@@ -263,7 +263,7 @@ def _does_lease_hold(state: State, assignment: Assignment, request: SubmitUpdate
 # ---------------------------------------------------------------- engine requests
 
 
-def _found(state: State, request: Found, _now: float) -> Decision:
+def _initialize(state: State, request: Initialize, _now: float) -> Decision:
     if state.rules is not None:
         return NOTHING
     founded = FederationFounded(request.rules, request.manifest_digest, request.adapter_digest)
@@ -312,7 +312,7 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     Revoke: operating.revoke,
     Withdraw: operating.withdraw,
     SetRank: operating.set_rank,
-    Found: _found,
+    Initialize: _initialize,
     ChangeRules: _change_rules,
     NoteSilence: _note_silence,
     Publish: _publish,

@@ -6,17 +6,17 @@ from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import NotAllowed
 
 _EVERYBODY = frozenset({Role.WORKER, Role.OBSERVER, Role.OPERATOR, Role.JOIN})
-_LOOKS_ON = frozenset({Role.OBSERVER, Role.OPERATOR})
+_MONITORING_ROLES = frozenset({Role.OBSERVER, Role.OPERATOR})
 
 # Keyed by service, or by a single method of a service.
 ROLES: Mapping[str, frozenset[Role]] = {
     "raflora.v1.FederationService": frozenset({Role.WORKER}),
-    "raflora.v1.StatusService": _LOOKS_ON,
+    "raflora.v1.StatusService": _MONITORING_ROLES,
     "raflora.v1.AdminService": frozenset({Role.OPERATOR}),
     "raflora.v1.IdentityService/Enrol": frozenset({Role.JOIN}),
-    "raflora.v1.IdentityService/Renew": frozenset({Role.WORKER}) | _LOOKS_ON,
+    "raflora.v1.IdentityService/Renew": frozenset({Role.WORKER}) | _MONITORING_ROLES,
     "grpc.health.v1.Health": _EVERYBODY,
-    "grpc.reflection.v1alpha.ServerReflection": _LOOKS_ON,
+    "grpc.reflection.v1alpha.ServerReflection": _MONITORING_ROLES,
 }
 
 

@@ -20,22 +20,22 @@ _present: ContextVar[Caller | None] = ContextVar("caller", default=None)
 _shown: ContextVar[str] = ContextVar("shown_subject", default="")
 
 
-def present_caller() -> Caller | None:
+def current_caller() -> Caller | None:
     """Return the caller of the call that this task serves, or None if certificates are not in use."""
     return _present.get()
 
 
-def set_present_caller(caller: Caller) -> None:
+def set_current_caller(caller: Caller) -> None:
     """Set the caller for the rest of the current call."""
     _present.set(caller)
 
 
-def shown_subject() -> str:
+def presented_subject() -> str:
     """Return the subject of the current call's certificate, even if it was rejected, or "" if there is none."""
     return _shown.get()
 
 
-def set_shown_subject(subject: str) -> None:
+def set_presented_subject(subject: str) -> None:
     """Set the presented subject for the rest of the current call."""
     _shown.set(subject)
 

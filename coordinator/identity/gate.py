@@ -7,7 +7,7 @@ from raflora.common.auth.certificates import Certificate, read_certificate
 from raflora.common.auth.identity import Role
 from raflora.common.errors import BadJoinToken, NotAuthenticated
 from raflora.coordinator.identity.access import authorise
-from raflora.coordinator.identity.caller import Caller, set_shown_subject
+from raflora.coordinator.identity.caller import Caller, set_presented_subject
 from raflora.coordinator.identity.registry import Registry, organisation_of
 
 _MAX_REMEMBERED = 4096
@@ -28,7 +28,7 @@ class Gate:
         Raises NotAuthenticated, NotAllowed, Revoked or BadJoinToken, each naming the subject.
         """
         certificate = _read(pem)
-        set_shown_subject(str(certificate.subject))
+        set_presented_subject(str(certificate.subject))
         self.check(certificate)
         authorise(certificate.subject, method)
         if self._registry is None and certificate.subject.role is Role.WORKER:

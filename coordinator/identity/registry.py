@@ -29,12 +29,12 @@ from raflora.common.errors import (
 )
 from raflora.common.system.durable import shortage_of, sweep_parts, write_durably
 from raflora.common.system.failpoints import reach
-from raflora.common.system.file_stamp import NO_FILE, Mark, mark_of
+from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import MAX_CERTIFICATE_DAYS
 
 MAX_WORKERS = 10_000  # per token
-MAX_TAKEN_BACK = 2 * MAX_WORKERS  # the most recently revoked keys that are remembered per site
+MAX_REVOKED_KEYS = 2 * MAX_WORKERS  # the most recently revoked keys that are remembered per site
 _LOCK_FILE = "registry.lock"
 _LOCK_SECONDS = 10.0  # timeout; the lock is normally held for milliseconds
 _PRIVATE = 0o600
@@ -92,8 +92,8 @@ class Registry:
     def __init__(self, folder: Path, now: Callable[[], float] = time.time) -> None:
         self._folder = folder
         self._now = now
-        self._sites = _Shelf(folder / "sites", _site_of)
-        self._people = _Shelf(folder / "people", _person_of)
+        self._sites = _EntryFolder(folder / "sites", _site_of)
+        self._people = _EntryFolder(folder / "people", _person_of)
 
     # ------------------------------------------------------------ queries
 
@@ -256,7 +256,7 @@ class Registry:
         if site.is_revoked:
             until = now + MAX_CERTIFICATE_DAYS * DAY_SECONDS
             found |= dict.fromkeys([*site.keys.values(), *site.token.keys.values()], until)
-        return dict(list(found.items())[-MAX_TAKEN_BACK:])
+        return dict(list(found.items())[-MAX_REVOKED_KEYS:])
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -280,13 +280,13 @@ def _lock(descriptor: int) -> None:
             time.sleep(0.01)
 
 
-class _Shelf(Generic[Entry]):
+class _EntryFolder(Generic[Entry]):
     """A folder of JSON entries, each cached until its file changes."""
 
     def __init__(self, folder: Path, parse: Callable[[dict[str, Any]], Entry]) -> None:
         self._folder = folder
         self._parse: Callable[[dict[str, Any]], Entry] = parse
-        self._known: dict[str, tuple[Mark, Entry]] = {}
+        self._known: dict[str, tuple[FileStamp, Entry]] = {}
 
     def read(self, name: str) -> Entry | None:
         """Return an entry, or None if it does not exist.
@@ -297,7 +297,7 @@ class _Shelf(Generic[Entry]):
             return None
         path = self._path(name)
         try:
-            mark = mark_of(path)  # taken before reading, so that the next call picks up a concurrent change
+            mark = file_stamp_of(path)  # taken before reading, so that the next call picks up a concurrent change
             known = self._known.get(name)
             if known is None or known[0] != mark or mark == NO_FILE:
                 entry: Entry = self._parse(json.loads(path.read_bytes()))

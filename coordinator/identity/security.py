@@ -12,7 +12,7 @@ from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.identity.registry import Registry
-from raflora.coordinator.identity.server_certificates import IssuedCertificates, Papers, WatchedCertificates
+from raflora.coordinator.identity.server_certificates import CertificateSource, IssuedCertificates, WatchedCertificates
 
 _PRIVATE_FOLDER = 0o077  # the group and other permission bits, which must be clear
 
@@ -22,7 +22,7 @@ class Security:
     """The TLS and authentication setup of a coordinator."""
 
     sentence: str  # a description for the status
-    papers: Papers | None = None  # supplies the server certificate; None: no TLS
+    papers: CertificateSource | None = None  # supplies the server certificate; None: no TLS
     gate: Gate | None = None  # None: every caller has every role
     issuer: Issuer | None = None  # None: the coordinator issues no certificates
     asks_for_certificates: bool = False
@@ -43,8 +43,8 @@ def security_of(server: ServerConfig, now: Callable[[], float] = time.time) -> S
     if server.tls is not None and server.tls.ca_file is not None:
         if server.insecure:
             raise ConfigError("server.insecure contradicts server.tls.ca_file; remove one of them")
-        return _other_authority(server.tls, now)
-    return _nobody_is_known(server)
+        return _external_authority(server.tls, now)
+    return _unauthenticated(server)
 
 
 def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Security:
@@ -64,7 +64,7 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
     )
 
 
-def _other_authority(tls: TlsConfig, now: Callable[[], float]) -> Security:
+def _external_authority(tls: TlsConfig, now: Callable[[], float]) -> Security:
     return Security(
         f"mutual TLS: every caller presents a certificate from the CA in {tls.ca_file}",
         WatchedCertificates(Tls(tls.ca_file, tls.certificate_file, tls.key_file)),
@@ -73,7 +73,7 @@ def _other_authority(tls: TlsConfig, now: Callable[[], float]) -> Security:
     )
 
 
-def _nobody_is_known(server: ServerConfig) -> Security:
+def _unauthenticated(server: ServerConfig) -> Security:
     is_local = is_loopback(server.listen)
     if not is_local and not server.insecure:
         found = "has no ca_file, so clients are not authenticated" if server.tls else "is not set"

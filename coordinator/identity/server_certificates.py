@@ -8,12 +8,12 @@ import structlog
 from raflora.common.auth.certificates import Certificate, check_pair, new_key, private_key, read_certificate
 from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import ConfigError, NotAuthenticated
-from raflora.common.system.file_stamp import Mark, mark_of
+from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.identity.authority import Authority
 
 log = structlog.get_logger()
-Papers = Callable[[], Pem]
+CertificateSource = Callable[[], Pem]
 _COORDINATOR = Subject(Role.COORDINATOR, "coordinator", "coordinator")
 
 
@@ -69,8 +69,10 @@ class WatchedCertificates:
                     log.error("new certificate files are not used", why=str(error))
             return self._pem
 
-    def _marks(self) -> tuple[Mark, ...]:
-        return tuple(mark_of(path) for path in (self._tls.ca_file, self._tls.certificate_file, self._tls.key_file))
+    def _marks(self) -> tuple[FileStamp, ...]:
+        return tuple(
+            file_stamp_of(path) for path in (self._tls.ca_file, self._tls.certificate_file, self._tls.key_file)
+        )
 
 
 def _checked(tls: Tls) -> Pem:

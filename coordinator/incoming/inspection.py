@@ -30,7 +30,7 @@ from raflora.common.lora.codec import (
     name_of_lora_B,
     read_part,
 )
-from raflora.common.lora.core_matrix import cores_beside
+from raflora.common.lora.core_matrix import slice_core_names
 
 _BLOCK_NUMBERS = 1 << 18  # matrix elements read at a time; bounds the memory needed to compute a norm
 _NO_LIMIT = resource.RLIM_INFINITY
@@ -48,7 +48,7 @@ class Inspection:
     scaling: float = 1.0  # the factor applied to lora_B @ lora_A
 
 
-Look: TypeAlias = Callable[[Inspection], tuple[float, ...]]
+InspectFunction: TypeAlias = Callable[[Inspection], tuple[float, ...]]
 Matrix: TypeAlias = NDArray[np.float64]
 Partitions: TypeAlias = tuple[tuple[int, int], ...]  # ranges [low, high) of rank indices
 
@@ -64,7 +64,7 @@ def inspect_file(inspection: Inspection) -> tuple[float, ...]:
     return partition_norms(inspection)
 
 
-def is_plainly_right(inspection: Inspection) -> bool:
+def passes_quick_check(inspection: Inspection) -> bool:
     """Return whether `inspect_file` would accept the file and return no norms. Reads the file without parsing it.
 
     False means only that the file needs a full inspection.
@@ -125,7 +125,7 @@ def partition_norms(inspection: Inspection) -> tuple[float, ...]:
                 squares[0] += _squares(file, inspection.layout, name)
         norms = [abs(inspection.scaling) * math.sqrt(max(0.0, math.fsum(terms))) for terms in squares]
         spec = inspection.layout.spec
-        beside = cores_beside((m.name for m in spec.modules), (t.name for t in spec.tensors)) if partitions else ()
+        beside = slice_core_names((m.name for m in spec.modules), (t.name for t in spec.tensors)) if partitions else ()
         if beside:
             of_cores = (square for name in sorted(beside) for square in _squares(file, inspection.layout, name))
             norms.append(math.sqrt(math.fsum(of_cores)))
@@ -136,7 +136,7 @@ def _squares(file: BinaryIO, layout: Layout, name: str) -> list[float]:
     return [float(np.sum(block.astype(np.float64) ** 2)) for _, block in blocks_of(file, layout, name)]
 
 
-def serve(look: Look = inspect_file) -> None:
+def serve(look: InspectFunction = inspect_file) -> None:
     """Run the process's main loop: answer one request per line until end of input. Only tests override `look`."""
     for line in sys.stdin.buffer:
         fields = json.loads(line)

@@ -22,7 +22,7 @@ from typing import Any
 
 from raflora.common.errors import AdapterMismatch, InspectionFailed, by_reason
 from raflora.common.settings import environment_with
-from raflora.coordinator.incoming.inspection import Inspection, is_plainly_right, line_of
+from raflora.coordinator.incoming.inspection import Inspection, line_of, passes_quick_check
 
 MAX_INSPECTIONS = 4  # concurrent inspections; further ones are queued
 MAX_ANSWER_BYTES = 1 << 20
@@ -31,7 +31,7 @@ _COMMAND = (sys.executable, "-P", "-m", "raflora.coordinator.incoming.inspection
 
 
 @dataclass(frozen=True)
-class Allowance:
+class InspectionLimits:
     """The time and memory limits of one inspection."""
 
     seconds: float
@@ -41,7 +41,7 @@ class Allowance:
 class Inspectors:
     """The inspection processes of one coordinator. Call `close` on shutdown."""
 
-    def __init__(self, allowance: Allowance, command: tuple[str, ...] = _COMMAND) -> None:
+    def __init__(self, allowance: InspectionLimits, command: tuple[str, ...] = _COMMAND) -> None:
         """Tests can pass another `command`, which then inspects every file, including small ones."""
         self._allowance = allowance
         self._small_file_bytes = SMALL_FILE_BYTES if command == _COMMAND else 0
@@ -60,7 +60,7 @@ class Inspectors:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _inspect(self, inspection: Inspection) -> tuple[float, ...]:
-        if inspection.layout.size_bytes <= self._small_file_bytes and is_plainly_right(inspection):
+        if inspection.layout.size_bytes <= self._small_file_bytes and passes_quick_check(inspection):
             return ()
         process = _parked_or_new(self._command)
         self._busy.add(process)
@@ -98,7 +98,7 @@ class _Process:
         """Whether the process is still running."""
         return self._running.poll() is None
 
-    def ask(self, inspection: Inspection, allowance: Allowance) -> dict[str, Any]:
+    def ask(self, inspection: Inspection, allowance: InspectionLimits) -> dict[str, Any]:
         """Return the process's response. Raises InspectionFailed if there is none; the caller must then call `end`."""
         self._is_asked, self._is_late = True, False
         started = time.monotonic()
@@ -121,7 +121,7 @@ class _Process:
             "the update is discarded"
         )
 
-    def _describe_failure(self, answer: dict[str, Any], allowance: Allowance) -> str:
+    def _describe_failure(self, answer: dict[str, Any], allowance: InspectionLimits) -> str:
         if answer:
             return str(answer["failed"]) or f"needed more than {allowance.memory_bytes} bytes of memory"
         if self._is_late:
@@ -184,7 +184,7 @@ def _park(process: _Process) -> None:
 
 
 @atexit.register
-def _end_the_parked() -> None:
+def _stop_idle_processes() -> None:
     with _parking:
         while _parked:
             _parked.pop().end()

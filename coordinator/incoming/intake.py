@@ -31,13 +31,13 @@ from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.federation.requests import MAX_EXAMPLES, Outcome, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, Kind
 from raflora.coordinator.federation.state import Client, check_lease_holds
-from raflora.coordinator.incoming.inspectors import Allowance, Inspectors
+from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
-from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, OpenUpdates
+from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, UnmaskedUpdates
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.delivery import Delivery
-from raflora.coordinator.stores.uploads import Arrival, Upload
+from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 
 MAX_METRICS = 64
 # Chunks hashed and written concurrently. More threads than this, or than CPU cores, would starve the event loop.
@@ -56,7 +56,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Collected:
+class DeliveryProgress:
     """The number of durable bytes of a direct upload, and the presigned URLs for its next pieces."""
 
     committed_bytes: int
@@ -78,11 +78,11 @@ class Intake:
         limits = foundation.config.limits
         self.ledger = UploadLedger(limits, organisation_of, foundation.engine.state, foundation.engine.now)
         self._inspectors = inspectors or Inspectors(
-            Allowance(limits.inspection_seconds, limits.inspection_memory_bytes)
+            InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
         )
         is_masked = foundation.config.aggregation.masked
         self._expected: ExpectedUpdates = (
-            MaskedUpdates(foundation) if is_masked else OpenUpdates(foundation, self.ledger, self._inspectors)
+            MaskedUpdates(foundation) if is_masked else UnmaskedUpdates(foundation, self.ledger, self._inspectors)
         )
         self._foundation = foundation
         self._engine = foundation.engine
@@ -134,7 +134,7 @@ class Intake:
             await self._foundation.in_store(self._send_ahead, client_id, digest)
         return committed
 
-    async def collect(self, client_id: str, enrol_key: str, digest: str) -> Collected:
+    async def collect(self, client_id: str, enrol_key: str, digest: str) -> DeliveryProgress:
         """Read the pieces that the client has put in the object store, and return URLs for the next pieces.
 
         Raises the same errors as `receive`.
@@ -142,7 +142,7 @@ class Intake:
         reference = await self._announced_by(client_id, enrol_key, digest)
         return await self._run_shielded(self._collect(client_id, reference))
 
-    async def _collect(self, client_id: str, reference: BlobReference) -> Collected:
+    async def _collect(self, client_id: str, reference: BlobReference) -> DeliveryProgress:
         digest, size_bytes, foundation = reference.digest, reference.size_bytes, self._foundation
         stream = partial(self._uploads.open, client_id, digest, self._uploads.announcements(client_id))
         before = committed = await foundation.on_disk(self._uploads.committed_bytes, client_id, digest)
@@ -151,16 +151,16 @@ class Intake:
             if not committed:  # an upload that started over gRPC continues over gRPC
                 delivery = await foundation.in_store(foundation.blobs.expect_delivery, digest, size_bytes)
             if delivery is None:
-                return Collected(committed)
+                return DeliveryProgress(committed)
             foundation.deliveries.begin(client_id, delivery)
         elif committed < size_bytes:
             with self.ledger.stream(client_id):
                 committed = await foundation.in_store(self._read_delivery, client_id, delivery, stream, committed)
             self._engine.hear(client_id)
         if committed == size_bytes:
-            return Collected(committed, committed - before)
+            return DeliveryProgress(committed, committed - before)
         addresses = await foundation.in_store(delivery.addresses, committed)
-        return Collected(committed, committed - before, addresses, delivery.piece_bytes)
+        return DeliveryProgress(committed, committed - before, addresses, delivery.piece_bytes)
 
     def _read_delivery(self, client_id: str, delivery: Delivery, stream: Callable[[], Upload], offset: int) -> int:
         """Read each newly arrived piece once, and return the number of durable bytes."""
@@ -224,7 +224,7 @@ class Intake:
         with suppress(UnknownBlob):  # the client has started another upload
             self._foundation.blobs.send_ahead(self._uploads.completed_path(client_id, digest), digest)
 
-    async def _clean_up(self, writing: OneBehind, arrival: Arrival, slot: ExitStack) -> None:
+    async def _clean_up(self, writing: OneBehind, arrival: ChunkReceiver, slot: ExitStack) -> None:
         with slot:
             await writing.abandon()
             if arrival.has_to_be_closed:

@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 import structlog
 
 from raflora.common.errors import InvalidRequest, NormTooLarge, QuotaExceeded, RafloraError, TooManyExamples
-from raflora.common.lora.adapter import AdapterSpec, numbers_of
+from raflora.common.lora.adapter import AdapterSpec, count_parameters
 from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.coordinator.config import LimitsConfig
 from raflora.coordinator.federation.state import State
@@ -45,9 +45,9 @@ def bounds_of(limits: LimitsConfig, organisation: str) -> OrganisationBounds:
     )
 
 
-def check_founding_size(limits: LimitsConfig, spec: AdapterSpec, global_rank: int, whose: str) -> None:
+def check_adapter_size(limits: LimitsConfig, spec: AdapterSpec, global_rank: int, whose: str) -> None:
     """Raise InvalidRequest if a worker's spec would make the global adapter larger than allowed."""
-    size_bytes = _BYTES_PER_NUMBER * numbers_of(spec, global_rank)
+    size_bytes = _BYTES_PER_NUMBER * count_parameters(spec, global_rank)
     if size_bytes > limits.adapter_bytes:
         log.warning("refused by a limit", limit="adapter_bytes", found=size_bytes, allowed=limits.adapter_bytes)
         raise InvalidRequest(

@@ -44,7 +44,7 @@ class MaskedUpdates:
         return self._foundation.known_manifest.update_bytes(assignment.rank)
 
 
-class OpenUpdates:
+class UnmaskedUpdates:
     """ExpectedUpdates without secure aggregation, where a separate process checks every value."""
 
     def __init__(self, foundation: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> None:

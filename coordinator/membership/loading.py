@@ -17,9 +17,9 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 
 MAX_LOADING = 100  # loading clients that are remembered, and likewise failed ones
 _LOADING_SECONDS = 3600.0  # after this time, a client no longer counts as loading
-_AWAY_SECONDS = 86_400.0  # how long the status reports a failed join
+_FAILURE_SECONDS = 86_400.0  # how long the status reports a failed join
 _SHOWN = 5
-_WARNED_OF = 3  # the most recent failures that get a warning
+_MAX_WARNINGS = 3  # the most recent failures that get a warning
 _MAX_NAME_CHARS = 100
 _MAX_REASON_CHARS = 500
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class Loading:
+class PendingJoins:
     """The workers that are loading or have failed to join. Kept in memory only."""
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class Loading:
             return ""
         here = {client.client_id for client in state.active_clients}
         loading = [name for name, at in self._since.items() if name not in here and now - at < _LOADING_SECONDS]
-        failed = [name for name, (at, _) in self._failed.items() if name not in here and now - at < _AWAY_SECONDS]
+        failed = [name for name, (at, _) in self._failed.items() if name not in here and now - at < _FAILURE_SECONDS]
         preparing = [name for name in loading if self._is_loading(name)]
         # A worker that has not joined cannot report which of the two it is doing.
         return _listed("preparing model and data, or waiting for a shared device", preparing) + _listed(
@@ -91,8 +91,10 @@ class Loading:
 
     def warnings(self, now: float) -> list[str]:
         """Return warnings for the most recent failed joins. A warning clears when its worker joins."""
-        reasons = [f"a worker could not join: {why}" for at, why in self._failed.values() if now - at < _AWAY_SECONDS]
-        return reasons[-_WARNED_OF:]
+        reasons = [
+            f"a worker could not join: {why}" for at, why in self._failed.values() if now - at < _FAILURE_SECONDS
+        ]
+        return reasons[-_MAX_WARNINGS:]
 
     def _is_loading(self, name: str) -> bool:
         """Return whether the worker has started loading since its last failure, if any."""

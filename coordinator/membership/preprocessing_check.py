@@ -10,13 +10,13 @@ from itertools import islice
 
 from raflora.common.text.formatting import plain
 
-_MOST_KINDS = 8  # preprocessor kinds accepted per client; three exist
-_MOST_CHARACTERS = 64  # per kind name or digest
+_MAX_KINDS = 8  # preprocessor kinds accepted per client; three exist
+_MAX_CHARACTERS = 64  # per kind name or digest
 _SHOWN = 3  # client IDs listed in a message
 _ADVICE = "every site needs the files that come with the base model's weights"
 
 
-class Readings:
+class PreprocessingDigests:
     """The digests that each client reported for its tokenizer, chat template or image processor."""
 
     def __init__(self) -> None:
@@ -25,8 +25,8 @@ class Readings:
     def note(self, client_id: str, told: Mapping[str, str]) -> None:
         """Record the digests that a client sent when it joined."""
         self._by_client[client_id] = {
-            plain(kind, _MOST_CHARACTERS): digest[:_MOST_CHARACTERS]
-            for kind, digest in islice(sorted(told.items()), _MOST_KINDS)
+            plain(kind, _MAX_CHARACTERS): digest[:_MAX_CHARACTERS]
+            for kind, digest in islice(sorted(told.items()), _MAX_KINDS)
         }
 
     def warnings(self, members: Collection[str]) -> Iterator[str]:

@@ -17,7 +17,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Remains:
+class RetainedContributions:
     """The contributions of one client that cannot be deleted."""
 
     client_id: str
@@ -26,11 +26,11 @@ class Remains:
 
 
 @dataclass(frozen=True)
-class Removed:
+class RemovalResult:
     """The result of removing a site."""
 
     site: str
-    clients: tuple[Remains, ...]
+    clients: tuple[RetainedContributions, ...]
     had_identity: bool
     dropped_round: int  # the open round from which the site's update was dropped; 0: none
 
@@ -43,7 +43,7 @@ class Removal:
         self._security = security
         self._sweep = sweep
 
-    async def preview(self, site: str) -> Removed:
+    async def preview(self, site: str) -> RemovalResult:
         """Return what `remove` would return, without changing anything. Raises UnknownClient for an unknown site."""
         state, issuer = self._engine.state, self._security.issuer
         known = await asyncio.to_thread(issuer.registry.site, site) if issuer else None
@@ -51,14 +51,14 @@ class Removal:
         if not clients and known is None:
             sites = sorted({self._security.organisation_of(name) for name in state.clients})
             raise UnknownClient(f"site {site[:100]!r} never joined; known: {', '.join(sites[:5]) or 'none'}")
-        return Removed(
+        return RemovalResult(
             site,
             tuple(_remains(state, name) for name in clients),
             had_identity=known is not None and not known.has_withdrawn,
             dropped_round=_number_of_open(state) if _sent(state) & set(clients) and not _is_in_masked_sum(state) else 0,
         )
 
-    async def remove(self, site: str) -> Removed:
+    async def remove(self, site: str) -> RemovalResult:
         """Remove a site durably. Idempotent. Raises UnknownClient for an unknown site."""
         removed = await self.preview(site)
         if self._security.issuer is not None:  # revoke first, so that the site's workers cannot rejoin in between
@@ -70,11 +70,11 @@ class Removal:
         return removed
 
 
-def _remains(state: State, client_id: str) -> Remains:
+def _remains(state: State, client_id: str) -> RetainedContributions:
     inside = [r.number for r in state.history if any(c.client_id == client_id for c in r.contributions)]
     measured = [r.number for r in state.history if any(name == client_id for name, _, _ in r.evaluations)]
     coming = [_number_of_open(state)] if _is_in_masked_sum(state) and client_id in _sent(state) else []
-    return Remains(client_id, (*inside, *coming), tuple(measured))
+    return RetainedContributions(client_id, (*inside, *coming), tuple(measured))
 
 
 def _sent(state: State) -> frozenset[str]:

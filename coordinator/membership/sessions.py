@@ -22,7 +22,7 @@ log = structlog.get_logger()
 
 
 @dataclass
-class _Spokesman:
+class _ClientSessions:
     newest: str
     lease_token: int = 0  # the last lease issued to the newest session
     older: deque[str] = field(default_factory=lambda: deque(maxlen=REMEMBERED_SESSIONS))
@@ -33,7 +33,7 @@ class Sessions:
     """The newest session of every client that has called since this process started."""
 
     def __init__(self) -> None:
-        self._by_client: dict[str, _Spokesman] = {}
+        self._by_client: dict[str, _ClientSessions] = {}
         self._throttle = LogThrottle()
 
     def hear(self, client_id: str, session: str, now: float) -> None:
@@ -44,11 +44,11 @@ class Sessions:
         if not session:
             return
         session = session[:_LONGEST_SESSION]
-        known = self._by_client.setdefault(client_id, _Spokesman(session))
+        known = self._by_client.setdefault(client_id, _ClientSessions(session))
         if session in known.older:
             known.conflict_at = now
             if (unsaid := self._throttle.unsaid(client_id, now)) >= 0:
-                why = _sentence(client_id)
+                why = _conflict_warning(client_id)
                 log.warning("two workers speak as one client", client=client_id, why=why, unsaid=unsaid)
             raise conflict_of(client_id)
         if session != known.newest:
@@ -77,7 +77,7 @@ class Sessions:
         """Yield a warning for each recent session conflict, sorted by client ID."""
         for client_id, known in sorted(self._by_client.items()):
             if known.conflict_at is not None and now - known.conflict_at <= ALARM_SECONDS:
-                yield _sentence(client_id)
+                yield _conflict_warning(client_id)
 
 
 def conflict_of(client_id: str) -> IdentityConflict:
@@ -88,7 +88,7 @@ def conflict_of(client_id: str) -> IdentityConflict:
     )
 
 
-def _sentence(client_id: str) -> str:
+def _conflict_warning(client_id: str) -> str:
     return (
         f"two workers act as {client_id!r} with the same key (a copied state_dir?); the newer one continues and the "
         "older one was asked to stop: give each its own state_dir and name"

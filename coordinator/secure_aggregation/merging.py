@@ -2,23 +2,25 @@
 
 import structlog
 
-from raflora.common.secure_aggregation.messages import read_opening
+from raflora.common.secure_aggregation.messages import read_revealed_shares
 from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggregate_masked
-from raflora.coordinator.aggregation.round import Aggregated
+from raflora.coordinator.aggregation.round import AggregationResult
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 
-_MUCH_CUT = 1e-3  # clipping a larger fraction of a round's changes is not explained by rare optimizer steps
+_CLIPPING_WARNING_FRACTION = (
+    1e-3  # clipping a larger fraction of a round's changes is not explained by rare optimizer steps
+)
 
 log = structlog.get_logger()
 
 
 def merge_masked(
     command: Aggregate, closed: OpenRound, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs
-) -> tuple[Aggregated, float | None]:
+) -> tuple[AggregationResult, float | None]:
     """Return the adapter that results from the sum of the updates, and the mean training loss."""
     for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
         blobs.verify(digest)
@@ -31,7 +33,7 @@ def merge_masked(
         inputs=inputs_of(manifest, closed, blobs),
     )
     aggregated, total = aggregate_masked(job)
-    if total.cut > _MUCH_CUT:
+    if total.cut > _CLIPPING_WARNING_FRACTION:
         log.warning(
             "sites have clipped changes that are far larger than usual",
             round=command.number,
@@ -46,7 +48,7 @@ def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore) -> Masked
     sharers, arrived = sharers_of(closed), arrived_of(closed)
     shares = {part.client_id: shares_of(part, roster, blobs) for part in closed.assignments if part.shares}
     openings = {
-        part.client_id: read_opening(
+        part.client_id: read_revealed_shares(
             blobs.verify(part.opening).read_bytes(), roster, sharers, arrived, f"client {part.client_id!r}"
         )
         for part in closed.assignments

@@ -13,7 +13,7 @@ from typing import Any
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.codec import digest_of
-from raflora.common.secure_aggregation.messages import Shares, read_offer, read_opening, read_shares
+from raflora.common.secure_aggregation.messages import Shares, read_offer, read_revealed_shares, read_shares
 from raflora.common.secure_aggregation.roster import MaskedStep, Roster, room_for_keys
 from raflora.common.secure_aggregation.signatures import signer_of
 from raflora.common.system.failpoints import reach
@@ -21,14 +21,14 @@ from raflora.coordinator.federation.masked_rounds import is_masked
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.state import Client
-from raflora.coordinator.identity.caller import present_caller
+from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.secure_aggregation.roster import arrived_of, attempt_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore
 
 
 @dataclass(frozen=True)
-class Letter:
+class RelayedMessage:
     """The data about one member that is relayed to a client."""
 
     client_id: str
@@ -44,7 +44,7 @@ class MaskedTask:
 
     step: MaskedStep
     min_organisations: int
-    letters: tuple[Letter, ...] = ()  # one per member, once the roster is fixed
+    letters: tuple[RelayedMessage, ...] = ()  # one per member, once the roster is fixed
 
 
 class MaskedRounds:
@@ -60,7 +60,7 @@ class MaskedRounds:
         self._foundation = foundation
         self._known_member = known_member
         self._check_examples = check_examples
-        self._cache: _Mail | None = None  # for the open round
+        self._cache: _MessageCache | None = None  # for the open round
 
     async def task(self, opened: OpenRound, client_id: str) -> MaskedTask | None:
         """Return the client's secure aggregation task, or None if the round does not use secure aggregation."""
@@ -105,7 +105,7 @@ class MaskedRounds:
         for low, high in pairwise((0, *state.rank_levels)):
             owners = {organisation_of(c.client_id) for c in state.enrolled_to_train if c.rank >= high}
             if 0 < len(owners) < config.min_organisations <= len(state.enrolled_to_train):
-                found.append(never_opened(low, high, len(owners), config.min_organisations))
+                found.append(too_few_organizations_warning(low, high, len(owners), config.min_organisations))
         return found
 
     def _store_answer(self, request: AnswerStep, content: bytes, opened: OpenRound, client: Client) -> None:
@@ -129,7 +129,7 @@ class MaskedRounds:
                     f"{room} per site: use shorter (elliptic-curve) certificates or a smaller rounds.fraction"
                 )
             attempt = attempt_of(self._foundation.known_manifest, opened)
-            signer, caller = signer_of(offer, attempt, client.client_id), present_caller()
+            signer, caller = signer_of(offer, attempt, client.client_id), current_caller()
             # For example, a certificate from another CA, which the other members would reject.
             if caller is not None and (signer is None or signer.key_digest != caller.certificate.key_digest):
                 raise InvalidRequest(f"{whose}: the keys are not signed with the certificate that the client presents")
@@ -138,18 +138,18 @@ class MaskedRounds:
         if request.step is MaskedStep.SHARE:
             read_shares(content, roster, roster.member(request.client_id))
         else:
-            read_opening(content, roster, sharers_of(opened), arrived_of(opened), whose)
+            read_revealed_shares(content, roster, sharers_of(opened), arrived_of(opened), whose)
 
-    def _cache_for(self, opened: OpenRound) -> "_Mail":
+    def _cache_for(self, opened: OpenRound) -> "_MessageCache":
         """Return the round's message cache, which is shared because all members ask at about the same time."""
         parts = tuple((opened.number, opened.attempt, part.client_id, part.keys) for part in opened.assignments)
         if self._cache is None or self._cache.of != parts:
             manifest, blobs = self._foundation.known_manifest, self._foundation.blobs
-            self._cache = _Mail(parts, partial(roster_of, manifest, opened, blobs), blobs)
+            self._cache = _MessageCache(parts, partial(roster_of, manifest, opened, blobs), blobs)
         return self._cache
 
 
-class _Mail:
+class _MessageCache:
     """A lazily filled cache of the messages that one roster's members have sent each other."""
 
     def __init__(self, of: tuple[Any, ...], read_roster: Callable[[], Roster], blobs: BlobStore) -> None:
@@ -164,7 +164,7 @@ class _Mail:
         """The round's roster, read on first access."""
         return self._read_roster()
 
-    def letters(self, client_id: str, opened: OpenRound) -> tuple[Letter, ...]:
+    def letters(self, client_id: str, opened: OpenRound) -> tuple[RelayedMessage, ...]:
         """Return all messages for this client. Blocking."""
         roster, letters = self.roster, []
         for part in opened.assignments:
@@ -172,7 +172,7 @@ class _Mail:
                 continue
             if part.keys not in self._keys:
                 self._keys[part.keys] = self._blobs.open(part.keys).read_bytes()
-            letter = Letter(part.client_id, part.rank, self._keys[part.keys])
+            letter = RelayedMessage(part.client_id, part.rank, self._keys[part.keys])
             if opened.step is not MaskedStep.SHARE and part.shares:
                 if part.shares not in self._shares:
                     self._shares[part.shares] = shares_of(part, roster, self._blobs)
@@ -183,7 +183,7 @@ class _Mail:
         return tuple(letters)
 
 
-def never_opened(low: int, high: int, owners: int, fewest: int) -> str:
+def too_few_organizations_warning(low: int, high: int, owners: int, fewest: int) -> str:
     """Return the warning for a rank partition, indices `low` up to `high`, that too few organizations can train."""
     ranks = f"rank {high}" if high == low + 1 else f"ranks {low + 1}-{high}"
     whose = "one organization trains" if owners == 1 else f"{owners} organizations train"

@@ -16,7 +16,7 @@ import grpc.aio
 from raflora.common.auth.certificates import Certificate
 from raflora.common.auth.identity import Role
 from raflora.common.errors import NotAuthenticated, RafloraError, TooBusy
-from raflora.coordinator.identity.caller import set_present_caller
+from raflora.coordinator.identity.caller import set_current_caller
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.servicers.interceptor import method_of
 from raflora.coordinator.servicers.requests import messages_in, only_message
@@ -28,14 +28,14 @@ MAX_CALLS: Mapping[Role, int] = {
     Role.OPERATOR: 64,
     Role.JOIN: 256,  # a thousand workers may share one token and start at the same time
 }
-MAX_CALLS_IN_THE_CLEAR = 10_000  # shared by all callers, since they cannot be identified without TLS
+MAX_CALLS_WITHOUT_TLS = 10_000  # shared by all callers, since they cannot be identified without TLS
 _CHECK_SECONDS = 1.0  # interval between checks of the calls in progress
 _Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Read: TypeAlias = Callable[[_Context], Awaitable[Any]]  # reads the request that is passed to the method
 
 
-class Places:
+class CallLimiter:
     """A non-blocking limit on each caller's concurrent calls, across all of its connections."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
 
     def __init__(self, gate: Gate | None) -> None:
         self._gate = gate
-        self._slots = Places()
+        self._slots = CallLimiter()
         self._calls: set[_Call] = set()
 
     async def watch(self) -> None:
@@ -134,11 +134,11 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
     @asynccontextmanager
     async def _admitted(self, context: _Context, method: str) -> AsyncIterator[None]:
         if self._gate is None:
-            with self._slots.one_for("callers without TLS", MAX_CALLS_IN_THE_CLEAR):
+            with self._slots.one_for("callers without TLS", MAX_CALLS_WITHOUT_TLS):
                 yield
             return
-        caller = self._gate.admit(_shown(context), method)
-        set_present_caller(caller)
+        caller = self._gate.admit(_peer_certificate(context), method)
+        set_current_caller(caller)
         subject = caller.certificate.subject
         with self._slots.one_for(str(subject), MAX_CALLS[subject.role]):
             async with self._cancel_if_rejected(caller.certificate):
@@ -159,7 +159,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
             self._calls.discard(call)
 
 
-def _shown(context: _Context) -> bytes:
+def _peer_certificate(context: _Context) -> bytes:
     # The type stubs of auth_context are imprecise: it maps names to lists of bytes.
     shown: Any = context.auth_context().get("x509_pem_cert", [])
     if not shown:

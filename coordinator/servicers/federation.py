@@ -27,12 +27,12 @@ from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
-from raflora.coordinator.identity.caller import own_client_id, own_enrol_key, present_caller
+from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.intake import MAX_METRICS
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
-from raflora.coordinator.servicers.handshake import greeting
-from raflora.coordinator.servicers.streams import Wanted, chunks_of_download, data_of
+from raflora.coordinator.servicers.handshake import handshake_response
+from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
 from raflora.coordinator.slices import BlobReference
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
@@ -77,10 +77,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         if request.client_id:
             loading.begins(request.client_id, now)
         with loading.noting(request.client_id, now):
-            protocol = _agree(request.protocol_min, request.protocol_max, request.software_version)
+            protocol = _negotiate_protocol(request.protocol_min, request.protocol_max, request.software_version)
         config, manifest = self._service.config, self._service.foundation.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
-        return greeting(config, digest, protocol)
+        return handshake_response(config, digest, protocol)
 
     async def Join(self, request: pb.JoinRequest, context: _Context) -> pb.JoinResponse:
         """Admit a client and grant it a rank."""
@@ -88,7 +88,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             return await self._join(request)
 
     async def _join(self, request: pb.JoinRequest) -> pb.JoinResponse:
-        _agree(request.protocol, request.protocol, request.software_version)
+        _negotiate_protocol(request.protocol, request.protocol, request.software_version)
         self._check_capabilities(request)
         spec = _spec_of(request.spec)  # before any await, so that oversized requests cannot pile up in memory
         profile = Profile(
@@ -103,7 +103,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             num_eval_examples=request.profile.num_eval_examples,
             privacy=_claim(request.profile),
         )
-        caller = present_caller()
+        caller = current_caller()
         if caller is not None and caller.is_registered:
             await self._service.make_way(request.client_id, request.enrol_key)
         client = await self._service.join(
@@ -158,7 +158,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         """Stream a rank slice from an offset, as Chunk objects (see streams.py)."""
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
         number_bytes = self._service.foundation.known_manifest.adapter.wire_dtype.number_bytes
-        wanted = Wanted(await self._service.foundation.path_of(digest), request.offset, request.encodings)
+        wanted = DownloadRequest(await self._service.foundation.path_of(digest), request.offset, request.encodings)
         self._downloads += 1
         try:
             content = chunks_of_download(wanted, number_bytes, self._downloads)
@@ -403,7 +403,7 @@ def _worker_of(version: str) -> str:
     return f"the worker ({plain(version, _MAX_WORD_CHARS) or 'of an unknown version'})"
 
 
-def _agree(lowest: int, highest: int, version: str) -> int:
+def _negotiate_protocol(lowest: int, highest: int, version: str) -> int:
     """Return the newest protocol version that both sides support. Raises ProtocolTooOld if there is none."""
     if highest < PROTOCOL_OLDEST or lowest > PROTOCOL:
         raise ProtocolTooOld(

@@ -12,7 +12,9 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import federation_pb2 as pb
 
 
-def greeting(config: CoordinatorConfig, base_model_digest: str, protocol: int = PROTOCOL) -> pb.HandshakeResponse:
+def handshake_response(
+    config: CoordinatorConfig, base_model_digest: str, protocol: int = PROTOCOL
+) -> pb.HandshakeResponse:
     """Build the handshake response. The digest is empty until the operator or the first worker has set it."""
     ranks = config.ranks
     return pb.HandshakeResponse(

@@ -10,7 +10,7 @@ import structlog
 from raflora.common.auth.certificates import Certificate
 from raflora.common.errors import NotAuthenticated
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.identity.caller import present_caller
+from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.membership.rate_limit import RateLimiter
@@ -55,7 +55,7 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
 
 
 def _caller() -> Certificate:
-    caller = present_caller()
+    caller = current_caller()
     if caller is None:
         raise NotAuthenticated("this call needs a certificate")
     return caller.certificate

@@ -25,20 +25,22 @@ from raflora.common.errors import (
 from raflora.common.system.durable import shortage_of
 from raflora.common.text.formatting import plain
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
-from raflora.coordinator.identity.caller import shown_subject
+from raflora.coordinator.identity.caller import presented_subject
 from raflora.coordinator.log_throttle import LogThrottle
 
 log = structlog.get_logger()
 MAX_MESSAGE_CHARS = 600  # gRPC escapes each to at most 12 bytes, which stays under its 8 KiB limit for trailers
-_SHUT_OUT = (NotAuthenticated, NotAllowed, Revoked, BadJoinToken)
+_ACCESS_DENIED = (NotAuthenticated, NotAllowed, Revoked, BadJoinToken)
 _OF_SITES = "/raflora.v1.FederationService/"
-_STORE_AWAY = "the federation's object store is unavailable or full; nothing is lost, and the operator has the details"
+_STORE_UNAVAILABLE = (
+    "the federation's object store is unavailable or full; nothing is lost, and the operator has the details"
+)
 _Handler: TypeAlias = Any  # grpc.RpcMethodHandler, which cannot be subscripted at runtime
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Refuse: TypeAlias = Callable[[_Context, Exception | BaseExceptionGroup, str], Awaitable[None]]
 
 
-_quiet = LogThrottle()
+_log_throttle = LogThrottle()
 refusals: Counter[str] = Counter()  # rejected calls since this process started, by reason (see common/errors.py)
 
 
@@ -81,7 +83,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
             self._end_with(error)
             error = Unavailable("the coordinator is stopping because its disk failed; try again later")
         if isinstance(error, StoreAway) and method.startswith(_OF_SITES):
-            error = StoreAway(_STORE_AWAY)  # the original message is advice about the coordinator's settings
+            error = StoreAway(_STORE_UNAVAILABLE)  # the original message is advice about the coordinator's settings
         if not isinstance(error, RafloraError):
             await _abort_unknown(context, error, method)
             return
@@ -132,21 +134,21 @@ async def _abort(context: _Context, error: RafloraError, method: str) -> None:
     refusals[error.reason] += 1
     if isinstance(error, WrongOffset):
         metadata.append((COMMITTED_BYTES_KEY, str(error.committed_bytes)))
-    _say_quietly(error, method, shown_subject() or _host_of(context.peer()))
+    _log_rejection(error, method, presented_subject() or _host_of(context.peer()))
     # Truncate and sanitize the message: gRPC drops a call whose trailers are too long, and the reason with it.
     await context.abort(grpc.StatusCode[error.code], plain(str(error), MAX_MESSAGE_CHARS), tuple(metadata))
 
 
-def _say_quietly(error: RafloraError, method: str, who: str) -> None:
+def _log_rejection(error: RafloraError, method: str, who: str) -> None:
     """Log a rejection, throttled per method, reason and caller, since a caller may retry indefinitely.
 
     The message is not part of the throttle key, because it may contain text chosen by the caller.
     """
-    suppressed = _quiet.unsaid(f"{method} {error.reason} {who}", time.monotonic())
+    suppressed = _log_throttle.unsaid(f"{method} {error.reason} {who}", time.monotonic())
     if suppressed < 0:
         return
     message = plain(str(error), MAX_MESSAGE_CHARS)
-    if isinstance(error, _SHUT_OUT):
+    if isinstance(error, _ACCESS_DENIED):
         log.warning("shut out", method=method, reason=error.reason, message=message, unsaid=suppressed)
     else:
         log.info("refused", method=method, reason=error.reason, message=message, unsaid=suppressed)

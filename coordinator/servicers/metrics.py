@@ -20,7 +20,7 @@ _STATES = ("waiting", "working", "late", "done", "failed")
 READ_SECONDS = 10.0  # Prometheus's default scrape timeout
 
 
-async def show_metrics(config: MetricsConfig, meter: "Meter") -> None:
+async def show_metrics(config: MetricsConfig, meter: "MetricsCollector") -> None:
     """Serve the metrics until canceled. Raises ConfigError if the address cannot be bound."""
     loop = asyncio.get_running_loop()
 
@@ -32,7 +32,7 @@ async def show_metrics(config: MetricsConfig, meter: "Meter") -> None:
         await asyncio.Event().wait()
 
 
-class Meter:
+class MetricsCollector:
     """Collects a coordinator's metrics. Use it only on the coordinator's event loop."""
 
     def __init__(self, service: CoordinatorService) -> None:

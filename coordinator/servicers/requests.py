@@ -42,7 +42,7 @@ def message_in(raw: bytes, method: str, parse: Parse) -> Any:
     if len(raw) > most:
         raise InvalidRequest(f"the request has {len(raw)} bytes; this method accepts at most {most}")
     try:
-        return _in_the_callers_name(parse(raw))
+        return _bind_to_caller(parse(raw))
     except DecodeError as error:
         raise InvalidRequest(f"{len(raw)} bytes are not a valid request for this method: {error}") from None
 
@@ -61,7 +61,7 @@ async def messages_in(context: _Context, method: str, parse: Parse) -> AsyncIter
         yield held.pop()
 
 
-def _in_the_callers_name(request: Any) -> Any:
+def _bind_to_caller(request: Any) -> Any:
     """Set the request's client ID from the certificate. This applies only to workers: operators name other clients."""
     fields = getattr(getattr(request, "DESCRIPTOR", None), "fields_by_name", {})
     is_probe = isinstance(request, pb.HandshakeRequest) and not request.client_id  # this caller will not join

@@ -11,11 +11,11 @@ from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Kind, RoundRecord
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
-from raflora.coordinator.federation.state import Client, Phase, State, Stopping
+from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService, Progress
-from raflora.coordinator.watching.warnings import founding_warnings, uncovered_rounds, warnings_of
+from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
 
 FRESH_CLIENTS = 100  # with up to this many clients, every request gets a freshly built status
@@ -74,7 +74,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         forecast=forecast_of(service),
         warnings=[
             *warnings_of(state, config.aggregation.options),
-            *founding_warnings(config, is_founded=service.foundation.manifest is not None),
+            *initialization_warnings(config, is_founded=service.foundation.manifest is not None),
             *service.masked.warnings(service.security.organisation_of),
             *service.sessions.alarms(engine.now),
             *service.counters.readings.warnings({client.client_id for client in state.active_clients}),
@@ -123,7 +123,7 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig) -> str:
 
 def _best(best: Best, state: State) -> pb.BestAdapter:
     record = next((record for record in reversed(state.history) if record.number == best.round), None)
-    counted = Stopping(best.metric, is_central=best.is_central)
+    counted = StoppingRules(best.metric, is_central=best.is_central)
     return pb.BestAdapter(
         round=best.round,
         digest=best.adapter_digest,

@@ -67,7 +67,7 @@ async def data_of(
 
 
 @dataclass(frozen=True)
-class Wanted:
+class DownloadRequest:
     """A download request: the bytes of a file from an offset."""
 
     path: Path
@@ -75,7 +75,7 @@ class Wanted:
     encodings: "Collection[pb.ContentEncoding]"  # the encodings that the caller supports
 
 
-def chunks_of_download(wanted: Wanted, number_bytes: int, num_downloads: int) -> Generator[Chunk]:
+def chunks_of_download(wanted: DownloadRequest, number_bytes: int, num_downloads: int) -> Generator[Chunk]:
     """Yield a download's chunks, as byte planes of `number_bytes`-byte values if the caller supports them.
 
     Otherwise the chunks are raw, and larger when few downloads are running. Raises WrongOffset if the offset is past
@@ -87,7 +87,7 @@ def chunks_of_download(wanted: Wanted, number_bytes: int, num_downloads: int) ->
     return pieces_of(wanted.path, wanted.offset, read_chunk, piece_bytes)
 
 
-def _as_planes(wanted: Wanted, number_bytes: int) -> Generator[Chunk]:
+def _as_planes(wanted: DownloadRequest, number_bytes: int) -> Generator[Chunk]:
     with closing(chunks_of(wanted.path, wanted.offset)) as content:
         for data in content:
             planes = byte_planes.encode(data, number_bytes)

@@ -45,7 +45,7 @@ Progress = Callable[[int, int], None]  # bytes done, total bytes
 
 
 @dataclass(frozen=True)
-class Source:
+class BackupSource:
     """The locations of a federation's state."""
 
     federation: str
@@ -81,7 +81,7 @@ class _Swept(Exception):
     """A blob was deleted before it could be copied."""
 
 
-def back_up(source: Source, destination: Path, on_progress: Progress = lambda _, __: None) -> Backup:
+def back_up(source: BackupSource, destination: Path, on_progress: Progress = lambda _, __: None) -> Backup:
     """Take a point-in-time backup without blocking a running coordinator.
 
     Raises ConfigError if the destination exists or there is no state, CorruptStore if the state is damaged, and TooBusy
@@ -96,7 +96,7 @@ def back_up(source: Source, destination: Path, on_progress: Progress = lambda _,
     try:
         for _ in range(ATTEMPTS):
             try:
-                return _copy_moment(source, destination, on_progress)
+                return _copy_state(source, destination, on_progress)
             except _Swept:
                 _remove_all_but_blobs(destination)
         hint = "" if source.bucket else "; if store.blobs is set, pass the settings file"
@@ -167,7 +167,7 @@ def restore(
 # ---------------------------------------------------------------- backing up
 
 
-def _copy_moment(source: Source, destination: Path, on_progress: Progress) -> Backup:
+def _copy_state(source: BackupSource, destination: Path, on_progress: Progress) -> Backup:
     state, sequence = _copy_journal(source, destination)
     folder = folder_of(source.journal, source.federation) if isinstance(source.journal, str) else ""
     blobs = FileBlobs(source.state_dir / folder / "blobs")
@@ -200,7 +200,7 @@ def _copy_moment(source: Source, destination: Path, on_progress: Progress) -> Ba
     return backup
 
 
-def _copy_journal(source: Source, destination: Path) -> tuple[State, int]:
+def _copy_journal(source: BackupSource, destination: Path) -> tuple[State, int]:
     """Copy the journal, verify every entry, and return the copy's state and last sequence number."""
     copy, where = destination / JOURNAL_FILE, source.journal
     if isinstance(where, str):

@@ -27,7 +27,7 @@ from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import WRITE_BACK_BYTES, check_digest
 from raflora.coordinator.stores.delivery import Delivery
 
-Trace: TypeAlias = tuple[int, ...]  # see fingerprint_of
+Fingerprint: TypeAlias = tuple[int, ...]  # see fingerprint_of
 _SHARD_CHARS = 2  # leading characters of a digest that name its subfolder
 
 
@@ -222,7 +222,7 @@ class FileBlobs:
         self._shards.add(folder)
 
 
-def trace_of(path: Path | None) -> Trace:
+def fingerprint_of(path: Path | None) -> Fingerprint:
     """Return a stat fingerprint that identifies the file and changes with every write. Empty if there is no file."""
     try:
         found = os.stat(path) if path is not None else None

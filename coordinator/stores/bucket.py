@@ -35,7 +35,7 @@ _RETRIES = 2  # retries within obstore; callers also retry
 _OBJECT = re.compile(r"(?P<digest>[0-9a-f]{64})/[0-9a-f]{32}/\d{5}-(?P<count>\d{5})")
 _CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})")  # the second form appears when a bulk delete partly fails
 _REFUSED = re.compile("Denied|Signature|AccessKey|Token")  # obstore raises no permission error for list and delete
-_UNREACHED = (
+_UNREACHABLE = (
     "cannot be reached or is too slow: check the store, the network, AWS_ENDPOINT_URL (without TLS, also set "
     "AWS_ALLOW_HTTP=true) and AWS_ACCESS_KEY_ID (if unset, the instance role's credentials are used)"
 )
@@ -153,12 +153,12 @@ class Bucket:
         try:
             answer = request()
         except (BaseError, OSError) as error:
-            meaning = _meaning_of(error)
+            meaning = _describe_error(error)
             trouble = f"the object store {self.url} {meaning}; nothing is lost, and work resumes once this is fixed"
             if self._logs and trouble != self.trouble:
                 log.error("the object store does not do what it should", why=trouble)
             self.trouble = trouble
-            if meaning == _UNREACHED:
+            if meaning == _UNREACHABLE:
                 self._fail_fast_until = time.monotonic() + REST_SECONDS
             raise StoreAway(trouble) from None  # obstore's message may contain credentials
         finally:
@@ -175,7 +175,7 @@ def new_copy(digest: str, size_bytes: int) -> list[str]:
     return [f"{digest}/{copy}/{index:05d}-{count:05d}" for index in range(count)]
 
 
-def whole_copies(names: Iterable[str]) -> list[list[str]]:
+def complete_copies(names: Iterable[str]) -> list[list[str]]:
     """Return the copies that have all their chunks, each as an ordered list of names."""
     copies = defaultdict(list)
     for name in sorted(names):
@@ -183,7 +183,7 @@ def whole_copies(names: Iterable[str]) -> list[list[str]]:
     return [copy for copy in copies.values() if len(copy) == int(copy[0].rpartition("-")[2])]
 
 
-def _meaning_of(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Describe an error and how to fix it."""
     from obstore.exceptions import PermissionDeniedError, UnauthenticatedError  # noqa: PLC0415
 
@@ -198,7 +198,7 @@ def _meaning_of(error: Exception) -> str:
         return f"is full ({code}): free up space there"
     if code:
         return f"returned {code}: check its log"
-    return _UNREACHED
+    return _UNREACHABLE
 
 
 def _code_in(error: Exception) -> str:

@@ -19,7 +19,7 @@ import structlog
 from raflora.common.errors import ConfigError, CorruptStore, TooBusy, UnknownBlob
 from raflora.common.system.durable import named_failures, rename_durably, sync
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
-from raflora.coordinator.stores.bucket import CHUNK_BYTES, Bucket, new_copy, whole_copies
+from raflora.coordinator.stores.bucket import CHUNK_BYTES, Bucket, complete_copies, new_copy
 from raflora.coordinator.stores.delivery import Delivery
 from raflora.coordinator.stores.owner import OWNER_FILE, Owner
 
@@ -94,7 +94,7 @@ class CachedBlobs(FileBlobs):
             for digest, names in listed.items():
                 self._objects.setdefault(digest, set()).update(names)
         for digest in required:
-            if not whole_copies(listed.get(digest, ())) and self.is_here(digest):
+            if not complete_copies(listed.get(digest, ())) and self.is_here(digest):
                 self._send(digest)
 
     def put(self, content: bytes) -> str:
@@ -250,7 +250,7 @@ def fetch(bucket: Bucket, digest: str, path: Path) -> None:
     Raises UnknownBlob if the store has no complete copy, CorruptStore if no copy matches the digest, and TooBusy if the
     store is unavailable or the disk is full.
     """
-    copies = whole_copies(bucket.objects(digest).get(digest, ()))
+    copies = complete_copies(bucket.objects(digest).get(digest, ()))
     if not copies:
         raise UnknownBlob(f"blob {digest[:12]}: neither here nor in {bucket.url}")
     is_damaged = False

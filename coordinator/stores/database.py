@@ -45,10 +45,10 @@ SNAPSHOTS = sql.Table(
     sql.Column("checksum", sql.Text, nullable=False),
 )
 # The current leader of each federation in PostgreSQL, where several coordinators may run (see `leader_lock.py`).
-_OF_SEVERAL = sql.MetaData()
-SEATS = sql.Table(
+_LEADER_METADATA = sql.MetaData()
+LEADERS = sql.Table(
     "coordinator_seat",
-    _OF_SEVERAL,
+    _LEADER_METADATA,
     sql.Column("federation", sql.Text, primary_key=True),
     sql.Column("term", sql.BigInteger, nullable=False),  # incremented by each new leader
     sql.Column("holder", sql.Text, nullable=False),  # the leader's machine, for display
@@ -71,7 +71,7 @@ _PRAGMAS = (
 logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # it logs lost connections, which we already report
 _Operational = TypeVar("_Operational", OperationalError, sqlite3.OperationalError)
 # SQLSTATE prefixes. Unreachable: connection error, operator intervention, idle transaction timeout. Full: resources.
-_GONE, _NO_ROOM = ("08", "57P", "25P03"), "53"
+_UNREACHABLE, _OUT_OF_RESOURCES = ("08", "57P", "25P03"), "53"
 _FORBIDDEN = "42501"  # SQLSTATE insufficient_privilege
 _LIBPQ = frozenset({"postgresql", "postgresql+psycopg", "postgresql+psycopg2"})  # drivers that accept libpq options
 _MIGRATED_AT_ONCE = 1_000  # rows per batch; bounds memory use
@@ -92,7 +92,7 @@ def sqlite_file(url: str) -> Path | None:
     return Path(address.database) if address.get_backend_name() == "sqlite" and address.database else None
 
 
-def prepared(url: str) -> URL:
+def prepare_url(url: str) -> URL:
     """Parse the URL. For SQLite, also create the file, readable only by its owner because it holds enrollment keys."""
     address = _address_of(url)
     if address.get_backend_name() == "sqlite":
@@ -121,7 +121,7 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
             max_overflow=0,
             pool_timeout=wait_seconds,
             pool_pre_ping=True,
-            connect_args=_patience(address),
+            connect_args=_connect_args(address),
         )
     except (ImportError, ArgumentError) as error:
         raise ConfigError(f"journal: {address.drivername} cannot be used: {error}") from None
@@ -136,11 +136,11 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
         sql.event.listen(engine, "connect", configure)
         sql.event.listen(engine, "begin", _begin_immediate)
     elif engine.dialect.name == "postgresql":
-        sql.event.listen(engine, "connect", _bound_silence)
+        sql.event.listen(engine, "connect", _set_idle_timeout)
     return engine
 
 
-class Lines:
+class OpenConnections:
     """The driver connections of some engines, tracked so that they can be closed forcibly."""
 
     def __init__(self, *engines: Engine) -> None:
@@ -183,7 +183,7 @@ def checkpoint(engine: Engine, address: URL, wait_seconds: float) -> bool:
     try:
         _, in_log, copied = connection.cursor().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
     except sqlite3.OperationalError as error:
-        raise named(error, address, wait_seconds) from error
+        raise translate_sqlite_error(error, address, wait_seconds) from error
     finally:
         connection.close()
     return bool(in_log == copied)
@@ -210,7 +210,7 @@ def prepare_schema(connection: Connection, address: URL) -> None:
     with _allowed(address):
         if connection.dialect.name == "postgresql":
             connection.execute(sql.select(sql.func.pg_advisory_xact_lock(_SCHEMA_LOCK)))
-            _OF_SEVERAL.create_all(connection)
+            _LEADER_METADATA.create_all(connection)
         if not sql.inspect(connection).has_table(_SCHEMA.name):
             _METADATA.create_all(connection)
             connection.execute(sql.insert(_SCHEMA), {"version": SCHEMA_VERSION})
@@ -220,7 +220,7 @@ def prepare_schema(connection: Connection, address: URL) -> None:
             reach("schema.migrated")
 
 
-def look_at_schema(connection: Connection, address: URL) -> int:
+def read_schema_version(connection: Connection, address: URL) -> int:
     """Return the schema version of a PostgreSQL database, or 0 if it has no tables yet.
 
     This is read-only, and raises the same ConfigError that `prepare_schema` would.
@@ -228,7 +228,7 @@ def look_at_schema(connection: Connection, address: URL) -> int:
     with _allowed(address):
         there = sql.inspect(connection)
         has_tables = there.has_table(_SCHEMA.name)
-        if not (has_tables and there.has_table(SEATS.name)):
+        if not (has_tables and there.has_table(LEADERS.name)):
             may_make = sql.func.has_schema_privilege(sql.func.current_schema(), "CREATE")
             if not connection.execute(sql.select(may_make)).scalar():
                 raise _forbidden(address, "this user has no permission to create tables")
@@ -260,7 +260,7 @@ def _forbidden(address: URL, why: str) -> ConfigError:
     )
 
 
-def named(error: _Operational, address: URL, wait_seconds: float) -> RafloraError | _Operational:
+def translate_sqlite_error(error: _Operational, address: URL, wait_seconds: float) -> RafloraError | _Operational:
     """Translate an SQLite error to a RafloraError. Errors of other databases are returned unchanged."""
     if address.get_backend_name() != "sqlite":
         return error
@@ -279,26 +279,30 @@ def named(error: _Operational, address: URL, wait_seconds: float) -> RafloraErro
     return CorruptStore(f"{where}: {cause}; restore it from a backup")
 
 
-def away(error: DBAPIError, address: URL) -> RafloraError | DBAPIError:
+def translate_server_error(error: DBAPIError, address: URL) -> RafloraError | DBAPIError:
     """Translate a database server error that occurred before the commit, when nothing has been recorded."""
     state = getattr(error.orig, "sqlstate", None) or ""  # empty if there was no connection
     why = f"journal {public_name(address.render_as_string(hide_password=False))}"
-    if state.startswith(_NO_ROOM):
+    if state.startswith(_OUT_OF_RESOURCES):
         return TooBusy(f"{why}: the server is out of resources: {_first_line(error)}")
-    return Unavailable(f"{why}: unreachable: {_first_line(error)}") if not state or state.startswith(_GONE) else error
+    return (
+        Unavailable(f"{why}: unreachable: {_first_line(error)}")
+        if not state or state.startswith(_UNREACHABLE)
+        else error
+    )
 
 
 def _first_line(error: DBAPIError) -> str:
     return str(error.orig).strip().partition("\n")[0]
 
 
-def _patience(address: URL) -> dict[str, int]:
+def _connect_args(address: URL) -> dict[str, int]:
     """Return a connect timeout for libpq, which may otherwise wait minutes for an unreachable host."""
     is_bounded = address.drivername in _LIBPQ and "connect_timeout" not in address.query
     return {"connect_timeout": CONNECT_SECONDS} if is_bounded else {}
 
 
-def _bound_silence(connection: Any, _record: object) -> None:
+def _set_idle_timeout(connection: Any, _record: object) -> None:
     """Limit idle transactions, so that a coordinator suspended in a transaction cannot block its successor."""
     with closing(connection.cursor()) as cursor:
         cursor.execute(f"SET idle_in_transaction_session_timeout = {round(SILENCE_SECONDS * 1000)}")

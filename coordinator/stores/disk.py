@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Room:
+class DiskUsage:
     """Disk usage, in bytes."""
 
     used_bytes: int  # used by the state folder
@@ -39,7 +39,7 @@ class DiskLimits:
     min_free_bytes: int = 0
 
 
-def refusal_of(limits: DiskLimits, room: Room, size_bytes: int) -> str:
+def refusal_of(limits: DiskLimits, room: DiskUsage, size_bytes: int) -> str:
     """Return why an upload of this size would exceed a limit, or an empty string if it fits."""
     wanted = room.awaited_bytes + size_bytes
     if limits.disk_bytes is not None and room.used_bytes + wanted > limits.disk_bytes:
@@ -113,7 +113,7 @@ class Disk:
         with self._lock:
             self._awaited.pop(owner, None)
 
-    def room(self) -> Room:
+    def room(self) -> DiskUsage:
         """Return the current usage without scanning: the last scan plus the bytes received since."""
         with self._lock:
             return self._room()
@@ -123,10 +123,10 @@ class Disk:
         with self._walking:
             self._walk()
 
-    def _room(self) -> Room:
+    def _room(self) -> DiskUsage:
         since = self._clock() - KEPT_SECONDS
         awaited_bytes = sum(size_bytes for size_bytes, heard_at in self._awaited.values() if heard_at > since)
-        return Room(self._used_bytes + self._arrived_bytes, self._free_bytes(self._folder), awaited_bytes)
+        return DiskUsage(self._used_bytes + self._arrived_bytes, self._free_bytes(self._folder), awaited_bytes)
 
     def _measure_if_old(self) -> None:
         # Concurrent scans contend for the GIL at every file: 32 threads take 100 times as long as one, and uploads

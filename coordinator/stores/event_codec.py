@@ -38,8 +38,8 @@ def event_of(entry: Entry) -> Event:
     try:
         event = kind.validate_json(entry.body)
     except ValidationError as error:
-        raise CorruptStore(f"journal entry {entry.sequence}: not a {entry.kind} {_unlike(error)}") from None
-    _check_understood(entry.body, kind.dump_json(event).decode(), f"journal entry {entry.sequence}")
+        raise CorruptStore(f"journal entry {entry.sequence}: not a {entry.kind} {_describe_mismatch(error)}") from None
+    _check_round_trip(entry.body, kind.dump_json(event).decode(), f"journal entry {entry.sequence}")
     return event
 
 
@@ -57,19 +57,19 @@ def state_of(snapshot: str) -> State:
     try:
         state = _STATE.validate_json(snapshot)
     except ValidationError as error:
-        raise CorruptStore(f"journal snapshot: not a state {_unlike(error)}") from None
-    _check_understood(snapshot, snapshot_of(state), "journal snapshot")
+        raise CorruptStore(f"journal snapshot: not a state {_describe_mismatch(error)}") from None
+    _check_round_trip(snapshot, snapshot_of(state), "journal snapshot")
     return state
 
 
-def _unlike(error: ValidationError) -> str:
+def _describe_mismatch(error: ValidationError) -> str:
     """Describe a validation error. The checksum was correct, so another version must have written the data."""
     first = error.errors(include_url=False)[0]
     where = ".".join(map(str, first["loc"]))
     return f"that this version can read ({where}: {first['msg']}); run the newer version that wrote it"
 
 
-def _check_understood(found: str, understood: str, where: str) -> None:
+def _check_round_trip(found: str, understood: str, where: str) -> None:
     # Data written by this version round-trips exactly. Comparing every field would dominate a large federation's start.
     if found != understood:
         _refuse_unknown(json.loads(found), json.loads(understood), where)

@@ -18,23 +18,23 @@ from sqlalchemy.engine.interfaces import DBAPICursor
 from sqlalchemy.exc import DatabaseError, DBAPIError, IntegrityError, InternalError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from raflora.common.errors import ConfigError, CorruptStore, JournalConflict, NotFirst, TooBusy, Unavailable
+from raflora.common.errors import ConfigError, CorruptStore, JournalConflict, NotLeader, TooBusy, Unavailable
 from raflora.common.system.durable import named_failures, sync_folder
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.database import (
     BEGIN,
     ENTRIES,
-    SEATS,
+    LEADERS,
     SNAPSHOTS,
-    Lines,
+    OpenConnections,
     Statement,
-    away,
     check_health,
     checkpoint,
-    named,
     open_engine,
     prepare_schema,
-    prepared,
+    prepare_url,
+    translate_server_error,
+    translate_sqlite_error,
 )
 from raflora.coordinator.stores.entry import Entry, digest_of_text, first_link, link_of
 from raflora.coordinator.stores.head import Head, HeadFile
@@ -52,7 +52,7 @@ _NEWEST = (
 )
 _INSERT = sql.insert(ENTRIES)
 # A shared lock: a new leader's term increment waits for appends that are in progress under the old term.
-_TERM = sql.select(SEATS.c.term).where(SEATS.c.federation == sql.bindparam("of")).with_for_update(read=True)
+_TERM = sql.select(LEADERS.c.term).where(LEADERS.c.federation == sql.bindparam("of")).with_for_update(read=True)
 PAGE_ENTRIES = 1_000  # entries per read; bounds memory use and how long a reader holds the connection
 
 
@@ -126,13 +126,13 @@ class SqlJournal:
     """
 
     def __init__(self, url: str) -> None:
-        self._address = prepared(url)
+        self._address = prepare_url(url)
         self._is_file = self._address.get_backend_name() == "sqlite"
         self._engine = open_engine(self._address, WAIT_SECONDS)
         self._newest, self._insert = Statement(_NEWEST, self._engine), Statement(_INSERT, self._engine)
         self._select_term = Statement(_TERM, self._engine)
         self._term = 0  # 0 means a single coordinator, which needs no fencing
-        self.lines = Lines(self._engine)
+        self.lines = OpenConnections(self._engine)
         self._heads: dict[str, HeadFile] = {}
         self._appending = threading.Lock()  # keeps a commit and its head update together
         self._commits = 0  # commits made by this process
@@ -259,7 +259,7 @@ class SqlJournal:
 
     def _check_term(self, federation: str, newest: int | None) -> None:
         if newest != self._term:
-            raise NotFirst(f"journal of {federation}: another coordinator leads now (term {newest}, not {self._term})")
+            raise NotLeader(f"journal of {federation}: another coordinator leads now (term {newest}, not {self._term})")
 
     def _note_commit(self) -> None:
         """Checkpoint the log periodically. StorageFailed is raised even though the commit held: the next may not."""
@@ -321,7 +321,7 @@ class SqlJournal:
                 with self._connect(self._engine.connect) as connection, connection.begin():
                     yield connection
             except (OperationalError, InternalError) as error:
-                raise (error if self._is_file else away(error, self._address)) from error.orig
+                raise (error if self._is_file else translate_server_error(error, self._address)) from error.orig
 
     @contextmanager
     def _repeatable(self) -> Iterator[None]:
@@ -329,7 +329,7 @@ class SqlJournal:
         try:
             yield
         except OperationalError as error:
-            raise away(error, self._address) from error
+            raise translate_server_error(error, self._address) from error
 
     @contextmanager
     def _quick_transaction(self) -> Iterator[DBAPICursor]:
@@ -349,9 +349,9 @@ class SqlJournal:
                 # A failure before the commit is transient. After a failed commit, the outcome is unknown.
                 if isinstance(raised, OperationalError | InternalError) and not self._is_file:
                     if not is_committing:
-                        raise away(raised, self._address) from error
+                        raise translate_server_error(raised, self._address) from error
                     if self._term:  # as after a crash, the restarted coordinator reads the outcome from the journal
-                        raise NotFirst(f"lost the journal's server during a commit: {raised.orig}") from error
+                        raise NotLeader(f"lost the journal's server during a commit: {raised.orig}") from error
                 raise raised from error
 
     def _connect(self, connect: Callable[[], _Connected]) -> _Connected:
@@ -361,7 +361,7 @@ class SqlJournal:
         except OperationalError as error:
             if self._is_file:
                 raise
-            raise away(error, self._address) from error
+            raise translate_server_error(error, self._address) from error
 
     @contextmanager
     def _named_errors(self) -> Iterator[None]:
@@ -371,7 +371,7 @@ class SqlJournal:
         except PoolTimeout:
             raise Unavailable(f"journal: its connection was in use for {WAIT_SECONDS:g} s") from None
         except OperationalError as error:
-            raise named(error, self._address, WAIT_SECONDS) from error
+            raise translate_sqlite_error(error, self._address, WAIT_SECONDS) from error
         except DatabaseError as error:
             # SQLite reports SQLITE_CORRUPT and SQLITE_NOTADB as exactly this class, the rest as subclasses.
             if type(error) is DatabaseError:

@@ -18,17 +18,17 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, InternalError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from raflora.common.errors import NotFirst, RafloraError, Unavailable
+from raflora.common.errors import NotLeader, RafloraError, Unavailable
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.database import (
-    SEATS,
+    LEADERS,
     SILENCE_SECONDS,
-    Lines,
-    away,
-    look_at_schema,
+    OpenConnections,
     open_engine,
-    prepared,
+    prepare_url,
     public_name,
+    read_schema_version,
+    translate_server_error,
 )
 
 _TAKEN = "55P03"  # SQLSTATE lock_not_available
@@ -71,24 +71,24 @@ class LeaderLock:
     def __init__(self, url: str, federation: str, holder: str) -> None:
         self._federation = federation
         self._holder = holder
-        self._address, self._name = prepared(url), public_name(url)
+        self._address, self._name = prepare_url(url), public_name(url)
         self._engine = open_engine(self._address, SILENCE_SECONDS)
         self._terms = open_engine(self._address, SILENCE_SECONDS)  # the term is committed while the lock is held
         key = hashlib.sha256(f"raflora coordinator of {federation}".encode()).digest()[:8]
         self._key = int.from_bytes(key, signed=True)
         self._halves = {"high": int.from_bytes(key[:4]), "low": int.from_bytes(key[4:])}
         self._connection: Connection | None = None
-        self.lines = Lines(self._engine, self._terms)
+        self.lines = OpenConnections(self._engine, self._terms)
 
     def take(self, wait_seconds: float) -> Term | None:
         """Take the lock and start a new term, or return None on timeout. Raises Unavailable or TooBusy."""
         if not self._lock(wait_seconds):
             return None
         fields = {"term": 1, "holder": self._holder, "folder": "", "journal": self._name}
-        made = insert(SEATS).values(federation=self._federation, **fields)
+        made = insert(LEADERS).values(federation=self._federation, **fields)
         counted = made.on_conflict_do_update(
-            index_elements=[SEATS.c.federation], set_={"term": SEATS.c.term + 1, "holder": self._holder}
-        ).returning(SEATS.c.term, SEATS.c.folder, SEATS.c.journal)
+            index_elements=[LEADERS.c.federation], set_={"term": LEADERS.c.term + 1, "holder": self._holder}
+        ).returning(LEADERS.c.term, LEADERS.c.folder, LEADERS.c.journal)
         try:
             reach("seat.locked")
             with self._named(), self._terms.begin() as connection:
@@ -122,32 +122,34 @@ class LeaderLock:
         first = self.first()
         if first is None or first[0] != term:
             self.leave()
-            raise NotFirst(f"{first[1] if first else 'nobody'} is now the leader of {self._federation}")
+            raise NotLeader(f"{first[1] if first else 'nobody'} is now the leader of {self._federation}")
 
     def first(self) -> tuple[int, str, str] | None:
         """Return the term, holder and folder of the most recent leader, or None if there has never been one."""
-        query = sql.select(SEATS.c.term, SEATS.c.holder, SEATS.c.folder).where(SEATS.c.federation == self._federation)
+        query = sql.select(LEADERS.c.term, LEADERS.c.holder, LEADERS.c.folder).where(
+            LEADERS.c.federation == self._federation
+        )
         with self._named(), self._terms.begin() as connection:
             row = connection.execute(query).one_or_none()
         return None if row is None else (row.term, row.holder, row.folder)
 
     def look(self) -> LeaderStatus:
         """Return the election status without changing anything. Raises the errors that startup would raise."""
-        holder = sql.select(SEATS.c.holder).where(SEATS.c.federation == self._federation)
+        holder = sql.select(LEADERS.c.holder).where(LEADERS.c.federation == self._federation)
         with self._named(), self._terms.connect() as connection:
-            schema = look_at_schema(connection, self._address)
+            schema = read_schema_version(connection, self._address)
             claims = connection.execute(_CLAIMS, self._halves).one()
-            has_seats = sql.inspect(connection).has_table(SEATS.name)
+            has_seats = sql.inspect(connection).has_table(LEADERS.name)
             last = (connection.execute(holder).scalar() if has_seats else None) or ""
             is_here = any(connection.execute(_CLAIMS_HERE, self._halves).one())
             return LeaderStatus(schema, last, claims.held > 0, claims.waiting, is_here)
 
     def move(self, term: int, folder: str) -> None:
         """Record the leader's new folder. Raises NotFirst if `term` is no longer the latest term."""
-        mine = sql.and_(SEATS.c.federation == self._federation, SEATS.c.term == term)
+        mine = sql.and_(LEADERS.c.federation == self._federation, LEADERS.c.term == term)
         with self._named(), self._terms.begin() as connection:
-            if connection.execute(sql.update(SEATS).where(mine).values(folder=folder)).rowcount != 1:
-                raise NotFirst(f"another coordinator is now the leader of {self._federation}")
+            if connection.execute(sql.update(LEADERS).where(mine).values(folder=folder)).rowcount != 1:
+                raise NotLeader(f"another coordinator is now the leader of {self._federation}")
         reach("seat.moved")
 
     def leave(self) -> None:
@@ -198,7 +200,7 @@ class LeaderLock:
         except PoolTimeout:
             raise Unavailable(f"journal: its server has not answered for {SILENCE_SECONDS:g} s") from None
         except (OperationalError, InternalError) as error:
-            raise away(error, self._address) from error
+            raise translate_server_error(error, self._address) from error
 
     def _set_local(self, name: str, seconds: float) -> None:
         self._held.execute(sql.select(sql.func.set_config(name, f"{max(1, round(seconds * 1000))}ms", True)))
@@ -212,7 +214,7 @@ def folder_of(url: str, federation: str) -> str:
 
 def wait_for_server(url: str) -> None:
     """Block until the journal's database server accepts a connection."""
-    engine = open_engine(prepared(url), SILENCE_SECONDS)
+    engine = open_engine(prepare_url(url), SILENCE_SECONDS)
     while True:
         with suppress(DBAPIError), engine.connect():
             return

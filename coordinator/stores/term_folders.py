@@ -25,7 +25,7 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 
-_ROOM = re.compile(r"term-([1-9][0-9]{0,18})")
+_TERM_FOLDER = re.compile(r"term-([1-9][0-9]{0,18})")
 _KEPT_IN = ("blobs", "uploads")
 
 log = structlog.get_logger()
@@ -80,14 +80,14 @@ def _link_uploads(source: Path, target: Path) -> None:
                 os.link(file, target / file.parent.name / file.name)
 
 
-def clear_left(state_dir: Path, current: Path, term: int) -> bool:
+def remove_old_terms(state_dir: Path, current: Path, term: int) -> bool:
     """Remove the unlocked folders of earlier terms, and return whether locked ones remain.
 
     Folders of later terms are kept even if unlocked: this process may have been suspended while a successor took over
     and then crashed.
     """
     is_left = False
-    for folder in _rooms(state_dir, term):
+    for folder in _folders_up_to(state_dir, term):
         if folder == current or not any((folder / name).exists() for name in _KEPT_IN):
             continue
         try:
@@ -104,10 +104,10 @@ def clear_left(state_dir: Path, current: Path, term: int) -> bool:
     return is_left
 
 
-def _rooms(state_dir: Path, newest: int) -> Iterator[Path]:
+def _folders_up_to(state_dir: Path, newest: int) -> Iterator[Path]:
     yield state_dir
     for folder in state_dir.iterdir():
-        match = _ROOM.fullmatch(folder.name)
+        match = _TERM_FOLDER.fullmatch(folder.name)
         if match and int(match[1]) <= newest and folder.is_dir():
             yield folder
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from raflora.common.errors import TooBusy
 from raflora.common.system.durable import named_failures, sync_folder
 from raflora.common.system.failpoints import reach
-from raflora.common.transport.transfer import Expected, PartFile, RunningDigest
-from raflora.coordinator.stores.blobs import Trace, trace_of
+from raflora.common.transport.transfer import ExpectedBlob, PartFile, RunningDigest
+from raflora.coordinator.stores.blobs import Fingerprint, fingerprint_of
 from raflora.coordinator.stores.disk import Disk
 
 
@@ -23,12 +23,14 @@ class UploadSlot:
         self.announcements = 0
         self._digest = ""  # digest of the upload being streamed
         # An upload spans several calls, so keep its digest, the running hash, and the file's last fingerprint.
-        self._hashed: tuple[str, RunningDigest, Trace] = ("", RunningDigest(), ())
-        self._completed: tuple[Path, Trace] | None = None  # the last verified file and its fingerprint at that time
+        self._hashed: tuple[str, RunningDigest, Fingerprint] = ("", RunningDigest(), ())
+        self._completed: tuple[Path, Fingerprint] | None = (
+            None  # the last verified file and its fingerprint at that time
+        )
         self._streams = streams
         self._disk = disk
 
-    def reserve(self, expected: Expected) -> None:
+    def reserve(self, expected: ExpectedBlob) -> None:
         """Reserve disk space for the rest of the upload. Raises TooBusy, without changing any file, if it is full."""
         part = self.part_of(expected.digest)
         here = part.stat().st_size if part is not None else 0
@@ -38,13 +40,13 @@ class UploadSlot:
         """Record that reserved bytes have been written."""
         self._disk.arrived(self.folder.name, size_bytes)
 
-    def start_stream(self, path: Path, expected: Expected) -> PartFile:
+    def start_stream(self, path: Path, expected: ExpectedBlob) -> PartFile:
         """Open the part file. Raises TooBusy if the limit on concurrent streams is reached."""
         if not self._streams.acquire(blocking=False):
             raise TooBusy(f"{expected.whose}: the limit on concurrent uploads is reached; try again in a moment")
         digest, hashed, trace = self._hashed
         try:
-            resumes = digest == expected.digest and trace_of(path) == trace
+            resumes = digest == expected.digest and fingerprint_of(path) == trace
             self.part = PartFile(path, expected, hashed if resumes else None)
         except BaseException:
             self._streams.release()
@@ -58,13 +60,13 @@ class UploadSlot:
         if part is not None:
             self._streams.release()
             part.close()
-            self._hashed = (self._digest, part.digest, trace_of(self.part_of(self._digest)))
+            self._hashed = (self._digest, part.digest, fingerprint_of(self.part_of(self._digest)))
 
     def part_of(self, digest: str) -> Path | None:
         """Return the part file of this upload, or None."""
         return next(iter(self.folder.glob(f"{digest}.*.part")), None)
 
-    def announce(self, expected: Expected) -> Path:
+    def announce(self, expected: ExpectedBlob) -> Path:
         """Create the upload's part file and delete all others. The name includes the size, for use after a restart."""
         path = self.folder / f"{expected.digest}.{expected.size_bytes}.part"
         remove(older for older in self.folder.glob("*.part") if older != path)
@@ -81,14 +83,14 @@ class UploadSlot:
     def complete(self, part: PartFile, digest: str) -> None:
         """Verify the digest, give the file its final name and delete all others. Raises CorruptTransfer."""
         part.finish(self.folder / digest)
-        self._completed = (self.folder / digest, trace_of(self.folder / digest))
+        self._completed = (self.folder / digest, fingerprint_of(self.folder / digest))
         self._disk.release(self.folder.name)
         reach("upload.completed")
         remove(older for older in self.folder.iterdir() if older.name != digest)
 
     def is_untouched(self, path: Path) -> bool:
         """Return whether the file is unchanged since this process verified it."""
-        return self._completed == (path, trace_of(path))
+        return self._completed == (path, fingerprint_of(path))
 
     def forget(self, digest: str) -> None:
         """Delete one upload."""

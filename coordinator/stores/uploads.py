@@ -26,7 +26,7 @@ from raflora.common.errors import (
 )
 from raflora.common.system.durable import sync
 from raflora.common.system.failpoints import reach
-from raflora.common.transport.transfer import Expected, PartFile, check_digest
+from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
 from raflora.coordinator.stores.disk import Disk
 from raflora.coordinator.stores.upload_slot import UploadSlot, remove, remove_if_empty
@@ -40,7 +40,7 @@ class Upload:
     The other methods raise UploadTakenOver once the same client has started a newer stream.
     """
 
-    def __init__(self, slot: UploadSlot, part: PartFile, expected: Expected) -> None:
+    def __init__(self, slot: UploadSlot, part: PartFile, expected: ExpectedBlob) -> None:
         self._slot = slot
         self._part = part
         self._expected = expected
@@ -92,7 +92,7 @@ class Upload:
             raise UploadTakenOver(f"{self._expected.whose}: this stream was closed or replaced by a newer one")
 
 
-class Arrival:
+class ChunkReceiver:
     """The chunks of one call. The first chunk opens the stream, and the upload's last chunk finishes it.
 
     A single-chunk upload is therefore a single job for one thread. Raises the errors of UploadSpool.open and Upload.
@@ -192,12 +192,12 @@ class UploadSpool:
             slot.end_stream()
             return Upload(slot, slot.start_stream(path, expected), expected)
 
-    def arrival(self, client_id: str, digest: str) -> Arrival:
+    def arrival(self, client_id: str, digest: str) -> ChunkReceiver:
         """Return the receiver for one call's chunks of an announced upload, without opening the stream yet.
 
         A later announcement gives the client a new offset to resume from, after which this call must not write.
         """
-        return Arrival(partial(self.open, client_id, digest, self.announcements(client_id)))
+        return ChunkReceiver(partial(self.open, client_id, digest, self.announcements(client_id)))
 
     def announcements(self, client_id: str) -> int:
         """Return how many times this client has started or resumed an upload."""
@@ -284,14 +284,14 @@ def _folder_name(client_id: str) -> str:
     return hashlib.sha256(client_id.encode()).hexdigest()
 
 
-def _expected(client_id: str, digest: str, size_bytes: int) -> Expected:
+def _expected(client_id: str, digest: str, size_bytes: int) -> ExpectedBlob:
     whose = f"client {client_id}"
     if size_bytes < 1:
         raise InvalidRequest(f"{whose}: an upload of {size_bytes} bytes was announced; at least one is needed")
-    return Expected(check_digest(digest, whose), size_bytes, whose)
+    return ExpectedBlob(check_digest(digest, whose), size_bytes, whose)
 
 
-def _check_announced(expected: Expected, size_bytes: int) -> int:
+def _check_announced(expected: ExpectedBlob, size_bytes: int) -> int:
     if size_bytes != expected.size_bytes:
         raise InvalidRequest(
             f"{expected.whose}: {size_bytes} bytes of {expected.digest[:12]}, but its size is {expected.size_bytes}"

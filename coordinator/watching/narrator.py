@@ -9,18 +9,23 @@ from raflora.coordinator.federation.scores import scores_of
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.merging import report_from_json
 from raflora.coordinator.service import CoordinatorService
-from raflora.coordinator.watching.warnings import Sign, coverage_signs, evaluation_signs, signs_of
+from raflora.coordinator.watching.warnings import (
+    HealthWarning,
+    coverage_warnings,
+    evaluation_warnings,
+    training_warnings,
+)
 
 _REMIND_SECONDS = 60.0
 log = structlog.get_logger()
 
 
-async def narrate(service: CoordinatorService) -> None:
+async def log_progress(service: CoordinatorService) -> None:
     """Log state changes until the coordinator stops."""
     engine = service.engine
     logged = engine.state  # events that are already in the journal were logged when they happened
     log.info("starting" if logged == State() else "going on", why=service.explanation())
-    signs: Set[str] = {sign.about for sign in _signs(service, logged)}
+    signs: Set[str] = {sign.about for sign in _health_warnings(service, logged)}
     version = -1
     while True:
         version_now = await engine.wait_for_change(version, _REMIND_SECONDS)
@@ -29,15 +34,15 @@ async def narrate(service: CoordinatorService) -> None:
             return
         if version_now == version and state.phase is not Phase.FINISHED:
             log.info("still waiting", why=service.explanation())
-        _tell(service, logged, state)
+        _log_changes(service, logged, state)
         if state.history is not logged.history:
-            signs = _tell_of_signs(_signs(service, state), signs)
+            signs = _log_new_warnings(_health_warnings(service, state), signs)
         version, logged = version_now, state
 
 
-def _tell(service: CoordinatorService, before: State, state: State) -> None:
-    _tell_of_clients(before, state)
-    _tell_of_rounds(service, before, state)
+def _log_changes(service: CoordinatorService, before: State, state: State) -> None:
+    _log_clients(before, state)
+    _log_rounds(service, before, state)
     if state.is_paused and not before.is_paused:
         log.warning("paused", why=service.explanation())
     if state.phase is Phase.FINISHED and before.phase is not Phase.FINISHED:
@@ -45,12 +50,12 @@ def _tell(service: CoordinatorService, before: State, state: State) -> None:
         log.info("finished", rounds=state.round, adapter=state.adapter_digest[:12], **early)
 
 
-def _signs(service: CoordinatorService, state: State) -> Sequence[Sign]:
+def _health_warnings(service: CoordinatorService, state: State) -> Sequence[HealthWarning]:
     options = service.config.aggregation.options
-    return (*signs_of(state.history, options), *coverage_signs(state), *evaluation_signs(state))
+    return (*training_warnings(state.history, options), *coverage_warnings(state), *evaluation_warnings(state))
 
 
-def _tell_of_signs(signs: Sequence[Sign], known: Set[str]) -> Set[str]:
+def _log_new_warnings(signs: Sequence[HealthWarning], known: Set[str]) -> Set[str]:
     """Log each warning only once, even if it recurs with changing cohorts. The status shows it while it lasts."""
     for sign in signs:
         if sign.about not in known:
@@ -58,7 +63,7 @@ def _tell_of_signs(signs: Sequence[Sign], known: Set[str]) -> Set[str]:
     return known | {sign.about for sign in signs}
 
 
-def _tell_of_clients(before: State, state: State) -> None:
+def _log_clients(before: State, state: State) -> None:
     if state.clients is before.clients:
         return  # most changes affect only the round
     for client_id, client in state.clients.items():
@@ -73,7 +78,7 @@ def _tell_of_clients(before: State, state: State) -> None:
             log.info("client has another rank", client=client_id, rank=client.rank, before=known.rank, why=why)
 
 
-def _tell_of_rounds(service: CoordinatorService, before: State, state: State) -> None:
+def _log_rounds(service: CoordinatorService, before: State, state: State) -> None:
     for record in state.history[len(before.history) :]:
         report, _ = report_from_json(record.report_json)
         shares = {f"{p.low + 1}-{p.high}": round(p.energy_share, 4) for p in report.partitions}
@@ -84,7 +89,7 @@ def _tell_of_rounds(service: CoordinatorService, before: State, state: State) ->
     evaluated = state.history[-1] if state.history else None
     was = before.history[-1] if before.history else None
     if evaluated is not None and evaluated.evaluations and (was is None or was.evaluated_at != evaluated.evaluated_at):
-        _tell_of_scores(evaluated)
+        _log_scores(evaluated)
     if state.best is not None and (before.best is None or before.best.round != state.best.round):
         best = state.best
         log.info("best adapter", round=best.round, metric=best.metric, value=round(best.value, 4))
@@ -104,7 +109,7 @@ def _tell_of_rounds(service: CoordinatorService, before: State, state: State) ->
         log.warning("round extended", round=opened.number, why=service.explanation())
 
 
-def _tell_of_scores(evaluated: RoundRecord) -> None:
+def _log_scores(evaluated: RoundRecord) -> None:
     scores = scores_of(evaluated)
     fields = {
         "federated": _rounded(scores.federated.metrics),

@@ -12,7 +12,7 @@ from raflora.coordinator.federation.scores import scores_of
 from raflora.coordinator.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService
 
-_LOOK_SECONDS = 60.0
+_MAX_WAIT_SECONDS = 60.0
 
 
 def trackers_of(config: CoordinatorConfig) -> Trackers:
@@ -71,7 +71,7 @@ async def track(service: CoordinatorService, trackers: Trackers) -> None:
     tracked = engine.state.history  # rounds from before this start are not sent
     version = -1
     while not engine.is_stopping:
-        version = await engine.wait_for_change(version, _LOOK_SECONDS)
+        version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
         state = engine.state
         for record in state.history[max(0, len(tracked) - 1) :]:
             before = tracked[record.number - 1] if record.number <= len(tracked) else None

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from raflora.coordinator.aggregation.clipping import Clipped, told_change
+from raflora.coordinator.aggregation.clipping import Clipped, describe_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.config import CoordinatorConfig
@@ -17,7 +17,7 @@ from raflora.coordinator.federation.scores import reason_not_counted
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
 from raflora.coordinator.merging import report_from_json, train_loss_of
 
-LONG = 3  # rounds for which a partition must lack clients to trigger a warning
+UNCOVERED_ROUNDS = 3  # rounds for which a partition must lack clients to trigger a warning
 SPAN = 10  # rounds over which norms are compared; also the grace period at the start of a federation
 _SHOWN = 3  # client IDs listed in a message
 GROWTH = 2.0  # norm growth over SPAN rounds; healthy runs show 1.3 to 1.6, and diverging runs 3 or more
@@ -28,7 +28,7 @@ _HAS_DIVERGED = "the federation paused itself for good: start a new one with a l
 
 
 @dataclass(frozen=True)
-class Sign:
+class HealthWarning:
     """A problem in the finished rounds that will not resolve on its own."""
 
     about: str  # a key that is stable across rounds, also used as the log event name
@@ -52,7 +52,7 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
         # The status line already gives the reason.
         diverged = state.pause_reason.startswith(DIVERGED)
         warnings.append(_HAS_DIVERGED if diverged else "the federation paused itself")
-    signs = (*signs_of(state.history, options), *coverage_signs(state), *evaluation_signs(state))
+    signs = (*training_warnings(state.history, options), *coverage_warnings(state), *evaluation_warnings(state))
     return [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
 
 
@@ -73,7 +73,7 @@ def _unmeasured(state: State) -> Iterator[str]:
         )
 
 
-def founding_warnings(config: CoordinatorConfig, *, is_founded: bool) -> tuple[str, ...]:
+def initialization_warnings(config: CoordinatorConfig, *, is_founded: bool) -> tuple[str, ...]:
     """Return a warning if an authenticated federation lets the first worker choose the base model and the layers."""
     is_open = config.adapter.spec is None and not config.model.base_model_digest
     if is_founded or not is_open or config.server.identity is None:
@@ -84,45 +84,45 @@ def founding_warnings(config: CoordinatorConfig, *, is_founded: bool) -> tuple[s
     )
 
 
-def signs_of(history: Sequence[RoundRecord], options: MethodOptions) -> tuple[Sign, ...]:
+def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) -> tuple[HealthWarning, ...]:
     """Return the problems that the finished rounds, given oldest first, indicate for the coming ones."""
     if not history:
         return ()
     return (*_divergence(history, options), *_lone_owner(history, options), *_clipped(history))
 
 
-def coverage_signs(state: State) -> tuple[Sign, ...]:
+def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
     """Return the rank partitions that are no longer trained, although some sites could train them."""
     signs = []
     for (low, high), rounds in uncovered_rounds(state.history).items():
-        if rounds >= LONG and (names := _missing_owners(state, high)):
+        if rounds >= UNCOVERED_ROUNDS and (names := _missing_owners(state, high)):
             about, more = f"{_ranks(low, high)} were trained by nobody", ", ..." if len(names) > _SHOWN else ""
-            signs.append(Sign(about, f"{about} for {rounds} rounds: {', '.join(names[:_SHOWN])}{more}"))
+            signs.append(HealthWarning(about, f"{about} for {rounds} rounds: {', '.join(names[:_SHOWN])}{more}"))
     return tuple(signs)
 
 
 def _missing_owners(state: State, rank: int) -> list[str]:
     """Return the inactive or failing clients of at least this rank. Active ones may just be new or not sampled."""
     return [
-        f"{client.client_id} ({f'failed: {_word_of(client)}' if client.is_active else client.standing})"
+        f"{client.client_id} ({f'failed: {_failure_reason(client)}' if client.is_active else client.standing})"
         for client in state.clients.values()
         if client.rank >= rank and not client.profile.evaluates_only and not client.is_shut_out
         if not client.is_active or client.last_failure
     ]
 
 
-def _word_of(client: Client) -> str:
+def _failure_reason(client: Client) -> str:
     return client.last_failure.partition(":")[0]
 
 
-def evaluation_signs(state: State) -> tuple[Sign, ...]:
+def evaluation_warnings(state: State) -> tuple[HealthWarning, ...]:
     """Return a warning if evaluations run but do not count for the best adapter."""
     rules = state.rules
     evaluated = state.newest_evaluated if rules is not None and rules.evaluate_every else None
     if rules is None or evaluated is None or not (why := reason_not_counted(evaluated, rules.stopping)):
         return ()
     return (
-        Sign(
+        HealthWarning(
             why,
             f"{why}: round {evaluated.number} does not count for the best adapter or for evaluation.patience; "
             "set evaluation.metric or evaluation.source to match what is reported, and restart the coordinator "
@@ -138,7 +138,7 @@ def uncovered_rounds(history: Sequence[RoundRecord]) -> Mapping[tuple[int, int],
     return {(p.low, p.high): _rounds_with_at_most(0, p, history) for p in _report(history[-1]).partitions}
 
 
-def runs_away(norms: Sequence[float], losses: Sequence[float]) -> bool:
+def is_diverging(norms: Sequence[float], losses: Sequence[float]) -> bool:
     """Return whether training is diverging: the norm has exploded over the last SPAN rounds while the loss rose.
 
     Either symptom alone is normal in early rounds or with a difficult cohort. Both sequences have one value per round,
@@ -156,17 +156,17 @@ def _halves(losses: Sequence[float]) -> tuple[float, float]:
     return _mean(last[: SPAN // 2]), _mean(last[SPAN // 2 :])
 
 
-def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[Sign]:
+def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[HealthWarning]:
     # Parse only the rounds that the check needs, since the history can be long.
     seen = history[-2 * SPAN :]
     norms, losses = [_report(record).norm for record in seen], [_train_loss(record) for record in seen]
-    if not runs_away(norms, losses):
+    if not is_diverging(norms, losses):
         return
     first, last = history[-1 - SPAN], history[-1]
     earlier, later = _halves(losses)
     about = "the global adapter seems to diverge"
-    floor = f", or with {_WEIGHT_FLOOR}" if _gives_a_lone_owner_all(options) else ""
-    yield Sign(
+    floor = f", or with {_WEIGHT_FLOOR}" if _has_unbounded_single_owner(options) else ""
+    yield HealthWarning(
         about,
         f"{about}: rounds {first.number} to {last.number} took its norm from {norms[-1 - SPAN]:.3g} to "
         f"{norms[-1]:.3g}, the training loss from {earlier:.3g} to {later:.3g}; start a new federation with a lower "
@@ -174,44 +174,46 @@ def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     )
 
 
-def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[Sign]:
+def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[HealthWarning]:
     """Yield a warning if a single client trains the highest ranks and nothing bounds its influence on them."""
-    if not _gives_a_lone_owner_all(options) or any(len(record.contributions) < 2 for record in history[-LONG:]):
+    if not _has_unbounded_single_owner(options) or any(
+        len(record.contributions) < 2 for record in history[-UNCOVERED_ROUNDS:]
+    ):
         return
     lone = [
         partition
         for partition in _report(history[-1]).partitions
-        if _rounds_with_at_most(1, partition, history) >= LONG > _rounds_with_at_most(0, partition, history)
+        if _rounds_with_at_most(1, partition, history) >= UNCOVERED_ROUNDS > _rounds_with_at_most(0, partition, history)
     ]
     if not lone:
         return
     # A client that trains an index also trains all lower ones, so these partitions are contiguous.
     low, high = lone[0].low, lone[-1].high
-    yield Sign(
+    yield HealthWarning(
         f"one client alone trains {_ranks(low, high)}",
-        f"{_ranks(low, high)} had at most one client in each of the last {LONG} rounds, so its noise is not averaged "
+        f"{_ranks(low, high)} had at most one client in each of the last {UNCOVERED_ROUNDS} rounds, so its noise is not averaged "
         f"out: let more clients of rank {high} take part, or start the next federation with {_WEIGHT_FLOOR}",
     )
 
 
-def _clipped(history: Sequence[RoundRecord]) -> Iterator[Sign]:
+def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
     """Yield a warning for each site whose update was recently clipped, naming the latest such round."""
     newest: dict[str, tuple[int, Clipped]] = {}
     for record in history[-SPAN:]:
         newest |= {client_id: (record.number, part) for client_id, part in _report(record).clipping.worst.items()}
     for client_id, (number, part) in sorted(newest.items())[:_SHOWN]:
         about = f"an update of {client_id} was clipped"
-        yield Sign(
+        yield HealthWarning(
             about,
-            f"{about} in round {number}: {told_change(part.words, part.times)}; look at that site's data, optimizer "
+            f"{about} in round {number}: {describe_change(part.words, part.times)}; look at that site's data, optimizer "
             "and machine, or remove the site",
         )
     if len(newest) > _SHOWN:
         about = "updates of many sites were clipped"
-        yield Sign(about, f"{about} in the last {SPAN} rounds: {len(newest)} in all (`raflora rounds`)")
+        yield HealthWarning(about, f"{about} in the last {SPAN} rounds: {len(newest)} in all (`raflora rounds`)")
 
 
-def _gives_a_lone_owner_all(options: MethodOptions) -> bool:
+def _has_unbounded_single_owner(options: MethodOptions) -> bool:
     if options.name not in ("raflora", "raflora-factors"):
         return options.name in _OWNERS_DECIDE
     match options.shrinkage:

@@ -16,12 +16,12 @@ import numpy as np
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
-from raflora.common.lora.core_matrix import core_spec, taught_spec
-from raflora.common.lora.remainder import NO_REMAINDER, Remainder, coarsened
+from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder, quantize_adapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
-    Judged,
+    ExampleScores,
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
@@ -38,7 +38,7 @@ _TASK_SECONDS = 86_400.0
 Result = TypeVar("Result")
 
 
-class OwnWork:
+class CustomScriptWork:
     """A LocalWork that delegates to a custom training script."""
 
     def __init__(self, script: Sequence[str], order: ModelOrder) -> None:
@@ -108,7 +108,7 @@ class OwnWork:
             )
         return LocalEvaluation(found.metrics["accuracy"], found.metrics["eval_loss"], found.num_examples)
 
-    def judge(self, *_: Any, **__: Any) -> Judged:
+    def judge(self, *_: Any, **__: Any) -> ExampleScores:
         """Raise ConfigError, because a script reports metrics only for its whole test data."""
         raise ConfigError("model.script: only built-in tasks report per-example results; leave [home] out")
 
@@ -129,7 +129,7 @@ class OwnWork:
         """Return the spec of the tensors in this task's update."""
         if not task.adapter.modules:
             return core_spec(self.spec, task.adapter.rank)
-        return taught_spec(self.spec, task.core_beside) if task.core_beside else self.spec
+        return slice_and_core_spec(self.spec, task.core_beside) if task.core_beside else self.spec
 
     def _write(self, name: str, content: bytes) -> str:
         path = Path(self._files.name, name)
@@ -147,5 +147,5 @@ class OwnWork:
             modules[name] = Factors(lora_A, lora_B)
         tensors = {tensor.name: np.zeros(tensor.shape, np.float32) for tensor in self.spec.tensors}
         whole = Adapter(modules, tensors)
-        content = b"".join(coarsened(whole).remainder(rank))
+        content = b"".join(quantize_adapter(whole).remainder(rank))
         return RemainderFile(self._write("remainder", content), whole.rank)

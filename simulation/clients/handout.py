@@ -5,12 +5,12 @@ from functools import cached_property
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import decode, digest_of, encode
-from raflora.common.lora.remainder import CoarseAdapter, Remainder, coarsened, decode_remainder
+from raflora.common.lora.remainder import QuantizedAdapter, Remainder, decode_remainder, quantize_adapter
 from raflora.coordinator.manifest import Manifest
 
 
 @dataclass(frozen=True)
-class Received:
+class ReceivedAdapter:
     """The global adapter as a client of one rank decodes it from a coordinator's files."""
 
     adapter: Adapter  # the client's rank slice
@@ -19,31 +19,31 @@ class Received:
 
 
 @dataclass(frozen=True)
-class Handout:
+class AdapterDistributor:
     """An effective global adapter, ready to be sliced for clients of any rank."""
 
     manifest: Manifest
     adapter: Adapter
 
-    def for_rank(self, rank: int) -> Received:
+    def for_rank(self, rank: int) -> ReceivedAdapter:
         """Return what a client of this rank receives. Raises NotFinite if the wire dtype cannot represent it."""
         manifest = self.manifest
         content = encode(manifest.slice_of(self.adapter, rank), manifest.adapter.wire_dtype)
         own = decode(content, manifest.layout(rank), f"the slice of rank {rank}")
         if not manifest.remainder_bytes(rank):
-            return Received(own, digest_of(content))
+            return ReceivedAdapter(own, digest_of(content))
         coarse = b"".join(self._coarse.remainder(rank))
         remainder = decode_remainder(coarse, manifest.remainder_layout(rank), f"the remainder of rank {rank}")
-        return Received(own, digest_of(content), remainder)
+        return ReceivedAdapter(own, digest_of(content), remainder)
 
     @cached_property
-    def _coarse(self) -> CoarseAdapter:
-        return coarsened(self.adapter)
+    def _coarse(self) -> QuantizedAdapter:
+        return quantize_adapter(self.adapter)
 
 
-Slice = Received
+Slice = ReceivedAdapter
 
 
-def slice_of(manifest: Manifest, adapter: Adapter, rank: int) -> Received:
+def slice_of(manifest: Manifest, adapter: Adapter, rank: int) -> ReceivedAdapter:
     """Return what a client of this rank receives, for an adapter that is distributed only once."""
-    return Handout(manifest, adapter).for_rank(rank)
+    return AdapterDistributor(manifest, adapter).for_rank(rank)

@@ -74,7 +74,7 @@ class LocalEvaluation:
 
 
 @dataclass(frozen=True)
-class Judged:
+class ExampleScores:
     """An adapter's per-example scores."""
 
     outcomes: NDArray[np.float64]  # from 0 to 1, in the order of the examples
@@ -106,7 +106,7 @@ class LocalWork(Protocol):
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
-    ) -> Judged:
+    ) -> ExampleScores:
         """Score an adapter on each of these examples of the training data. Raises WorkDiverged."""
         ...
 
@@ -116,7 +116,7 @@ class LocalWork(Protocol):
 
 
 @runtime_checkable
-class WorksAhead(LocalWork, Protocol):
+class ParallelWork(LocalWork, Protocol):
     """A LocalWork that can train several clients in parallel."""
 
     def expect(self, tasks: Sequence[LocalTask]) -> None:

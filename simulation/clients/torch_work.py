@@ -20,7 +20,7 @@ from raflora.common.telemetry.metric_names import SCORES, WHOLE_ANSWERS
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
-    Judged,
+    ExampleScores,
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
@@ -32,7 +32,7 @@ from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Diverged, LastTrainer, Pruning, WorkOutcome, evaluate, train
+from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class TorchWork:
     def __init__(self, model: AdaptedModel, examples: Examples) -> None:
         self._model = model
         self._examples = examples
-        self._last = LastTrainer()
+        self._last = TrainerCache()
         self._has_trained = False
         self._original: dict[str, torch.Tensor] = {}  # the original values of weights that a method has changed
 
@@ -77,14 +77,14 @@ class TorchWork:
                 task.plan,
                 collator=self._examples.collator,
                 memory_batch=None,
-                report=_unheard,
+                report=_ignore_progress,
             )
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
         train_loss = outcome.metrics["train_loss"]
         if not self._has_trained:
             self._has_trained = True
-            _leave_to_stay()  # the Trainer exists now and is long-lived too
+            _freeze_gc()  # the Trainer exists now and is long-lived too
         update = read_update(self._model, core_beside=task.core_beside)
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds)
 
@@ -102,16 +102,16 @@ class TorchWork:
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
-    ) -> Judged:
+    ) -> ExampleScores:
         """See LocalWork."""
         if not examples.size:
-            return Judged(np.empty(0), 0)
+            return ExampleScores(np.empty(0), 0)
         seen: list[EvalPrediction] = []
         write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
         chosen = _Selection(self._examples.train, examples.tolist())
         self._evaluate(chosen, look=seen.append)
         task = self._model.task
-        return Judged(np.asarray(task.outcomes(seen[0]), np.float64), task.num_classes(seen[0]))
+        return ExampleScores(np.asarray(task.outcomes(seen[0]), np.float64), task.num_classes(seen[0]))
 
     def put_base(self, change: BaseChange) -> None:
         """See LocalWork."""
@@ -132,7 +132,9 @@ class TorchWork:
         """Evaluate the loaded adapter on these examples and pass the predictions to `look`."""
         collator = self._examples.collator
         try:
-            return evaluate(self._model, examples, collator=collator, memory_batch=None, report=_unheard, look=look)
+            return evaluate(
+                self._model, examples, collator=collator, memory_batch=None, report=_ignore_progress, look=look
+            )
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
 
@@ -158,27 +160,27 @@ class _Selection(Sequence[Example]):
 
 def load_work(prepared: PreparedExperiment, *, lora_rank: int) -> TorchWork:
     """Load the base model in the state in which every run starts. Raises ModelError or InvalidRequest."""
-    _forget_lomo()
+    _skip_lomo_lookup()
     # The seed affects only PEFT's initial factors, which every slice replaces.
     model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0))
     examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
     work = TorchWork(model, examples)
-    _leave_to_stay()
+    _freeze_gc()
     return work
 
 
-def _forget_lomo() -> None:
+def _skip_lomo_lookup() -> None:
     """Mark the unused LOMO optimizer as missing; accelerate would otherwise search sys.path for it twice per step."""
     sys.modules.setdefault("lomo_optim", None)  # type: ignore[arg-type] # None marks the module as missing
 
 
-def _leave_to_stay() -> None:
+def _freeze_gc() -> None:
     """Exclude long-lived objects from garbage collection, which the Trainer runs for every client."""
     gc.collect()
     gc.freeze()
 
 
-def _training_of(task: LocalTask, last: LastTrainer) -> Callable[..., WorkOutcome]:
+def _training_of(task: LocalTask, last: TrainerCache) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
         return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last)
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
@@ -190,5 +192,5 @@ def _pruning_of(task: LocalTask) -> Pruning | None:
     return Pruning(method.prune_share, method.prune_penalty) if method.prune_penalty > 0.0 else None
 
 
-def _unheard(*_: object) -> None:
+def _ignore_progress(*_: object) -> None:
     """Discard a simulated client's progress report."""

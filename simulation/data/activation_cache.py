@@ -8,10 +8,15 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from raflora.simulation.data.feature_files import Computation, FeatureFiles, Features, Told
+from raflora.simulation.data.feature_files import Computation, EncodingCallback, FeatureFiles, Features
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
-from raflora.worker.trainer.model.frozen_part import Recalling, check_recall, equally_long, run_frozen
+from raflora.worker.trainer.model.frozen_part import (
+    CachedActivationCollator,
+    batches_by_length,
+    check_cached_forward,
+    run_frozen,
+)
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer_protocol import ModelOrder
@@ -21,7 +26,7 @@ _FORMAT = "raflora kept 1"  # part of the digest, so that a new computation gets
 
 
 @dataclass(frozen=True)
-class Source:
+class ActivationSource:
     """The inputs needed to run the frozen layers and to compute their cache key."""
 
     model: ModelConfig
@@ -30,29 +35,31 @@ class Source:
     contents: str  # identifies the model and the examples
 
 
-def keep(source: Source, examples: Sequence[Example], cache_dir: Path, told: Told) -> Features:
+def cached_activations(
+    source: ActivationSource, examples: Sequence[Example], cache_dir: Path, told: EncodingCallback
+) -> Features:
     """Return each example's activations below the first LoRA layer, cached if possible. Raises ModelError."""
     words = "\n".join([_FORMAT, *source.order.target_modules, source.contents])
     files = FeatureFiles(cache_dir, hashlib.sha256(words.encode()).hexdigest(), of_tokens=True)
     return files.read() or files.write(_computed(source, examples), told)
 
 
-def recalling(collator_for: CollatorFor, features: Features) -> CollatorFor:
+def with_cached_activations(collator_for: CollatorFor, features: Features) -> CollatorFor:
     """Return a collator factory that makes the model start from the cached activations."""
-    return lambda model: Recalling(model, collator_for(model), features)
+    return lambda model: CachedActivationCollator(model, collator_for(model), features)
 
 
-def _computed(source: Source, examples: Sequence[Example]) -> Computation:
+def _computed(source: ActivationSource, examples: Sequence[Example]) -> Computation:
     model = load_model(source.model, source.order)
     collator = source.collator_for(model)
-    Recalling(model, collator, {})
-    check_recall(model, collator, examples[0])
+    CachedActivationCollator(model, collator, {})
+    check_cached_forward(model, collator, examples[0])
 
     def run(numbers: Sequence[int]) -> NDArray[np.float32]:
         return run_frozen(model, collator([examples[number] for number in numbers]))
 
     def batches() -> Iterator[tuple[Sequence[int], NDArray[np.float32]]]:
-        for numbers in equally_long(examples):
+        for numbers in batches_by_length(examples):
             yield numbers, run(numbers)
 
     tokens, width = run([0]).shape[1:]

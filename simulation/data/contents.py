@@ -21,7 +21,7 @@ _SETTINGS = {"train_examples": "data.train", "test_examples": "data.test", "base
 
 
 @dataclass(frozen=True)
-class Contents:
+class InputDigests:
     """The SHA-256 digests of an experiment's data and base model."""
 
     train_examples: str
@@ -39,7 +39,7 @@ def digest_of_examples(examples: Iterable[Mapping[str, Any]]) -> str:
     return total.hexdigest()
 
 
-def claim_contents(file: Path, contents: Contents) -> None:
+def claim_contents(file: Path, contents: InputDigests) -> None:
     """Record the digests for a results folder. Raises ConfigError if it was computed from other inputs."""
     wanted = asdict(contents)
     if not file.is_file():

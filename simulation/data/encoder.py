@@ -18,7 +18,7 @@ from torch import nn
 from transformers import AutoConfig, AutoModel
 
 from raflora.common.errors import ConfigError
-from raflora.simulation.data.feature_files import Computation, FeatureFiles, Features, Told
+from raflora.simulation.data.feature_files import Computation, EncodingCallback, FeatureFiles, Features
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
@@ -51,7 +51,7 @@ def load_encoder(folder: Path, *, trained_layers: int, max_length: int, device: 
     if trained_layers > config.num_hidden_layers:
         raise ModelError(f"{folder}: has {config.num_hidden_layers} layers, too few to train {trained_layers}")
     digest = digest_of_weights(folder)
-    model, found = _load_whole(folder)
+    model, found = _load_full_model(folder)
     if missing := sorted(found["missing_keys"]):
         raise ModelError(f"{folder}: the checkpoint has no values for {missing[:5]}")
     tokenizer = tokenizer_in(folder)
@@ -104,7 +104,7 @@ def write_base(encoder: SplitEncoder, class_names: Sequence[str], folder: Path) 
             path.replace(folder / path.name)
 
 
-def features_of(encoder: SplitEncoder, texts: Sequence[str], cache_dir: Path, told: Told) -> Features:
+def features_of(encoder: SplitEncoder, texts: Sequence[str], cache_dir: Path, told: EncodingCallback) -> Features:
     """Return the features of the texts in order, from the cache if exactly these texts were encoded before."""
     digest = hashlib.sha256(encoder.digest.encode())
     for text in texts:
@@ -114,7 +114,7 @@ def features_of(encoder: SplitEncoder, texts: Sequence[str], cache_dir: Path, to
     return place.read() or place.write(_encoded(encoder, texts), told)
 
 
-def _load_whole(folder: Path) -> tuple[Any, Any]:
+def _load_full_model(folder: Path) -> tuple[Any, Any]:
     """Load the full model and return it with its loading info (missing and unexpected keys)."""
     try:
         loaded: tuple[Any, Any] = AutoModel.from_pretrained(

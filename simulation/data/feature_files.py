@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import is_disk_full
 
-Told = Callable[[int, int], None]  # receives the number of records encoded and the total
+EncodingCallback = Callable[[int, int], None]  # receives the number of records encoded and the total
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class FeatureFiles:
             np.load(self._offsets, allow_pickle=False) if self.of_tokens else None,
         )
 
-    def write(self, computation: Computation, told: Told) -> Features:
+    def write(self, computation: Computation, told: EncodingCallback) -> Features:
         """Compute and cache the features. The values file is moved into place last, so it marks a complete entry.
 
         Raises ConfigError if the disk is full.

@@ -85,7 +85,7 @@ def natural_partition(groups: Sequence[str], num_clients: int, *, seed: int, at_
         named = [(" and ".join(hand[:3]), np.concatenate([members[name] for name in hand])) for hand in hands]
     else:
         named = []
-        for name, clients in _shared_out(members, num_clients).items():
+        for name, clients in _clients_per_group(members, num_clients).items():
             order = generator.permutation(members[name])
             named += [(name, part) for part in np.array_split(order, clients)]
     for name, part in named:
@@ -114,7 +114,7 @@ def skewed_sample(labels: Sequence[int], name: str, *, count: int, alpha: float,
     return np.sort(chosen.astype(np.int64))
 
 
-def _shared_out(members: Mapping[str, Indices], num_clients: int) -> dict[str, int]:
+def _clients_per_group(members: Mapping[str, Indices], num_clients: int) -> dict[str, int]:
     """Return the number of clients in each group."""
     if not members or num_clients < 1:
         raise InvalidRequest(f"partition: {len(members)} groups cannot be divided among {num_clients} clients")

@@ -18,14 +18,14 @@ from transformers import AutoConfig
 
 from raflora.common.errors import ConfigError
 from raflora.simulation.data import digits
-from raflora.simulation.data.activation_cache import Source, keep, recalling
-from raflora.simulation.data.contents import CONTENTS_FILE, Contents, claim_contents, digest_of_examples
+from raflora.simulation.data.activation_cache import ActivationSource, cached_activations, with_cached_activations
+from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
 from raflora.simulation.data.encoder import MINILM, features_of, load_encoder, minilm_folder, write_base
-from raflora.simulation.data.feature_files import Features, Told
-from raflora.simulation.data.text_data import DIGITS, Corpus, DataPlace, read_test, read_train
+from raflora.simulation.data.feature_files import EncodingCallback, Features
+from raflora.simulation.data.text_data import DIGITS, Corpus, DataLocator, read_test, read_train
 from raflora.simulation.experiment import DataSection, ExperimentConfig, ModelSection
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.trainer.keeping import numbered
+from raflora.worker.trainer.keeping import with_cache_indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.frozen_part import top_layers
@@ -37,7 +37,7 @@ from raflora.worker.trainer.tasks.task import Collator, ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
 
 TEXT_TASK = "sequence-classification"
-_AS_AT_A_SITE = (
+_WORKER_DATA_SETTINGS = (
     *("text_column", "image_column", "image_size", "label_column", "spans_column"),
     *("prompt_column", "response_column", "prompt_template", "max_length"),
 )
@@ -90,7 +90,7 @@ class PreparedExperiment:
     train_groups: tuple[str, ...] | None
     test_examples: Sequence[Example]
     test_labels: NDArray[np.int64]
-    contents: Contents
+    contents: InputDigests
     collator_for: Callable[[AdaptedModel], Collator]  # takes the model that `load_model` returns
 
     def order(self, *, lora_rank: int, seed: int) -> ModelOrder:
@@ -105,14 +105,14 @@ class PreparedExperiment:
         )
 
 
-def prepare(experiment: ExperimentConfig, files: Files, progress: Told) -> PreparedExperiment:
+def prepare(experiment: ExperimentConfig, files: Files, progress: EncodingCallback) -> PreparedExperiment:
     """Read and preprocess all examples. With a class-name head, also write the base model.
 
     `progress` receives the number of encoded records; they are encoded once and then cached. Raises ModelError,
     DataError or ConfigError, the last also if earlier results in the folder used other data or another base model.
     """
     _check(experiment)
-    place = DataPlace(experiment.data, files.experiment_folder)
+    place = DataLocator(experiment.data, files.experiment_folder)
     offline = experiment.model.offline
     task = experiment.model.task
     train = read_train(place, experiment.clients, offline=offline, task=task)
@@ -121,7 +121,7 @@ def prepare(experiment: ExperimentConfig, files: Files, progress: Told) -> Prepa
     if experiment.model.class_name_head:
         return _with_class_name_head(experiment, source, corpora, files, progress)
     plain = _plain(experiment, source, corpora, files)
-    return _with_kept_layers(plain, files, progress) if experiment.model.trained_layers else plain
+    return _with_activation_cache(plain, files, progress) if experiment.model.trained_layers else plain
 
 
 def _check(experiment: ExperimentConfig) -> None:
@@ -148,13 +148,17 @@ def _source(model: ModelSection, experiment_folder: Path) -> ModelConfig:
 
 
 def _with_class_name_head(
-    experiment: ExperimentConfig, source: ModelConfig, corpora: tuple[Corpus, Corpus], files: Files, progress: Told
+    experiment: ExperimentConfig,
+    source: ModelConfig,
+    corpora: tuple[Corpus, Corpus],
+    files: Files,
+    progress: EncodingCallback,
 ) -> PreparedExperiment:
     train, test = corpora
     trained_layers, folder = experiment.model.trained_layers, resolve_folder(source)
     # Hash the texts, not their features, which may take gigabytes and are determined by the texts and the encoder.
     train_texts, test_texts = (_labelled_texts(corpus, experiment.data.text_column) for corpus in corpora)
-    contents = _claimed(files, train, (train_texts, test_texts), folder)
+    contents = _checked_digests(files, train, (train_texts, test_texts), folder)
     encoder = load_encoder(
         folder,
         trained_layers=trained_layers,
@@ -165,7 +169,7 @@ def _with_class_name_head(
 
     def examples(corpus: Corpus, already: int) -> FeatureExamples:
         texts = corpus.texts(experiment.data.text_column)
-        on_progress: Told = lambda done, _: progress(already + done, len(train) + len(test))  # noqa: E731
+        on_progress: EncodingCallback = lambda done, _: progress(already + done, len(train) + len(test))  # noqa: E731
         return FeatureExamples(features_of(encoder, texts, files.cache_dir, on_progress), corpus.labels)
 
     return PreparedExperiment(
@@ -211,28 +215,28 @@ def _plain(
         train_groups=train.groups,
         test_examples=test_examples,
         test_labels=test.labels,
-        contents=_claimed(files, train, (train_examples, test_examples), folder),
+        contents=_checked_digests(files, train, (train_examples, test_examples), folder),
         collator_for=lambda model: model.task.prepare(model.folder, model.base, model.labels, config).collator,
     )
 
 
-def _with_kept_layers(plain: PreparedExperiment, files: Files, progress: Told) -> PreparedExperiment:
+def _with_activation_cache(plain: PreparedExperiment, files: Files, progress: EncodingCallback) -> PreparedExperiment:
     """Return the same experiment with cached activations for the layers below the trained ones."""
     shape = (resolve_folder(plain.model_config) / "config.json").read_text(encoding="utf-8")
-    source = Source(
+    source = ActivationSource(
         plain.model_config,
         plain.order(lora_rank=1, seed=0),
         plain.collator_for,
         f"{shape} {plain.contents.base_model} {plain.contents.train_examples} {plain.contents.test_examples}",
     )
     examples = [*plain.train_examples, *plain.test_examples]
-    features = keep(source, examples, files.cache_dir, progress)
-    light = numbered(examples, range(len(examples)))
+    features = cached_activations(source, examples, files.cache_dir, progress)
+    light = with_cache_indices(examples, range(len(examples)))
     return replace(
         plain,
         train_examples=light[: len(plain.train_examples)],
         test_examples=light[len(plain.train_examples) :],
-        collator_for=recalling(plain.collator_for, features),
+        collator_for=with_cached_activations(plain.collator_for, features),
     )
 
 
@@ -241,12 +245,12 @@ def _labelled_texts(corpus: Corpus, column: str) -> list[Mapping[str, Any]]:
     return [{"text": text, "label": label} for text, label in pairs]
 
 
-def _claimed(
+def _checked_digests(
     files: Files, train: Corpus, examples: tuple[Iterable[Mapping[str, Any]], Iterable[Mapping[str, Any]]], model: Path
-) -> Contents:
+) -> InputDigests:
     """Compute the input digests and check them against those of earlier runs in this results folder."""
     about: Mapping[str, Any] = {"classes": list(train.class_names), "groups": list(train.groups or ())}
-    contents = Contents(
+    contents = InputDigests(
         train_examples=digest_of_examples(chain([about], examples[0])),
         test_examples=digest_of_examples(examples[1]),
         base_model=digest_of_weights(model),
@@ -257,7 +261,7 @@ def _claimed(
 
 def _data_config(data: DataSection) -> DataConfig:
     try:
-        return DataConfig(train=data.train, **{name: getattr(data, name) for name in _AS_AT_A_SITE})
+        return DataConfig(train=data.train, **{name: getattr(data, name) for name in _WORKER_DATA_SETTINGS})
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         raise ConfigError(f"data.{first['loc'][0]}: {first['msg']}, found {first['input']!r}") from None

@@ -22,7 +22,7 @@ from raflora.simulation.data import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import ClassName, Row
-from raflora.worker.readers.verdicts import standing
+from raflora.worker.readers.verdicts import drop_rejected
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.entities.spans import spans_in
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
@@ -51,7 +51,7 @@ class Corpus:
 
 
 @dataclass(frozen=True)
-class DataPlace:
+class DataLocator:
     """The search path for an experiment's data files."""
 
     data: DataSection
@@ -75,28 +75,30 @@ class DataPlace:
         )
 
 
-def read_train(place: DataPlace, clients: ClientsSection, *, offline: bool, task: str = "") -> Corpus:
+def read_train(place: DataLocator, clients: ClientsSection, *, offline: bool, task: str = "") -> Corpus:
     """Read the training data. Raises ConfigError or DataError."""
     if task in WITHOUT_CLASSES:
         return _unclassified(place, clients, task, offline=offline)
     rows, names = _rows_and_names(place, "train", offline, clients.group_column)
-    corpus = _corpus(_part(rows, place.data.max_train), names, place.data.label_column)
+    corpus = _corpus(_subsample(rows, place.data.max_train), names, place.data.label_column)
     return Corpus(corpus.rows, corpus.labels, _groups(corpus, place, clients), names)
 
 
-def read_test(place: DataPlace, *, offline: bool, task: str = "") -> Corpus:
+def read_test(place: DataLocator, *, offline: bool, task: str = "") -> Corpus:
     """Read the test data. Raises ConfigError or DataError."""
     if task in WITHOUT_CLASSES:
-        rows = _part(_short(_read(place, "test", offline, set()), place.data), place.data.max_test)
+        rows = _subsample(_drop_long_responses(_read(place, "test", offline, set()), place.data), place.data.max_test)
         return Corpus(rows, np.zeros(len(rows), dtype=np.int64), None, ())
     found, names = _rows_and_names(place, "test", offline)
-    return _corpus(_part(found, place.data.max_test), names, place.data.label_column)
+    return _corpus(_subsample(found, place.data.max_test), names, place.data.label_column)
 
 
-def _unclassified(place: DataPlace, clients: ClientsSection, task: str, *, offline: bool) -> Corpus:
+def _unclassified(place: DataLocator, clients: ClientsSection, task: str, *, offline: bool) -> Corpus:
     """Read training records that have no class. Their group replaces the label for partitioning."""
     column, spans = clients.group_column, place.data.spans_column
-    rows = _part(_short(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train)
+    rows = _subsample(
+        _drop_long_responses(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train
+    )
     groups = tuple(str(row[column]) if column else "" for row in rows)
     tags: tuple[str, ...] = ()
     if task == ENTITIES:
@@ -106,7 +108,7 @@ def _unclassified(place: DataPlace, clients: ClientsSection, task: str, *, offli
 
 
 def _rows_and_names(
-    place: DataPlace, part: str, offline: bool, group_column: str = ""
+    place: DataLocator, part: str, offline: bool, group_column: str = ""
 ) -> tuple[Sequence[Row], tuple[str, ...]]:
     """Return all rows of a split ("train" or "test") and the class names."""
     data, source = place.data, place.data.train if part == "train" else place.data.test
@@ -120,7 +122,7 @@ def _rows_and_names(
     return _read(place, part, offline, asked), names
 
 
-def _read(place: DataPlace, part: str, offline: bool, asked: Set[str]) -> Sequence[Row]:
+def _read(place: DataLocator, part: str, offline: bool, asked: Set[str]) -> Sequence[Row]:
     """Return all usable rows of a split."""
     source = place.data.train if part == "train" else place.data.test
     if kind_of(source) in FILE_KINDS:
@@ -128,13 +130,13 @@ def _read(place: DataPlace, part: str, offline: bool, asked: Set[str]) -> Sequen
         rows = list(read_rows(path, asked))
         if not rows:
             raise ConfigError(f"data.{part}: {path} holds no records")
-        return standing(rows, asked)
+        return drop_rejected(rows, asked)
     if Path(source).suffix == ".zip":
-        return pictures_in(place.find(Path(source), f"data.{part}"), part, place.data)
-    return standing(read_source(source, None, part, offline=offline, asked=asked), asked)
+        return read_image_zip(place.find(Path(source), f"data.{part}"), part, place.data)
+    return drop_rejected(read_source(source, None, part, offline=offline, asked=asked), asked)
 
 
-def pictures_in(path: Path, part: str, data: DataSection) -> list[Row]:
+def read_image_zip(path: Path, part: str, data: DataSection) -> list[Row]:
     """Read a split's images from a zip file, sorted by name. Raises ConfigError if there are none."""
     rows = []
     try:
@@ -159,7 +161,7 @@ def _digit_rows(found: digits.Digits, data: DataSection) -> list[Row]:
     ]
 
 
-def _class_names(place: DataPlace) -> tuple[str, ...]:
+def _class_names(place: DataLocator) -> tuple[str, ...]:
     if place.data.labels_file is None:
         return place.data.labels
     path = place.find(place.data.labels_file, "data.labels_file")
@@ -178,7 +180,7 @@ def _json_in(path: Path, setting: str) -> Any:
         raise ConfigError(f"{setting}: {path} is not JSON: {error}") from None
 
 
-def _short(rows: Sequence[Row], data: DataSection) -> Sequence[Row]:
+def _drop_long_responses(rows: Sequence[Row], data: DataSection) -> Sequence[Row]:
     if not data.max_response_chars:
         return rows
     lengths = [len(response_in(row, data.response_column)) for row in rows]
@@ -190,7 +192,7 @@ def _short(rows: Sequence[Row], data: DataSection) -> Sequence[Row]:
     return [row for row, length in zip(rows, lengths, strict=True) if length <= data.max_response_chars]
 
 
-def _part(rows: Sequence[Row], most: int) -> tuple[Row, ...]:
+def _subsample(rows: Sequence[Row], most: int) -> tuple[Row, ...]:
     if not most or len(rows) <= most:
         return tuple(rows)
     chosen = np.random.Generator(np.random.PCG64(_PART_SEED)).permutation(len(rows))[:most]
@@ -203,7 +205,7 @@ def _corpus(rows: tuple[Row, ...], names: tuple[str, ...], label_column: str) ->
     return Corpus(rows, labels, None, names)
 
 
-def _groups(corpus: Corpus, place: DataPlace, clients: ClientsSection) -> tuple[str, ...] | None:
+def _groups(corpus: Corpus, place: DataLocator, clients: ClientsSection) -> tuple[str, ...] | None:
     """Return each row's group if the settings define groups, even for an arm with another partition.
 
     Arms that differ only in their partition share the data that is read here.

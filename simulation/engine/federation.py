@@ -27,7 +27,7 @@ from raflora.coordinator.federation.requests import (
     AbortRound,
     Claim,
     Fail,
-    Found,
+    Initialize,
     Join,
     Outcome,
     Pause,
@@ -43,14 +43,14 @@ from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, pending, step
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import change_rule
-from raflora.simulation.clients.handout import Handout, Received
+from raflora.simulation.clients.handout import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
     LocalTask,
     LocalUpdate,
     LocalWork,
+    ParallelWork,
     WorkDiverged,
-    WorksAhead,
 )
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
@@ -77,7 +77,7 @@ class Setup:
 
 
 @dataclass(frozen=True)
-class Standing:
+class Checkpoint:
     """A federation's state between two rounds, with everything needed to resume it."""
 
     state: State
@@ -93,10 +93,10 @@ class Standing:
 
 
 @dataclass(frozen=True)
-class Advance:
+class CheckpointUpdate:
     """A federation's new checkpoint and the events that led to it."""
 
-    standing: Standing
+    standing: Checkpoint
     events: tuple[tuple[float, Event], ...]  # federation time, event
 
 
@@ -118,19 +118,19 @@ class Evaluations:
 
 
 @dataclass(frozen=True)
-class Watching:
+class RoundCallbacks:
     """Evaluation and progress callbacks. Neither affects the published adapter."""
 
     measure: Callable[[Candidate], Evaluations] = lambda _: Evaluations()
     trained: Callable[[OpenRound, int], None] = lambda *_: None  # receives the round and the number of clients done
 
 
-def found(setup: Setup) -> Advance:
+def initialize_federation(setup: Setup) -> CheckpointUpdate:
     """Initialize the federation and let every client join before the first round opens."""
     manifest = setup.manifest
     adapter = manifest.first_adapter()
-    driver = _Stretch(setup, Standing(State(), 0.0, adapter))
-    driver.ask(Found(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
+    driver = _FederationDriver(setup, Checkpoint(State(), 0.0, adapter))
+    driver.ask(Initialize(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:
         profile = Profile(max_rank=client.rank, num_examples=client.num_examples)
@@ -139,9 +139,9 @@ def found(setup: Setup) -> Advance:
     return driver.advance()
 
 
-def publish_next(setup: Setup, standing: Standing, watching: Watching = Watching()) -> Advance:
+def publish_next(setup: Setup, standing: Checkpoint, watching: RoundCallbacks = RoundCallbacks()) -> CheckpointUpdate:
     """Run until one more round is published, or until the federation pauses itself because it cannot publish."""
-    driver = _Stretch(setup, standing)
+    driver = _FederationDriver(setup, standing)
     while not driver.standing.is_over and driver.standing.state.round == standing.state.round:
         driver.attempt(watching)
     return driver.advance()
@@ -152,10 +152,10 @@ def has_diverged(reason: str) -> bool:
     return any(f"{kind.reason}: " in reason for kind in DIVERGENCES)
 
 
-class _Stretch:
+class _FederationDriver:
     """A driver that sends requests to the state machine and collects the resulting state and events."""
 
-    def __init__(self, setup: Setup, standing: Standing) -> None:
+    def __init__(self, setup: Setup, standing: Checkpoint) -> None:
         self.standing = standing
         self._setup = setup
         self._events: list[tuple[float, Event]] = []
@@ -163,8 +163,8 @@ class _Stretch:
         self._upload_bytes = 0
         self._started = time.perf_counter()
 
-    def advance(self) -> Advance:
-        return Advance(self.standing, tuple(self._events))
+    def advance(self) -> CheckpointUpdate:
+        return CheckpointUpdate(self.standing, tuple(self._events))
 
     def ask(self, request: Request) -> Outcome:
         """Apply one request. Raises the corresponding error if the request is rejected."""
@@ -178,7 +178,7 @@ class _Stretch:
         self._events += [(now, event) for event in transition.events]
         return transition.outcome
 
-    def attempt(self, callbacks: Watching) -> None:
+    def attempt(self, callbacks: RoundCallbacks) -> None:
         """Run one attempt of the open round, until it is published or aborted."""
         opened = self.standing.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
@@ -189,7 +189,7 @@ class _Stretch:
 
     # ------------------------------------------------------------ the clients' part
 
-    def _train(self, opened: OpenRound, callbacks: Watching) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
+    def _train(self, opened: OpenRound, callbacks: RoundCallbacks) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
         """Train the round's clients. Return their updates, and the new ranks of the clients that pruned."""
         setup, standing = self._setup, self.standing
         updates: dict[str, EffectiveUpdate] = {}
@@ -198,7 +198,7 @@ class _Stretch:
         # Sort by rank, so that the model changes rank as rarely as possible. The order does not affect the result.
         order = sorted(opened.assignments, key=lambda each: (each.rank, each.client_id))
         tasks = self._tasks(opened, order)
-        if isinstance(setup.work, WorksAhead):
+        if isinstance(setup.work, ParallelWork):
             setup.work.expect([task for task, _ in tasks.values()])
         for done, assignment in enumerate(order):
             if done:
@@ -213,7 +213,7 @@ class _Stretch:
                 update, rank = self._train_client(task)
                 updates[assignment.client_id] = self._submit(opened, task, update, (token, digest))
             except DIVERGENCES as error:
-                self.ask(Fail(assignment.client_id, token, _told(error)))
+                self.ask(Fail(assignment.client_id, token, _failure_reason(error)))
                 continue
             self._upload_bytes += upload_bytes(setup.manifest, rank)
             if rank < assignment.rank:
@@ -225,7 +225,7 @@ class _Stretch:
         """Return the task and slice digest of each client that does not drop out."""
         setup = self._setup
         manifest, clients = setup.manifest, {client.client_id: client for client in setup.population}
-        handout, handed_out = Handout(manifest, self.standing.adapter), dict[int, Received]()
+        handout, handed_out = AdapterDistributor(manifest, self.standing.adapter), dict[int, ReceivedAdapter]()
         tasks = {}
         for assignment in order:
             client_id, rank = assignment.client_id, assignment.rank
@@ -260,7 +260,7 @@ class _Stretch:
         if share == 0.0:
             return trained, trained.adapter.rank
         rank = pruned_rank(task.adapter, trained.adapter, share)
-        return replace(trained, adapter=_cut(trained.adapter, rank)), rank
+        return replace(trained, adapter=_truncate(trained.adapter, rank)), rank
 
     def _submit(
         self, opened: OpenRound, task: LocalTask, trained: LocalUpdate, lease: tuple[int, str]
@@ -304,7 +304,7 @@ class _Stretch:
         command: Aggregate,
         updates: Mapping[str, EffectiveUpdate],
         shrunk: Mapping[str, int],
-        callbacks: Watching,
+        callbacks: RoundCallbacks,
     ) -> None:
         """Aggregate and publish the round, or abort it with the reason."""
         setup, state = self._setup, self.standing.state
@@ -312,7 +312,7 @@ class _Stretch:
         inputs = [updates[contribution.client_id] for contribution in command.inputs]
         try:
             options, rule = setup.manifest.aggregation.options, change_rule(setup.manifest, state)
-            run = setup.work.run if isinstance(setup.work, WorksAhead) else map
+            run = setup.work.run if isinstance(setup.work, ParallelWork) else map
             merged = aggregate_adapters(self.standing.adapter, inputs, options, state.rank_levels, rule, run=run)
             digest = digest_of(encode(merged.adapter))
             base = accumulated(self.standing.base, merged.base_changes)
@@ -321,7 +321,7 @@ class _Stretch:
                 learned = report_on_model(base, merged.adapter, inputs, state.rank_levels)
                 report = replace(learned, clipping=report.clipping)
         except (RafloraError, np.linalg.LinAlgError) as error:
-            self.ask(AbortRound(command.number, f"the aggregation failed: {_told(error)}"))
+            self.ask(AbortRound(command.number, f"the aggregation failed: {_failure_reason(error)}"))
             return
         seconds = time.perf_counter() - started
         evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
@@ -364,7 +364,7 @@ def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:
     return bool(seeded_generator(name, setup.manifest.rounds.seed).random() < setup.dropout)
 
 
-def _cut(adapter: Adapter, rank: int) -> Adapter:
+def _truncate(adapter: Adapter, rank: int) -> Adapter:
     """Return the adapter with all directions from index `rank` on set to zero."""
 
     def cut(factors: Factors) -> Factors:
@@ -375,7 +375,7 @@ def _cut(adapter: Adapter, rank: int) -> Adapter:
     return Adapter({name: cut(factors) for name, factors in adapter.modules.items()}, adapter.tensors)
 
 
-def _told(error: Exception) -> str:
+def _failure_reason(error: Exception) -> str:
     """Format an error as a failure reason that `has_diverged` can recognize."""
     reason = error.reason if isinstance(error, RafloraError) else type(error).__name__
     return f"{reason}: {error}"[:MAX_REASON_CHARS]

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
 
-from raflora.simulation.clients.handout import Handout
-from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, WorkDiverged, WorksAhead
+from raflora.simulation.clients.handout import AdapterDistributor
+from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup
 from raflora.simulation.engine.rows import DIVERGED
@@ -19,18 +19,18 @@ from raflora.simulation.results import ALONE, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 from raflora.worker.personalization.recipe import WARM_UP
 
-AT_ONCE = 64  # the maximum number of trained adapters that wait in memory for evaluation
+MAX_PENDING_CLIENTS = 64  # the maximum number of trained adapters that wait in memory for evaluation
 
 
-def results_alone(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Results:
+def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Results:
     """Run the baseline and return its rows, averaged over the clients of each rank. `told` gets the number done."""
     started, rounds = time.perf_counter(), setup.manifest.rounds.num_rounds
     ranks = [client.rank for client in setup.population]
     try:
-        status, measured = FINISHED, _measured(run, setup, told)
+        status, measured = FINISHED, _train_and_evaluate(run, setup, told)
     except WorkDiverged as error:
         status, measured = f"{DIVERGED}: {error}", {}
-        if isinstance(setup.work, WorksAhead):
+        if isinstance(setup.work, ParallelWork):
             setup.work.expect(())
     row = RunRow(
         key=run.key,
@@ -48,18 +48,18 @@ def results_alone(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Re
     return Results(runs=(row,), accuracy=tuple(_mean(row, rank, each) for rank, each in measured.items()))
 
 
-def _measured(
+def _train_and_evaluate(
     run: RunPlan, setup: Setup, on_progress: Callable[[int], None]
 ) -> Mapping[int, Sequence[LocalEvaluation]]:
     """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises WorkDiverged."""
     work, is_tuning = setup.work, run.key.stage == TUNING
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
-    initial = Handout(setup.manifest, setup.manifest.first_adapter())
+    initial = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
     measured: dict[int, list[LocalEvaluation]] = {}
     work.put_base({})
-    for first in range(0, len(clients), AT_ONCE):
-        tasks = [_task(run, initial, client) for client in clients[first : first + AT_ONCE]]
-        if isinstance(work, WorksAhead):
+    for first in range(0, len(clients), MAX_PENDING_CLIENTS):
+        tasks = [_task(run, initial, client) for client in clients[first : first + MAX_PENDING_CLIENTS]]
+        if isinstance(work, ParallelWork):
             work.expect(tasks)
         for done, task in enumerate(tasks, start=first + 1):
             client, trained = task.client, work.train(task).adapter
@@ -71,7 +71,7 @@ def _measured(
     return measured
 
 
-def _task(run: RunPlan, initial: Handout, client: SimulatedClient) -> LocalTask:
+def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) -> LocalTask:
     """Return a single task with all of the client's steps, so that the optimizer is never reset."""
     manifest, clients = initial.manifest, run.experiment.clients
     of_all_rounds = manifest.steps(client.num_examples) * manifest.rounds.num_rounds

@@ -12,53 +12,59 @@ import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import steps_of
-from raflora.simulation.clients.handout import Handout, Received
-from raflora.simulation.clients.local_work import Judged, LocalTask, WorkDiverged
+from raflora.simulation.clients.handout import AdapterDistributor, ReceivedAdapter
+from raflora.simulation.clients.local_work import ExampleScores, LocalTask, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Setup, Standing
+from raflora.simulation.engine.federation import Checkpoint, Setup
 from raflora.simulation.results import GainRow, RunKey
 from raflora.worker.personalization.initialization import from_both
-from raflora.worker.personalization.recipe import Stage, leg_at_home
+from raflora.worker.personalization.recipe import Stage, fine_tuning_stage
 from raflora.worker.personalization.selection import Outcomes, choose, difference, share
 
 
 @dataclass(frozen=True)
-class Over:
+class FinishedFederation:
     """A finished federation."""
 
     setup: Setup
-    standing: Standing
+    standing: Checkpoint
 
 
-def gains_of(key: RunKey, over: Over, told: Callable[[int], None] = lambda _: None) -> tuple[GainRow, ...]:
+def gains_of(
+    key: RunKey, over: FinishedFederation, told: Callable[[int], None] = lambda _: None
+) -> tuple[GainRow, ...]:
     """Return one row per client; `told` gets the number done. Raises NotFinite if the adapter cannot be encoded."""
     setup, standing = over.setup, over.standing
     # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     setup.work.put_base({})
-    first = Handout(setup.manifest, setup.manifest.first_adapter())
+    first = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
     local_only = []
     for done, client in enumerate(clients, start=1):
-        alone = _alone(over, client, first.for_rank(client.rank))
-        local_only.append((alone, None if alone is None else _judged(over, client, alone)))
+        alone = _train_local_only(over, client, first.for_rank(client.rank))
+        local_only.append((alone, None if alone is None else _score_examples(over, client, alone)))
         told(done)
     setup.work.put_base(standing.base)
-    last = Handout(setup.manifest, standing.adapter)
+    last = AdapterDistributor(setup.manifest, standing.adapter)
     rows = []
     for client, (alone, judged) in zip(clients, local_only, strict=True):
         received = last.for_rank(client.rank)
-        home = _at_home(over, client, received, alone)
-        rows.append(_row(key, client, judged, _judged(over, client, received), _judged(over, client, home)))
+        home = _personalize(over, client, received, alone)
+        rows.append(
+            _row(key, client, judged, _score_examples(over, client, received), _score_examples(over, client, home))
+        )
         told(len(rows))
     return tuple(sorted(rows, key=lambda row: row.client))
 
 
-def _alone(finished: Over, client: SimulatedClient, initial: Received) -> Received | None:
+def _train_local_only(
+    finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter
+) -> ReceivedAdapter | None:
     """Train the local-only adapter for the same number of steps, decaying the learning rate; None if it diverges."""
     rounds = _rounds(finished, client)
     if not rounds:
         return initial
-    last = leg_at_home(rounds)
+    last = fine_tuning_stage(rounds)
     steps = last.plan.local_steps + sum(plan.local_steps for plan in rounds)
     try:
         return _trained(finished, client, initial, replace(last, plan=replace(last.plan, local_steps=steps)))
@@ -66,17 +72,19 @@ def _alone(finished: Over, client: SimulatedClient, initial: Received) -> Receiv
         return None
 
 
-def _at_home(finished: Over, client: SimulatedClient, received: Received, alone: Received | None) -> Received:
+def _personalize(
+    finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter, alone: ReceivedAdapter | None
+) -> ReceivedAdapter:
     """Fine-tune on the client's own records and return the result, or the received adapter if training diverges."""
     rounds = _rounds(finished, client)
     start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
     try:
-        return _trained(finished, client, start, leg_at_home(rounds)) if rounds else received
+        return _trained(finished, client, start, fine_tuning_stage(rounds)) if rounds else received
     except WorkDiverged:
         return received
 
 
-def _rounds(finished: Over, client: SimulatedClient) -> list[TrainingPlan]:
+def _rounds(finished: FinishedFederation, client: SimulatedClient) -> list[TrainingPlan]:
     """Return the client's training plan, with its steps and learning rate, for each round it contributed to."""
     numbers = [
         record.number
@@ -96,7 +104,9 @@ def _steps(plan: TrainingPlan, client: SimulatedClient) -> int:
     )
 
 
-def _trained(finished: Over, client: SimulatedClient, start: Received, stage: Stage) -> Received:
+def _trained(
+    finished: FinishedFederation, client: SimulatedClient, start: ReceivedAdapter, stage: Stage
+) -> ReceivedAdapter:
     """Train the adapter for one stage and return the result. Raises WorkDiverged."""
     manifest = finished.setup.manifest
     task = LocalTask(
@@ -111,16 +121,18 @@ def _trained(finished: Over, client: SimulatedClient, start: Received, stage: St
     return replace(start, adapter=finished.setup.work.train(task).adapter)
 
 
-def _judged(finished: Over, client: SimulatedClient, received: Received) -> Judged:
+def _score_examples(finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter) -> ExampleScores:
     """Score the client's validation split, then its test split. If evaluation diverges, every example scores 0."""
     held_out, scaling = np.concatenate([client.validation, client.test]), finished.setup.manifest.scaling(client.rank)
     try:
         return finished.setup.work.judge(received.adapter, held_out, scaling=scaling, remainder=received.remainder)
     except WorkDiverged:
-        return Judged(np.zeros(held_out.size), None)
+        return ExampleScores(np.zeros(held_out.size), None)
 
 
-def _row(key: RunKey, client: SimulatedClient, alone: Judged | None, together: Judged, home: Judged) -> GainRow:
+def _row(
+    key: RunKey, client: SimulatedClient, alone: ExampleScores | None, together: ExampleScores, home: ExampleScores
+) -> GainRow:
     split = client.validation.size
     local_outcomes = np.empty(0) if alone is None else alone.outcomes
     answers = (local_outcomes, together.outcomes, home.outcomes)
@@ -135,8 +147,8 @@ def _row(key: RunKey, client: SimulatedClient, alone: Judged | None, together: J
         alone=_accuracy(on_test.alone),
         together=_accuracy(on_test.together),
         home=_accuracy(on_test.home),
-        together_give_or_take=_give_or_take(on_test.together, on_test.alone),
-        home_give_or_take=_give_or_take(on_test.home, on_test.alone),
+        together_give_or_take=_confidence_margin(on_test.together, on_test.alone),
+        home_give_or_take=_confidence_margin(on_test.home, on_test.alone),
         kept=choose(replace(on_validation, num_classes=home.num_classes)).value,
     )
 
@@ -145,5 +157,5 @@ def _accuracy(outcomes: Sequence[float]) -> float:
     return share(outcomes) if outcomes else math.nan
 
 
-def _give_or_take(outcomes: Sequence[float], alone: Sequence[float]) -> float:
+def _confidence_margin(outcomes: Sequence[float], alone: Sequence[float]) -> float:
     return difference(outcomes, alone).give_or_take if alone else math.nan

@@ -3,17 +3,17 @@
 from pathlib import Path
 
 from raflora.coordinator.config import BaseModelConfig
-from raflora.simulation.clients.custom_work import OwnWork
+from raflora.simulation.clients.custom_work import CustomScriptWork
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import load_work
 from raflora.simulation.data.prepare import PreparedExperiment
-from raflora.simulation.engine.run import Material, OnProgress, play_on
+from raflora.simulation.engine.run import OnProgress, RunResources, execute_run
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
 
 
-def play(
+def execute_on_model(
     run: RunPlan,
     prepared: PreparedExperiment,
     folder: Path,
@@ -25,12 +25,12 @@ def play(
     `work` is a model to reuse, which an earlier run with the same `prepared` loaded with `load_work`. Raises ModelError
     and the errors of `execute_run`.
     """
-    return play_on(run, material_from(run, prepared, work), folder, on_progress)
+    return execute_run(run, run_resources(run, prepared, work), folder, on_progress)
 
 
-def material_from(run: RunPlan, prepared: PreparedExperiment, work: LocalWork | None = None) -> Material:
+def run_resources(run: RunPlan, prepared: PreparedExperiment, work: LocalWork | None = None) -> RunResources:
     """Return the resources that all runs on this model and data share."""
-    return Material(
+    return RunResources(
         model=base_model_of(run.experiment, prepared),
         target_modules=prepared.target_modules,
         modules_to_save=prepared.modules_to_save,
@@ -52,5 +52,5 @@ def base_model_of(experiment: ExperimentConfig, prepared: PreparedExperiment) ->
 def work_of(experiment: ExperimentConfig, prepared: PreparedExperiment, *, lora_rank: int) -> LocalWork:
     """Return the LocalWork for all clients: the worker's built-in training, or the experiment's custom script."""
     if experiment.model.script:
-        return OwnWork(experiment.model.script, prepared.order(lora_rank=lora_rank, seed=0))
+        return CustomScriptWork(experiment.model.script, prepared.order(lora_rank=lora_rank, seed=0))
     return load_work(prepared, lora_rank=lora_rank)

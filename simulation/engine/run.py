@@ -24,22 +24,22 @@ from raflora.coordinator.config import (
 )
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.clients.handout import Handout
+from raflora.simulation.clients.handout import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalWork, WorkDiverged
-from raflora.simulation.data.contents import Contents
+from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.population import SimulatedClient, make_population
 from raflora.simulation.engine.federation import (
-    Advance,
     Candidate,
+    Checkpoint,
+    CheckpointUpdate,
     Evaluations,
+    RoundCallbacks,
     Setup,
-    Standing,
-    Watching,
-    found,
+    initialize_federation,
     publish_next,
 )
-from raflora.simulation.engine.local_baseline import results_alone
-from raflora.simulation.engine.personalization import Over, gains_of
+from raflora.simulation.engine.local_baseline import run_local_baseline
+from raflora.simulation.engine.personalization import FinishedFederation, gains_of
 from raflora.simulation.engine.rows import results_of
 from raflora.simulation.engine.run_store import RunStore, finished_results
 from raflora.simulation.experiment import ModelSection
@@ -50,7 +50,7 @@ SETTINGS_FORMAT = 2
 
 
 @dataclass(frozen=True)
-class Material:
+class RunResources:
     """The model and data of a run, which depend on neither the seed nor the method."""
 
     model: BaseModelConfig
@@ -58,7 +58,7 @@ class Material:
     modules_to_save: tuple[str, ...]
     train_labels: Sequence[int]
     train_groups: Sequence[str] | None
-    contents: Contents
+    contents: InputDigests
     work: Callable[[int], LocalWork]  # loads the base model for ranks up to the given one
 
 
@@ -76,7 +76,7 @@ class RunProgress:
 OnProgress = Callable[[RunProgress], None]
 
 
-def play_on(run: RunPlan, material: Material, folder: Path, on_progress: OnProgress = lambda _: None) -> RunRow:
+def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress: OnProgress = lambda _: None) -> RunRow:
     """Execute a run to completion, resuming from its folder. A finished run is only read.
 
     Raises ConfigError if the folder holds a run with other settings or data, InvalidRequest if the data cannot be
@@ -102,17 +102,19 @@ def play_on(run: RunPlan, material: Material, folder: Path, on_progress: OnProgr
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy)
     with RunStore(folder, manifest.federation, settings) as store:
-        observer = _Onlooker(run, setup, on_progress)
+        observer = _RunObserver(run, setup, on_progress)
         if run.arm.alone:
             observer.trained_locally(0)
-            results = results_alone(run, setup, observer.trained_locally)
+            results = run_local_baseline(run, setup, observer.trained_locally)
         else:
-            results = _results_together(run, observer, store)
+            results = _federated_results(run, observer, store)
         store.finish(results)
     return results.runs[0]
 
 
-def coordinator_config(run: RunPlan, material: Material, population: Sequence[SimulatedClient]) -> CoordinatorConfig:
+def coordinator_config(
+    run: RunPlan, material: RunResources, population: Sequence[SimulatedClient]
+) -> CoordinatorConfig:
     """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
     experiment, arm = run.experiment, run.arm
     rounds, per_round = experiment.rounds, experiment.clients.per_round
@@ -144,7 +146,7 @@ def coordinator_config(run: RunPlan, material: Material, population: Sequence[Si
 
 
 def settings_of(
-    run: RunPlan, population: Sequence[SimulatedClient], contents: Contents | None = None
+    run: RunPlan, population: Sequence[SimulatedClient], contents: InputDigests | None = None
 ) -> dict[str, Any]:
     """Return everything that determines a run's results, as plain JSON. The data folder and other arms are excluded.
 
@@ -189,21 +191,21 @@ def _check(run: RunPlan) -> None:
         raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
 
-def _results_together(run: RunPlan, observer: "_Onlooker", store: RunStore) -> Results:
-    setup, standing = observer.setup, _played(observer, store)
+def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore) -> Results:
+    setup, standing = observer.setup, _run_rounds(observer, store)
     results = results_of(run, setup.manifest, setup.population, standing.state)
     if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
-        return replace(results, gains=gains_of(run.key, Over(setup, standing), observer.personalized))
+        return replace(results, gains=gains_of(run.key, FinishedFederation(setup, standing), observer.personalized))
     return results
 
 
-def _played(observer: "_Onlooker", store: RunStore) -> Standing:
+def _run_rounds(observer: "_RunObserver", store: RunStore) -> Checkpoint:
     """Run the remaining rounds and return the last checkpoint. Each round is durable before the next one starts."""
     setup = observer.setup
     standing = store.standing(setup.manifest)
     if standing is None:
         try:
-            standing = _committed(store, found(setup))
+            standing = _committed(store, initialize_federation(setup))
         except WrongRank as error:
             raise ConfigError(f"clients.ranks: {error}") from None
     while not standing.is_over:
@@ -212,22 +214,22 @@ def _played(observer: "_Onlooker", store: RunStore) -> Standing:
     return standing
 
 
-def _committed(store: RunStore, advance: Advance) -> Standing:
+def _committed(store: RunStore, advance: CheckpointUpdate) -> Checkpoint:
     store.commit(advance)
     return advance.standing
 
 
-class _Onlooker:
+class _RunObserver:
     """The observer of a run, which evaluates each round before it is published and reports progress."""
 
     def __init__(self, run: RunPlan, setup: Setup, on_progress: OnProgress) -> None:
         self.setup = setup
-        self.watching = Watching(self._evaluate, self._trained)
+        self.watching = RoundCallbacks(self._evaluate, self._trained)
         self._run = run
         self._on_progress = on_progress
         self._accuracy = math.nan
 
-    def published(self, standing: Standing) -> None:
+    def published(self, standing: Checkpoint) -> None:
         opened = standing.state.open
         invited = len(opened.assignments) if opened is not None else 0
         self._report(standing.state.round, 0, invited)
@@ -257,7 +259,7 @@ class _Onlooker:
             return Evaluations()
         manifest, work = self.setup.manifest, self.setup.work
         work.put_base(candidate.base)
-        measured, diverged, handout = {}, [], Handout(manifest, candidate.adapter)
+        measured, diverged, handout = {}, [], AdapterDistributor(manifest, candidate.adapter)
         for rank in ranks:
             try:
                 got = handout.for_rank(rank)

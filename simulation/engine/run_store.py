@@ -29,7 +29,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.engine.base_change import base_content, base_of
-from raflora.simulation.engine.federation import Advance, Standing
+from raflora.simulation.engine.federation import Checkpoint, CheckpointUpdate
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.results import FILE_NAMES, Results, read_results, write_results
 
@@ -56,7 +56,7 @@ class RunStore:
             _claim(folder / SETTINGS_FILE, settings)
             self._blobs = FileBlobs(folder / "blobs")
             self._blobs.sweep()
-            with _advising(folder):
+            with _with_recovery_advice(folder):
                 self._journal = SqlJournal(f"sqlite:///{folder / 'journal.sqlite'}")
             opened.callback(self._journal.close)
             self._opened = opened.pop_all()
@@ -69,15 +69,15 @@ class RunStore:
     ) -> None:
         self._opened.close()
 
-    def standing(self, manifest: Manifest) -> Standing | None:
+    def standing(self, manifest: Manifest) -> Checkpoint | None:
         """Return the checkpoint after the last committed round, or None if the run has not started.
 
         Raises ConfigError if the run started with another base model or other layers, and CorruptStore for damage.
         """
-        with _advising(self._folder):
+        with _with_recovery_advice(self._folder):
             return self._standing(manifest)
 
-    def _standing(self, manifest: Manifest) -> Standing | None:
+    def _standing(self, manifest: Manifest) -> Checkpoint | None:
         state, now, downloads = State(), 0.0, BaseDownloads()
         for entry in self._journal.read(self._federation):
             event = event_of(entry)
@@ -94,7 +94,7 @@ class RunStore:
         layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
         content = self._blobs.verify(state.adapter_digest).read_bytes()
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
-        return Standing(
+        return Checkpoint(
             state=state,
             now=now,
             adapter=decode(content, layout, whose=f"{self._folder}: the newest adapter"),
@@ -102,7 +102,7 @@ class RunStore:
             downloads=downloads,
         )
 
-    def commit(self, advance: Advance) -> None:
+    def commit(self, advance: CheckpointUpdate) -> None:
         """Make a round durable: write the blobs first, then all its events in one transaction."""
         standing = advance.standing
         keep = {self._blobs.put(encode(standing.adapter))}
@@ -160,7 +160,7 @@ def _locked(folder: Path) -> StateLock:
 
 
 @contextmanager
-def _advising(folder: Path) -> Iterator[None]:
+def _with_recovery_advice(folder: Path) -> Iterator[None]:
     """Add advice to storage errors: delete the folder, because everything in it can be recomputed."""
     try:
         yield

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.common.system.durable import write_durably
-from raflora.simulation.data.text_data import DataPlace
+from raflora.simulation.data.text_data import DataLocator
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 
@@ -36,7 +36,7 @@ class Input:
 
 
 @dataclass(frozen=True)
-class Missing:
+class MissingInputs:
     """A trainer's response that lists the inputs it lacks."""
 
     inputs: tuple[Input, ...]
@@ -44,10 +44,10 @@ class Missing:
 
 def inputs_of(experiment: ExperimentConfig, experiment_folder: Path) -> tuple[Input, ...]:
     """Return the experiment's inputs on this machine. Raises ConfigError if a file does not exist."""
-    return tuple(_named(experiment, experiment_folder))
+    return tuple(_find_inputs(experiment, experiment_folder))
 
 
-def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Path) -> ExperimentConfig | Missing:
+def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Path) -> ExperimentConfig | MissingInputs:
     """Return the experiment with its paths pointing to this node's files, or the inputs that are missing."""
     changes: dict[str, dict[str, object]] = {"data": {}, "clients": {}, "model": {}}
     missing = []
@@ -64,20 +64,20 @@ def with_inputs(experiment: ExperimentConfig, inputs: Sequence[Input], shelf: Pa
         else:
             changes[section][key] = str(path) if isinstance(original, str) else path
     if missing:
-        return Missing(tuple(missing))
+        return MissingInputs(tuple(missing))
     sections = {name: getattr(experiment, name).model_copy(update=update) for name, update in changes.items()}
     return experiment.model_copy(update=sections)
 
 
-def lay_down(each: Input, contents: Mapping[str, bytes], shelf: Path) -> None:
+def store_input(each: Input, contents: Mapping[str, bytes], shelf: Path) -> None:
     """Write an input's files to the cache folder that all trainers on this node share."""
     for name, content in contents.items():
         write_durably(each.laid_in(shelf) / name, content)
 
 
-def _named(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
+def _find_inputs(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
     data, clients, model = experiment.data, experiment.clients, experiment.model
-    place = DataPlace(data, folder)
+    place = DataLocator(data, folder)
     for setting, name in (("data.train", data.train), ("data.test", data.test)):
         if kind_of(name) in FILE_KINDS or name.endswith(".zip"):
             yield _file(setting, place.find(Path(name), setting))

@@ -7,13 +7,13 @@ from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.simulation.clients.local_work import LocalWork
-from raflora.simulation.data.feature_files import Told
+from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.schedule import RunPlan
 
 
 @dataclass(frozen=True)
-class RunPlace:
+class ExperimentPaths:
     """The folders of an experiment's file, results and cache."""
 
     experiment_folder: Path  # contains the experiment file
@@ -27,10 +27,10 @@ class RunPlace:
 
     def base_of(self, experiment: ExperimentConfig) -> Path:
         """Return the folder for a base model that is generated for this model and data."""
-        return self.folder / "base" / material_of(experiment)
+        return self.folder / "base" / resource_key(experiment)
 
 
-def material_of(experiment: ExperimentConfig) -> str:
+def resource_key(experiment: ExperimentConfig) -> str:
     """Return a key that is equal for experiments with the same model and data."""
     clients = experiment.clients.model_dump_json(include={"group_column", "groups_file"})
     data = experiment.data.model_dump_json(exclude=experiment.data.unset)
@@ -38,10 +38,10 @@ def material_of(experiment: ExperimentConfig) -> str:
     return hashlib.sha256(content.encode()).hexdigest()[:12]
 
 
-class Materials:
+class ResourceCache:
     """The model and data that one process has loaded. torch is imported on first use."""
 
-    def __init__(self, place: RunPlace, encoded: Told) -> None:
+    def __init__(self, place: ExperimentPaths, encoded: EncodingCallback) -> None:
         self._place = place
         self._encoded = encoded
         self._material = ""  # the key of the prepared model and data
@@ -54,7 +54,7 @@ class Materials:
 
         `found` is the same experiment with this node's file paths. Raises the same errors as `prepare`.
         """
-        material = material_of(experiment)
+        material = resource_key(experiment)
         if material == self._material:
             return self._prepared
         # These imports take seconds, so only this process does them. It uses one thread because several run at once.
@@ -84,7 +84,7 @@ class Materials:
         return work
 
 
-def sentence_of(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return the message for a request that failed with this error."""
     if isinstance(error, OSError):
         return f"{error.filename or 'a file'}: {error.strerror or error}"

@@ -17,14 +17,22 @@ from typing import Any, Protocol
 from raflora.common.errors import RafloraError
 from raflora.common.version import software_version
 from raflora.simulation.clients.local_work import BaseChange
-from raflora.simulation.data.feature_files import Told
-from raflora.simulation.executors.inputs import Missing
-from raflora.simulation.executors.materials import sentence_of
-from raflora.simulation.executors.trainer import Hello, LayDown, Load, Loaded, Order, OrderRefused, PutBase
+from raflora.simulation.data.feature_files import EncodingCallback
+from raflora.simulation.executors.inputs import MissingInputs
+from raflora.simulation.executors.materials import describe_error
+from raflora.simulation.executors.trainer import (
+    Hello,
+    Load,
+    Loaded,
+    PutBase,
+    StoreFiles,
+    TrainerRequest,
+    TrainerRequestFailed,
+)
 
 MAX_DEATHS = 3  # a job fails after this many trainers have died while executing it
-MAX_FALSE_STARTS = 3  # a device is no longer used after this many trainers have failed to start on it
-NOBODY_SECONDS = 600.0  # how long jobs wait while no trainer is ready
+MAX_FAILED_STARTS = 3  # a device is no longer used after this many trainers have failed to start on it
+NO_TRAINER_SECONDS = 600.0  # how long jobs wait while no trainer is ready
 END_SECONDS = 10.0  # how long a thread may take to notice that its trainer has stopped
 
 
@@ -51,7 +59,7 @@ class Device:
 class RemoteTrainer(Protocol):
     """A handle to a trainer in another process."""
 
-    def ask(self, order: Order, encoded: Told = lambda *_: None) -> Any:
+    def ask(self, order: TrainerRequest, encoded: EncodingCallback = lambda *_: None) -> Any:
         """Send a request and wait for the response, reporting progress to `encoded`. Raises TrainerLost."""
         ...
 
@@ -90,15 +98,15 @@ class Job:
     """A trainer request, with the model, data and base model change that it requires."""
 
     load: Load
-    order: Order
+    order: TrainerRequest
     base: BaseChange = field(default_factory=dict)
-    encoded: Told = lambda *_: None  # receives the progress of encoding records for this job
+    encoded: EncodingCallback = lambda *_: None  # receives the progress of encoding records for this job
     answer: Future[Any] = field(default_factory=Future)
     deaths: int = 0
 
 
 @dataclass(eq=False)
-class _Seat:
+class _TrainerSlot:
     """A trainer, its device, and the model and data that it has loaded."""
 
     device: Device
@@ -126,7 +134,7 @@ class Pool:
         self._backend = fleet
         self._jobs: deque[Job] = deque()
         self._changed = threading.Condition()
-        self._slots: dict[Device, _Seat] = {}
+        self._slots: dict[Device, _TrainerSlot] = {}
         self._threads: list[threading.Thread] = []
         self._false_starts: Counter[Device] = Counter()
         self._last_failure = ""  # the latest reason why a device was unusable
@@ -160,8 +168,8 @@ class Pool:
         self.has_lost = False
         taken = {slot.device for slot in self._current_slots()}
         for device in self._backend.devices():
-            if device not in taken and self._false_starts[device] < MAX_FALSE_STARTS:
-                slot = _Seat(device, self._backend.start(device))
+            if device not in taken and self._false_starts[device] < MAX_FAILED_STARTS:
+                slot = _TrainerSlot(device, self._backend.start(device))
                 with self._changed:
                     self._slots[device] = slot
                 thread = threading.Thread(target=self._serve, args=(slot,), daemon=True, name=f"trainer {device}")
@@ -170,9 +178,9 @@ class Pool:
         slots = self._current_slots()
         if any(slot.is_ready for slot in slots):
             self._last_ready = time.monotonic()
-        elif (not slots and self._last_failure) or time.monotonic() - self._last_ready > NOBODY_SECONDS:
-            why = self._last_failure or f"no device was free for {NOBODY_SECONDS:.0f} s"
-            self._fail_queued(OrderRefused(f"no trainer is available: {why}"))
+        elif (not slots and self._last_failure) or time.monotonic() - self._last_ready > NO_TRAINER_SECONDS:
+            why = self._last_failure or f"no device was free for {NO_TRAINER_SECONDS:.0f} s"
+            self._fail_queued(TrainerRequestFailed(f"no trainer is available: {why}"))
         return len(slots)
 
     def nodes(self) -> Mapping[str, NodeView]:
@@ -192,14 +200,14 @@ class Pool:
         error = TrainerLost("the trainer pool was shut down")
         for slot in self._current_slots():
             if (job := slot.job) is not None:
-                _answer(job, error)
+                _resolve(job, error)
             slot.trainer.end()
         self._fail_queued(error)
         for thread in self._threads:
             thread.join(END_SECONDS)
         self._backend.close()
 
-    def _current_slots(self) -> list[_Seat]:
+    def _current_slots(self) -> list[_TrainerSlot]:
         with self._changed:
             return list(self._slots.values())
 
@@ -208,11 +216,11 @@ class Pool:
             jobs = list(self._jobs)
             self._jobs.clear()
         for job in jobs:
-            _answer(job, error)
+            _resolve(job, error)
 
     # ------------------------------------------------------------ in a trainer's thread
 
-    def _serve(self, slot: _Seat) -> None:
+    def _serve(self, slot: _TrainerSlot) -> None:
         try:
             version = slot.trainer.ask(Hello())
             if version != software_version():
@@ -220,13 +228,13 @@ class Pool:
             slot.is_ready = True
             while (job := self._next(slot)) is not None:
                 try:
-                    answer = _asked(slot, job, self._known)
+                    answer = _execute_job(slot, job, self._known)
                 except TrainerLost:
                     raise
                 except Exception as error:  # a request that cannot be sent must not stop the trainer
-                    answer = OrderRefused(sentence_of(error))
+                    answer = TrainerRequestFailed(describe_error(error))
                 slot.job = None
-                _answer(job, answer)
+                _resolve(job, answer)
         except TrainerLost as error:
             self._handle_lost(slot, error)
         finally:
@@ -235,39 +243,39 @@ class Pool:
                 del self._slots[slot.device]
                 self.has_lost = self.has_lost or slot.is_ready
 
-    def _next(self, slot: _Seat) -> Job | None:
+    def _next(self, slot: _TrainerSlot) -> Job | None:
         """Wait for the next job. Return None once the pool is closed."""
         with self._changed:
             self._changed.wait_for(lambda: self._jobs or self._is_closed)
             slot.job = None if self._is_closed else self._jobs.popleft()
             return slot.job
 
-    def _handle_lost(self, slot: _Seat, error: TrainerLost) -> None:
+    def _handle_lost(self, slot: _TrainerSlot, error: TrainerLost) -> None:
         """Queue a lost trainer's job again, and count the failure against the device or the job."""
         if self._is_closed:
             return
         job, complaint = slot.job, f"{slot.device.node}: {error}"
         self.complaints.put(complaint)
         if isinstance(error, TrainerMismatch) or not slot.is_ready:
-            self._false_starts[slot.device] += MAX_FALSE_STARTS if slot.is_ready else 1
+            self._false_starts[slot.device] += MAX_FAILED_STARTS if slot.is_ready else 1
             self._last_failure = complaint
         elif job is not None:
             job.deaths += 1
         if job is not None and job.deaths >= MAX_DEATHS:
-            _answer(job, OrderRefused(f"{job.deaths} trainers died during this job, the last on {complaint}"))
+            _resolve(job, TrainerRequestFailed(f"{job.deaths} trainers died during this job, the last on {complaint}"))
         elif job is not None:
             with self._changed:
                 self._jobs.appendleft(job)
                 self._changed.notify()
 
 
-def _asked(slot: _Seat, job: Job, known: dict[str, Loaded]) -> Any:
+def _execute_job(slot: _TrainerSlot, job: Job, known: dict[str, Loaded]) -> Any:
     """Load what the job requires, then send its request and return the response. Raises TrainerLost."""
     if job.answer.cancelled():
         return None
     load = job.load
     if job.order is load or slot.material != load.material or slot.rank < load.rank:
-        loaded = _loaded(slot.trainer, load, job.encoded)
+        loaded = _load_on_trainer(slot.trainer, load, job.encoded)
         if isinstance(loaded, Exception):
             return loaded
         first = known.setdefault(load.material, loaded)
@@ -284,25 +292,27 @@ def _asked(slot: _Seat, job: Job, known: dict[str, Loaded]) -> Any:
     return slot.trainer.ask(job.order)
 
 
-def _loaded(trainer: RemoteTrainer, load: Load, encoded: Told) -> Any:
+def _load_on_trainer(trainer: RemoteTrainer, load: Load, encoded: EncodingCallback) -> Any:
     """Have the trainer load the model and data, sending any files it lacks. Return Loaded or an error."""
     loaded = trainer.ask(load, encoded)
-    if not isinstance(loaded, Missing):
+    if not isinstance(loaded, MissingInputs):
         return loaded
     for each in loaded.inputs:
         for name in each.files:
-            refused = trainer.ask(LayDown(each, {name: (each.root / name).read_bytes()}))
+            refused = trainer.ask(StoreFiles(each, {name: (each.root / name).read_bytes()}))
             if isinstance(refused, Exception):
                 return refused
     loaded = trainer.ask(load, encoded)
-    if isinstance(loaded, Missing):
+    if isinstance(loaded, MissingInputs):
         changed = loaded.inputs[0]
         path = changed.root / changed.name
-        return OrderRefused(f"{changed.setting}: {path} has changed since the start; run the same command again")
+        return TrainerRequestFailed(
+            f"{changed.setting}: {path} has changed since the start; run the same command again"
+        )
     return loaded
 
 
-def _answer(job: Job, answer: Any) -> None:
+def _resolve(job: Job, answer: Any) -> None:
     with suppress(InvalidStateError):  # the future is already canceled or resolved
         if isinstance(answer, Exception):
             job.answer.set_exception(answer)

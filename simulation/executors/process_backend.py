@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from raflora.common.system.processes import how_it_ended
-from raflora.simulation.data.feature_files import Told
-from raflora.simulation.executors.materials import RunPlace
+from raflora.common.system.processes import describe_exit
+from raflora.simulation.data.feature_files import EncodingCallback
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Device, TrainerLost
-from raflora.simulation.executors.run_processes import SILENCE_SECONDS, Encoded, RunProcess, start_process
-from raflora.simulation.executors.trainer import Order, Trainer
+from raflora.simulation.executors.run_processes import SILENCE_SECONDS, EncodingProgress, RunProcess, start_process
+from raflora.simulation.executors.trainer import Trainer, TrainerRequest
 
 HERE = "this machine"
 _END_SECONDS = 5.0  # how long to wait for a killed process to exit
@@ -20,7 +20,7 @@ class ProcessBackend:
 
     is_far = False
 
-    def __init__(self, place: RunPlace, size: int) -> None:
+    def __init__(self, place: ExperimentPaths, size: int) -> None:
         self._place = place
         self._size = size
         self._started = 0  # total processes started; each gets its own log file, including replacements
@@ -48,19 +48,19 @@ class LocalTrainer:
     def __init__(self, member: RunProcess) -> None:
         self._member = member
 
-    def ask(self, order: Order, encoded: Told = lambda *_: None) -> Any:
+    def ask(self, order: TrainerRequest, encoded: EncodingCallback = lambda *_: None) -> Any:
         """Send a request and return the response. Raises TrainerLost if the process dies or times out."""
         process, connection = self._member.process, self._member.connection
         try:
             connection.send(order)
             while connection.poll(SILENCE_SECONDS):
                 response = connection.recv()
-                if not isinstance(response, Encoded):
+                if not isinstance(response, EncodingProgress):
                     return response
                 encoded(response.done, response.total)
         except (EOFError, OSError):
             process.join(_END_SECONDS)
-            ended = how_it_ended(process.exitcode or 0)
+            ended = describe_exit(process.exitcode or 0)
             raise TrainerLost(f"its process {ended}; see {self._member.log}") from None
         raise TrainerLost(f"its process did not respond for {SILENCE_SECONDS:.0f} s; see {self._member.log}")
 
@@ -73,5 +73,5 @@ class LocalTrainer:
 class _PipedTrainer(Trainer):
     """A Trainer that reports its encoding progress through a pipe."""
 
-    def __init__(self, connection: Connection, place: RunPlace) -> None:
-        super().__init__(place, lambda done, total: connection.send(Encoded(done, total)))
+    def __init__(self, connection: Connection, place: ExperimentPaths) -> None:
+        super().__init__(place, lambda done, total: connection.send(EncodingProgress(done, total)))

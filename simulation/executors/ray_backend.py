@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.simulation.data.feature_files import Told
-from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.data.feature_files import EncodingCallback
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.run_processes import SILENCE_SECONDS
-from raflora.simulation.executors.trainer import Hello, Load, Order, Trainer
+from raflora.simulation.executors.trainer import Hello, Load, Trainer, TrainerRequest
 
 REACH_SECONDS = 10.0  # connection timeout for the cluster's address; Ray itself would retry for minutes
 
@@ -24,9 +24,9 @@ class RayBackend:
 
     is_far = True
 
-    def __init__(self, address: str, place: RunPlace, *, with_gpu: bool = True, most: int | None = None) -> None:
+    def __init__(self, address: str, place: ExperimentPaths, *, with_gpu: bool = True, most: int | None = None) -> None:
         """Connect and use all devices of one kind, or at most `most`. Raises the errors of `connect_to_ray`."""
-        self._ray = connected(address)
+        self._ray = connect_to_ray(address)
         self._place = place
         self._most = most
         self._on_gpus = with_gpu and has_gpu(self._ray)
@@ -82,7 +82,7 @@ class RayTrainer:
         self._ray = ray
         self._actor = actor
 
-    def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
+    def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
         """Send a request and return the response. Raises TrainerLost if the actor dies or times out."""
         from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayError  # noqa: PLC0415
 
@@ -109,7 +109,7 @@ def has_gpu(ray: Any) -> bool:
     return bool(ray.cluster_resources().get("GPU", 0.0) >= 1.0)
 
 
-def connected(address: str) -> Any:
+def connect_to_ray(address: str) -> Any:
     """Connect to a cluster and return the ray module. Raises ConfigError unless this machine is one of its nodes."""
     try:
         import ray  # noqa: PLC0415 - optional dependency
@@ -122,7 +122,7 @@ def connected(address: str) -> Any:
             f"--ray {address}: make this machine a node (ray start --address=HOST:PORT) and use --ray auto"
         )
     try:
-        if found := _as_ray_finds(ray, address):
+        if found := _resolve_address(ray, address):
             _check_reachable(found)
         ray.init(address=address, namespace="raflora", log_to_driver=False, logging_level=logging.ERROR)
         # Silence Ray, or pages of a dead node's log would bury the one-line warning. There is no public switch.
@@ -136,7 +136,7 @@ def connected(address: str) -> Any:
     return ray
 
 
-def _as_ray_finds(ray: Any, address: str) -> str:
+def _resolve_address(ray: Any, address: str) -> str:
     """Return the address that ray.init will connect to; empty if it cannot be determined in advance."""
     try:
         return str(ray._private.services.canonicalize_bootstrap_address(address) or address)

@@ -24,15 +24,15 @@ from typing import Any, Protocol, Self, TypeAlias
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import arrow_without_threads
-from raflora.common.system.processes import how_it_ended
+from raflora.common.system.processes import describe_exit
 from raflora.simulation.engine.run import RunProgress
-from raflora.simulation.executors.materials import Materials, RunPlace, sentence_of
+from raflora.simulation.executors.materials import ExperimentPaths, ResourceCache, describe_error
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
-from raflora.worker.profiling.measurement import shows_gpu
+from raflora.worker.profiling.measurement import has_gpu_device
 
-LISTEN_SECONDS = 0.5  # how long one poll waits for an event
+POLL_SECONDS = 0.5  # how long one poll waits for an event
 LOAD_SECONDS = 180.0  # timeout for importing torch on a busy machine
 END_SECONDS = 5.0  # grace period before a process is killed
 # How long a process may send no event before its request fails. A process reports every client and every batch of
@@ -55,7 +55,7 @@ Request: TypeAlias = Prepare | RunPlan
 
 
 @dataclass(frozen=True)
-class Encoded:
+class EncodingProgress:
     """An event that reports how many records have been encoded."""
 
     done: int
@@ -74,13 +74,13 @@ class RequestFailed:
     sentence: str
 
 
-Event: TypeAlias = Encoded | RunProgress | Ready | RunRow | RequestFailed
+Event: TypeAlias = EncodingProgress | RunProgress | Ready | RunRow | RequestFailed
 
 
-class Performer(Protocol):
+class RequestHandler(Protocol):
     """The handler that executes requests inside a child process."""
 
-    def __init__(self, connection: Connection, place: RunPlace) -> None: ...
+    def __init__(self, connection: Connection, place: ExperimentPaths) -> None: ...
 
     def carry_out(self, order: Any) -> Any:
         """Execute a request and return the response, which may describe an error."""
@@ -109,7 +109,7 @@ class RunProcess:
 class ProcessExecutor:
     """An executor with up to `size` processes. Leaving its context stops all of them."""
 
-    place: RunPlace
+    place: ExperimentPaths
     size: int
     silence_seconds: float = SILENCE_SECONDS
     members: list[RunProcess] = field(default_factory=list)
@@ -124,7 +124,7 @@ class ProcessExecutor:
         for member in self.members:
             member.process.terminate()
         for member in self.members:
-            _end(member)
+            _stop_process(member)
         self.members = []
 
     def idle(self) -> RunProcess | None:
@@ -133,7 +133,7 @@ class ProcessExecutor:
             if member.order is None:
                 return member
         if len(self.members) < self.size:
-            self.members.append(start_process(self.place, self.started, _RunPerformer))
+            self.members.append(start_process(self.place, self.started, _RunHandler))
             self.started += 1
             return self.members[-1]
         return None
@@ -144,7 +144,7 @@ class ProcessExecutor:
         A process that has died or timed out is removed, and its request fails.
         """
         by_connection = {member.connection: member for member in self.members if member.order is not None}
-        for connection in wait(list(by_connection), timeout=LISTEN_SECONDS):
+        for connection in wait(list(by_connection), timeout=POLL_SECONDS):
             member = by_connection[connection]  # type: ignore[index]
             order = member.order
             assert order is not None, "only processes with a request are polled"  # noqa: S101
@@ -153,8 +153,8 @@ class ProcessExecutor:
                 event: Event = member.connection.recv()
             except (EOFError, OSError):
                 self._remove(member)
-                event = RequestFailed(f"its process {how_it_ended(member.process.exitcode or 0)}; see {member.log}")
-            if not isinstance(event, Encoded | RunProgress):
+                event = RequestFailed(f"its process {describe_exit(member.process.exitcode or 0)}; see {member.log}")
+            if not isinstance(event, EncodingProgress | RunProgress):
                 member.order = None
             yield order, event
         yield from self._fail_timed_out()
@@ -170,12 +170,12 @@ class ProcessExecutor:
 
     def _remove(self, member: RunProcess) -> None:
         self.members.remove(member)
-        _end(member)
+        _stop_process(member)
 
 
-def sees_gpu() -> bool:
+def torch_has_gpu() -> bool:
     """Return whether torch finds a GPU, checked in a subprocess. Raises ConfigError if torch cannot be imported."""
-    if not shows_gpu():
+    if not has_gpu_device():
         return False
     command = [sys.executable, "-P", "-c", "import sys, torch; sys.exit(0 if torch.cuda.is_available() else 3)"]
     try:
@@ -187,7 +187,7 @@ def sees_gpu() -> bool:
     return answer.returncode == 0
 
 
-def start_process(place: RunPlace, number: int, performer: "type[Performer]") -> RunProcess:
+def start_process(place: ExperimentPaths, number: int, performer: "type[RequestHandler]") -> RunProcess:
     """Start a process that executes the requests sent to it. Must be called from the main thread."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([*_LOADED])
@@ -196,7 +196,7 @@ def start_process(place: RunPlace, number: int, performer: "type[Performer]") ->
     log = place.folder / "logs" / f"process-{number}.log"
     log.parent.mkdir(parents=True, exist_ok=True)
     process = context.Process(
-        target=_work, args=(child_end, place, log, performer), daemon=True, name=f"simulate-{number}"
+        target=_serve_requests, args=(child_end, place, log, performer), daemon=True, name=f"simulate-{number}"
     )
     # The child inherits the ignored signal, so it ignores SIGINT from its first instruction.
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -208,7 +208,7 @@ def start_process(place: RunPlace, number: int, performer: "type[Performer]") ->
     return RunProcess(process, parent_end, log)
 
 
-def _end(member: RunProcess) -> None:
+def _stop_process(member: RunProcess) -> None:
     member.connection.close()
     member.process.join(END_SECONDS)
     if member.process.is_alive():
@@ -216,7 +216,9 @@ def _end(member: RunProcess) -> None:
         member.process.join(END_SECONDS)
 
 
-def _work(connection: Connection, place: RunPlace, log: Path, performer: "type[Performer]") -> None:
+def _serve_requests(
+    connection: Connection, place: ExperimentPaths, log: Path, performer: "type[RequestHandler]"
+) -> None:
     """Execute requests in a child process until the parent exits."""
     with log.open("a", encoding="utf-8") as file:
         os.dup2(file.fileno(), 1)
@@ -229,13 +231,13 @@ def _work(connection: Connection, place: RunPlace, log: Path, performer: "type[P
         return  # the parent has exited; the next call resumes from what the run has written
 
 
-class _RunPerformer:
+class _RunHandler:
     """A request handler that executes runs and keeps the prepared model and data for the next run."""
 
-    def __init__(self, connection: Connection, place: RunPlace) -> None:
+    def __init__(self, connection: Connection, place: ExperimentPaths) -> None:
         self._connection = connection
         self._place = place
-        self._materials = Materials(place, self._report_encoding)
+        self._materials = ResourceCache(place, self._report_encoding)
 
     def carry_out(self, order: Request) -> Event:
         """Execute a request. An error fails the request, but not the process."""
@@ -249,13 +251,13 @@ class _RunPerformer:
         except Exception as error:  # a bug in one run must not affect the others
             traceback.print_exc(file=sys.stderr)
             sys.stderr.flush()
-            return RequestFailed(sentence_of(error))
+            return RequestFailed(describe_error(error))
 
     def _execute_run(self, plan: RunPlan) -> RunRow:
         prepared, work = self._materials.prepared(plan.experiment), self._materials.work(plan.experiment)
-        from raflora.simulation.engine.play import play  # noqa: PLC0415 - imports torch, which is loaded by now
+        from raflora.simulation.engine.play import execute_on_model  # noqa: PLC0415 - imports torch, which is loaded by now
 
-        return play(plan, prepared, self._place.of_run(plan), self._connection.send, work)
+        return execute_on_model(plan, prepared, self._place.of_run(plan), self._connection.send, work)
 
     def _report_encoding(self, done: int, total: int) -> None:
-        self._connection.send(Encoded(done, total))
+        self._connection.send(EncodingProgress(done, total))

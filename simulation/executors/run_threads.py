@@ -14,14 +14,14 @@ from typing import Protocol, Self
 
 import threadpoolctl
 
-from raflora.simulation.data.feature_files import Told
-from raflora.simulation.engine.run import Material, play_on
+from raflora.simulation.data.feature_files import EncodingCallback
+from raflora.simulation.engine.run import RunResources, execute_run
 from raflora.simulation.executors.inputs import Input, inputs_of
-from raflora.simulation.executors.materials import RunPlace, material_of, sentence_of
+from raflora.simulation.executors.materials import ExperimentPaths, describe_error, resource_key
 from raflora.simulation.executors.pool import Backend, Job, NodeView, Pool
 from raflora.simulation.executors.run_processes import (
-    LISTEN_SECONDS,
-    Encoded,
+    POLL_SECONDS,
+    EncodingProgress,
     Event,
     Prepare,
     Ready,
@@ -29,12 +29,12 @@ from raflora.simulation.executors.run_processes import (
     RequestFailed,
 )
 from raflora.simulation.executors.trainer import Load, Loaded
-from raflora.simulation.executors.work import SpreadWork
+from raflora.simulation.executors.work import PooledWork
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan
 
-LOOK_SECONDS = 2.0  # interval between scans for new devices
-TELL_SECONDS = 0.25  # interval between trainer status reports; small clients produce hundreds of events per second
+SCAN_SECONDS = 2.0  # interval between scans for new devices
+REPORT_SECONDS = 0.25  # interval between trainer status reports; small clients produce hundreds of events per second
 END_SECONDS = 30.0  # how long each run's thread may take to finish its current step at shutdown
 
 
@@ -68,7 +68,7 @@ class RunThread:
 class ThreadExecutor:
     """An executor with as many concurrent runs as there are trainers. Leaving its context stops all of them."""
 
-    place: RunPlace
+    place: ExperimentPaths
     fleet: Backend
     onlooker: Observer
     members: list[RunThread] = field(default_factory=list)
@@ -106,7 +106,7 @@ class ThreadExecutor:
         """Yield the next event with its request, if one arrives within a short wait."""
         self._poll_pool()
         try:
-            member, order, event = self._events.get(timeout=LISTEN_SECONDS)
+            member, order, event = self._events.get(timeout=POLL_SECONDS)
         except queue.Empty:
             return
         if isinstance(event, Ready | RunRow | RequestFailed):
@@ -120,12 +120,12 @@ class ThreadExecutor:
         thread.start()
 
     def _poll_pool(self) -> None:
-        if self._pool.has_lost or time.monotonic() - self._last_scan > LOOK_SECONDS:
+        if self._pool.has_lost or time.monotonic() - self._last_scan > SCAN_SECONDS:
             if trouble := self.fleet.trouble():  # before the device scan, which may never return
                 self.onlooker.warned(trouble)
             self._size = max(1, self._pool.look())
             self._last_scan = time.monotonic()
-        if time.monotonic() - self._last_report > TELL_SECONDS:
+        if time.monotonic() - self._last_report > REPORT_SECONDS:
             self.onlooker.staffed(self._pool.nodes())
             self._last_report = time.monotonic()
         while not self._pool.complaints.empty():
@@ -135,26 +135,26 @@ class ThreadExecutor:
         try:
             event: Event = self._prepare(slot, order) if isinstance(order, Prepare) else self._execute_run(slot, order)
         except Exception as error:  # a bug in one run must not affect the others
-            event = RequestFailed(sentence_of(error))
+            event = RequestFailed(describe_error(error))
         self._events.put((slot, order, event))
 
     def _prepare(self, slot: RunThread, order: Prepare) -> Ready:
         inputs = inputs_of(order.experiment, self.place.experiment_folder) if self.fleet.is_far else ()
         load = Load(order.experiment, inputs)
-        encoded: Told = lambda done, total: self._events.put((slot, order, Encoded(done, total)))  # noqa: E731
+        encoded: EncodingCallback = lambda done, total: self._events.put((slot, order, EncodingProgress(done, total)))  # noqa: E731
         self._loaded[load.material] = inputs, self._pool.submit(Job(load, load, encoded=encoded)).result()
         return Ready()
 
     def _execute_run(self, slot: RunThread, plan: RunPlan) -> RunRow:
-        inputs, loaded = self._loaded[material_of(plan.experiment)]
+        inputs, loaded = self._loaded[resource_key(plan.experiment)]
         load = Load(plan.experiment, inputs)
-        material = Material(
+        material = RunResources(
             model=loaded.model,
             target_modules=loaded.target_modules,
             modules_to_save=loaded.modules_to_save,
             train_labels=loaded.train_labels,
             train_groups=loaded.train_groups,
             contents=loaded.contents,
-            work=lambda _: SpreadWork(self._pool, load, loaded),
+            work=lambda _: PooledWork(self._pool, load, loaded),
         )
-        return play_on(plan, material, self.place.of_run(plan), lambda news: self._events.put((slot, plan, news)))
+        return execute_run(plan, material, self.place.of_run(plan), lambda news: self._events.put((slot, plan, news)))

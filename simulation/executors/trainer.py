@@ -20,15 +20,15 @@ from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.config import BaseModelConfig
 from raflora.simulation.clients.local_work import BaseChange, EvaluationSet, LocalTask
-from raflora.simulation.data.contents import Contents
-from raflora.simulation.data.feature_files import Told
+from raflora.simulation.data.contents import InputDigests
+from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.data.partition import Indices
-from raflora.simulation.executors.inputs import Input, Missing, lay_down, with_inputs
-from raflora.simulation.executors.materials import Materials, RunPlace, material_of, sentence_of
+from raflora.simulation.executors.inputs import Input, MissingInputs, store_input, with_inputs
+from raflora.simulation.executors.materials import ExperimentPaths, ResourceCache, describe_error, resource_key
 from raflora.simulation.experiment import ExperimentConfig
 
 
-class OrderRefused(RafloraError):
+class TrainerRequestFailed(RafloraError):
     """A trainer could not execute a request; the message gives the reason."""
 
     reason = "order_refused"
@@ -49,7 +49,7 @@ class Load:
     @cached_property
     def material(self) -> str:
         """A key that is equal for all requests with the same model and data."""
-        return material_of(self.experiment)
+        return resource_key(self.experiment)
 
     @property
     def rank(self) -> int:
@@ -58,7 +58,7 @@ class Load:
 
 
 @dataclass(frozen=True)
-class LayDown:
+class StoreFiles:
     """A request to store files of a missing input."""
 
     input: Input
@@ -83,7 +83,7 @@ class Evaluate:
 
 
 @dataclass(frozen=True)
-class Judge:
+class ScoreExamples:
     """A request to score an adapter on each example. The response is an ExampleScores."""
 
     adapter: Adapter
@@ -93,7 +93,7 @@ class Judge:
 
 
 @dataclass(frozen=True)
-class Run:
+class MapFunction:
     """A request to compute part of a round's aggregation. The response is the list of results, in order."""
 
     function: Callable[[Any], Any]
@@ -101,7 +101,7 @@ class Run:
 
 
 # The response to a LocalTask is a LocalUpdate.
-Order: TypeAlias = Hello | Load | LayDown | PutBase | LocalTask | Evaluate | Judge | Run
+TrainerRequest: TypeAlias = Hello | Load | StoreFiles | PutBase | LocalTask | Evaluate | ScoreExamples | MapFunction
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class Loaded:
     modules_to_save: tuple[str, ...]
     train_labels: Sequence[int]
     train_groups: Sequence[str] | None
-    contents: Contents
+    contents: InputDigests
     spec: AdapterSpec
     base_model_digest: str
 
@@ -121,15 +121,15 @@ class Loaded:
 class Trainer:
     """The request handler of a trainer process. It returns errors as values, so an error fails only one request."""
 
-    def __init__(self, place: RunPlace, encoded: Told = lambda *_: None) -> None:
+    def __init__(self, place: ExperimentPaths, encoded: EncodingCallback = lambda *_: None) -> None:
         self._cache_dir = Path.home() / ".cache" / "raflora"  # for a node that lacks the driver machine's files
         if not place.folder.is_dir():
             own = Path(tempfile.mkdtemp(prefix="raflora-"))
-            place = RunPlace(own, own, self._cache_dir / "texts")
-        self._materials = Materials(place, encoded)
+            place = ExperimentPaths(own, own, self._cache_dir / "texts")
+        self._materials = ResourceCache(place, encoded)
         self._work: Any = None  # the most recently loaded model
 
-    def carry_out(self, order: Order) -> Any:
+    def carry_out(self, order: TrainerRequest) -> Any:
         """Execute a request and return its response or error."""
         try:
             return self._answer(order)
@@ -138,16 +138,16 @@ class Trainer:
         except Exception as error:  # a bug triggered by one client's data must not affect the others
             traceback.print_exc(file=sys.stderr)
             sys.stderr.flush()
-            return OrderRefused(sentence_of(error))
+            return TrainerRequestFailed(describe_error(error))
 
-    def _answer(self, order: Order) -> Any:
+    def _answer(self, order: TrainerRequest) -> Any:
         match order:
             case Hello():
                 return software_version()
             case Load():
                 return self._load(order)
-            case LayDown():
-                return lay_down(order.input, order.contents, self._cache_dir)
+            case StoreFiles():
+                return store_input(order.input, order.contents, self._cache_dir)
             case PutBase():
                 return self._work.put_base(order.change)
             case LocalTask():
@@ -155,15 +155,15 @@ class Trainer:
             case Evaluate():
                 extra = {"remainder": order.remainder} if order.remainder else {}  # not every LocalWork accepts it
                 return self._work.evaluate(order.adapter, order.examples, scaling=order.scaling, **extra)
-            case Judge():
+            case ScoreExamples():
                 return self._work.judge(order.adapter, order.examples, scaling=order.scaling, remainder=order.remainder)
-            case Run():
+            case MapFunction():
                 with blas().limit(limits=1):
                     return [order.function(given) for given in order.each]
 
-    def _load(self, order: Load) -> Loaded | Missing:
+    def _load(self, order: Load) -> Loaded | MissingInputs:
         experiment, found = order.experiment, with_inputs(order.experiment, order.inputs, self._cache_dir)
-        if isinstance(found, Missing):
+        if isinstance(found, MissingInputs):
             return found
         prepared, self._work = self._materials.prepared(experiment, found), self._materials.work(experiment, found)
         from raflora.simulation.engine.play import base_model_of  # noqa: PLC0415 - imports torch, which is loaded by now

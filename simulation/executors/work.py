@@ -10,8 +10,8 @@ from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
+    ExampleScores,
     Given,
-    Judged,
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
@@ -19,10 +19,10 @@ from raflora.simulation.clients.local_work import (
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.executors.pool import Job, Pool
-from raflora.simulation.executors.trainer import Evaluate, Judge, Load, Loaded, Order, Run
+from raflora.simulation.executors.trainer import Evaluate, Load, Loaded, MapFunction, ScoreExamples, TrainerRequest
 
 
-class SpreadWork:
+class PooledWork:
     """A LocalWork that submits its jobs to a trainer pool. It holds only the model's shapes, not the model."""
 
     def __init__(self, pool: Pool, load: Load, loaded: Loaded) -> None:
@@ -51,7 +51,7 @@ class SpreadWork:
         if self._pool.is_far or size < 2:  # computing locally is at least as fast
             return map(function, each)
         try:
-            parts = [self._submit(Run(function, each[first::size]), is_urgent=True) for first in range(size)]
+            parts = [self._submit(MapFunction(function, each[first::size]), is_urgent=True) for first in range(size)]
             results = [part.result() for part in parts]
         except RafloraError:  # no trainer is left, or the function failed and will fail here as it does without a pool
             return map(function, each)
@@ -66,14 +66,14 @@ class SpreadWork:
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER
-    ) -> Judged:
+    ) -> ExampleScores:
         """See LocalWork."""
-        judged: Judged = self._submit(Judge(adapter, examples, scaling, dict(remainder))).result()
+        judged: ExampleScores = self._submit(ScoreExamples(adapter, examples, scaling, dict(remainder))).result()
         return judged
 
     def put_base(self, change: BaseChange) -> None:
         """Set the base model change, which each trainer receives with its next request."""
         self._base = change
 
-    def _submit(self, order: Order, *, is_urgent: bool = False) -> Future[Any]:
+    def _submit(self, order: TrainerRequest, *, is_urgent: bool = False) -> Future[Any]:
         return self._pool.submit(Job(self._load, order, self._base), is_urgent=is_urgent)

@@ -16,14 +16,14 @@ from raflora.simulation.report.gains import accuracy_kept
 from raflora.simulation.report.plotting import (
     FAINT,
     INK,
-    Picture,
+    Plot,
     Style,
     id_of,
     label_ends,
     new_figure,
     plain_numbers,
+    set_round_axis,
     styles_for,
-    whole_rounds,
 )
 from raflora.simulation.report.summary import energy_above
 from raflora.simulation.report.tables import MEBI
@@ -43,7 +43,7 @@ _POINTS = {"edgecolors": FAINT, "facecolors": "none", "s": 14, "linewidths": 0.8
 
 
 @dataclass(frozen=True)
-class Material:
+class PlotData:
     """One stage's rows, grouped by arm and run, and each arm's line style."""
 
     arms: tuple[str, ...]
@@ -74,7 +74,7 @@ class Material:
         return tuple(arm for arm in self.merged if self.runs[arm][0].smallest_rank < self.runs[arm][0].global_rank)
 
 
-def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Picture, ...]:
+def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Plot, ...]:
     """Draw every plot for which one stage has data. Raises ConfigError if matplotlib is not installed."""
     data = gather(results, arms)
     if not data.merged:
@@ -84,11 +84,11 @@ def draw_all(results: Results, arms: Sequence[str] = ()) -> tuple[Picture, ...]:
         plots += [energy_above_smallest(data), energy_per_partition(data)]
     plots += [accuracy_at_ranks(data), norm_over_rounds(data), accuracy_against_download(data)]
     if results.gains:
-        plots.append(gains_over_alone(results.gains, data.styles))
+        plots.append(gains_over_local_only(results.gains, data.styles))
     return tuple(plots)
 
 
-def gather(results: Results, arms: Sequence[str] = ()) -> Material:
+def gather(results: Results, arms: Sequence[str] = ()) -> PlotData:
     """Group one stage's rows for plotting. `arms` come first, and other arms follow in row order."""
     present = list(dict.fromkeys(run.key.arm for run in results.runs))
     ordered = tuple(dict.fromkeys([*(arm for arm in arms if arm in present), *present]))
@@ -98,7 +98,7 @@ def gather(results: Results, arms: Sequence[str] = ()) -> Material:
     for row in results.accuracy:
         if row.split == "test":
             test.setdefault(row.key, {})[row.round, row.rank] = row.accuracy
-    return Material(
+    return PlotData(
         arms=ordered,
         styles=styles_for(ordered, references),
         runs=runs,
@@ -108,7 +108,7 @@ def gather(results: Results, arms: Sequence[str] = ()) -> Material:
     )
 
 
-def accuracy_over_rounds(material: Material) -> Picture:
+def accuracy_over_rounds(material: PlotData) -> Plot:
     """Plot the test accuracy at the global rank for every evaluated round."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
@@ -117,15 +117,15 @@ def accuracy_over_rounds(material: Material) -> Picture:
         return {number: 100 * accuracy for (number, rank), accuracy in found.items() if rank == run.global_rank}
 
     ends = _curves(axis, material, material.merged, curve)
-    whole_rounds(axis, material.last_round)
+    set_round_axis(axis, material.last_round)
     axis.set_ylabel("test accuracy, %")
     label_ends(axis, ends)
     bands = "Band: lowest to highest seed." if material.has_bands else "Bands are omitted because there are many arms."
     caption = f"The global adapter at its full rank on the test split, mean over seeds. {bands}"
-    return Picture("accuracy", "Accuracy over rounds", caption, figure)
+    return Plot("accuracy", "Accuracy over rounds", caption, figure)
 
 
-def energy_above_smallest(material: Material) -> Picture:
+def energy_above_smallest(material: PlotData) -> Plot:
     """Plot the share of energy above the smallest rank, and the theorem's bound for rank-agnostic averaging."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
@@ -159,7 +159,7 @@ def energy_above_smallest(material: Material) -> Picture:
     axis.set_yscale("log")
     lowest = min((y for line in axis.lines for y in line.get_ydata() if y > 0), default=_LEAST_ENERGY)
     axis.set_ylim(max(lowest / 2, _LEAST_ENERGY / 2), 1.5)
-    whole_rounds(axis, material.last_round)
+    set_round_axis(axis, material.last_round)
     axis.set_ylabel("energy above the smallest rank (log)")
     label_ends(axis, ends)
     smallest = sorted({material.runs[arm][0].smallest_rank for arm in material.mixed})
@@ -174,10 +174,10 @@ def energy_above_smallest(material: Material) -> Picture:
             "energy and gamma from the distribution of ranks and the client sampling. The theorem ignores the energy "
             "that training adds in every round: where the curve is above the line, the bound overstates the collapse."
         )
-    return Picture("energy-above", "Energy above the smallest rank, with the theorem's bound", caption, figure)
+    return Plot("energy-above", "Energy above the smallest rank, with the theorem's bound", caption, figure)
 
 
-def energy_per_partition(material: Material) -> Picture:
+def energy_per_partition(material: PlotData) -> Plot:
     """Plot the stacked shares of energy per rank partition, with one panel per arm."""
     arms = material.mixed
     columns = min(_PANELS_IN_A_ROW, len(arms))
@@ -196,10 +196,10 @@ def energy_per_partition(material: Material) -> Picture:
         f"{_LEAST_SHARE_WITH_A_NAME:.0%} or more are labeled. "
         "An arm whose upper bands vanish has lost what only its higher-rank clients could train."
     )
-    return Picture("energy-partitions", "Energy per rank partition over rounds", caption, figure)
+    return Plot("energy-partitions", "Energy per rank partition over rounds", caption, figure)
 
 
-def accuracy_at_ranks(material: Material) -> Picture:
+def accuracy_at_ranks(material: PlotData) -> Plot:
     """Plot the test accuracy of the final adapter, truncated to each client rank."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
@@ -219,10 +219,10 @@ def accuracy_at_ranks(material: Material) -> Picture:
         "Accuracy of the slice of the global adapter that a client of each rank receives after the last round. An arm "
         "in which all clients have the same rank is a single point."
     )
-    return Picture("accuracy-ranks", "Accuracy at each client's rank", caption, figure)
+    return Plot("accuracy-ranks", "Accuracy at each client's rank", caption, figure)
 
 
-def norm_over_rounds(material: Material) -> Picture:
+def norm_over_rounds(material: PlotData) -> Plot:
     """Plot the Frobenius norm of the global update. Unbounded growth means that training diverges."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
@@ -232,17 +232,17 @@ def norm_over_rounds(material: Material) -> Picture:
     ends = _curves(axis, material, material.arms, curve)
     axis.set_yscale("log")
     plain_numbers(axis.yaxis)
-    whole_rounds(axis, material.last_round)
+    set_round_axis(axis, material.last_round)
     axis.set_ylabel("norm of the global update (log)")
     label_ends(axis, ends)
     caption = (
         "A norm that keeps doubling while the loss rises indicates divergence. A cross marks where a run could "
         "not publish another round."
     )
-    return Picture("norm", "Norm of the global update", caption, figure)
+    return Plot("norm", "Norm of the global update", caption, figure)
 
 
-def accuracy_against_download(material: Material) -> Picture:
+def accuracy_against_download(material: PlotData) -> Plot:
     """Plot accuracy against the cumulative download of all clients."""
     figure, (axis,) = new_figure(_WIDE, _HIGH)
 
@@ -274,14 +274,14 @@ def accuracy_against_download(material: Material) -> Picture:
     axis.set_ylabel("test accuracy, %")
     label_ends(axis, ends)
     caption = "Accuracy against communication cost: mean over seeds, one point per evaluation. Upper left is better."
-    return Picture("accuracy-download", "Accuracy against download", caption, figure)
+    return Plot("accuracy-download", "Accuracy against download", caption, figure)
 
 
 Curve = Callable[[RunRow], Mapping[float, float]]
 
 
 def _curves(
-    axis: Any, data: Material, arms: Iterable[str], curve: Curve, *, marker: str = "", only_finished: bool = False
+    axis: Any, data: PlotData, arms: Iterable[str], curve: Curve, *, marker: str = "", only_finished: bool = False
 ) -> list[tuple[float, float, str, Style]]:
     """Draw a line and a band for every arm, and return the end points of the lines."""
     ends = []
@@ -319,7 +319,7 @@ def _curves(
     return ends
 
 
-def _stack(axis: Any, data: Material, arm: str) -> None:
+def _stack(axis: Any, data: PlotData, arm: str) -> None:
     from matplotlib import colormaps  # noqa: PLC0415 - optional dependency
 
     shares: dict[tuple[int, int], dict[int, list[float]]] = {}
@@ -338,7 +338,7 @@ def _stack(axis: Any, data: Material, arm: str) -> None:
     tones = [_LOWEST_TONE + (1 - 2 * _LOWEST_TONE) * place for place in places]
     colours = [colormaps["viridis"](tone) for tone in tones]
     axis.stackplot(rounds, heights, colors=colours, linewidth=0)
-    whole_rounds(axis, data.last_round)
+    set_round_axis(axis, data.last_round)
     axis.set_xlabel("")
     axis.set_ylim(0, 100)
     floor = 0.0
@@ -363,12 +363,12 @@ def _listed(ranks: Sequence[int]) -> str:
     return ", ".join(map(str, ranks))
 
 
-def _rank_agnostic(data: Material) -> tuple[str, ...]:
+def _rank_agnostic(data: PlotData) -> tuple[str, ...]:
     """Return the arm that the theorem applies to: the first FlexLoRA arm with heterogeneous ranks."""
     return tuple(arm for arm in data.mixed if data.runs[arm][0].method == "flexlora")[:1]
 
 
-def _bound(data: Material, arm: str) -> Mapping[int, float]:
+def _bound(data: PlotData, arm: str) -> Mapping[int, float]:
     """Return C gamma^t per round, with t counted from the first round. C and gamma are means over the seeds."""
     runs = [run for run in data.runs[arm] if math.isfinite(run.initial_energy_ratio)]
     numbers = sorted({row.round for run in runs for row in data.rounds.get(run.key, ())})
@@ -380,12 +380,12 @@ def _bound(data: Material, arm: str) -> Mapping[int, float]:
     return {number: value for number, value in bound.items() if value >= _LEAST_ENERGY}
 
 
-def _full_rank(data: Material, run: RunRow) -> Mapping[float, float]:
+def _full_rank(data: PlotData, run: RunRow) -> Mapping[float, float]:
     found = data.test.get(run.key, {})
     return {number: accuracy for (number, rank), accuracy in found.items() if rank == run.global_rank}
 
 
-def _finished(data: Material, arm: str) -> tuple[RunRow, ...]:
+def _finished(data: PlotData, arm: str) -> tuple[RunRow, ...]:
     return tuple(run for run in data.runs[arm] if run.status == FINISHED)
 
 
@@ -402,7 +402,7 @@ def _grouped(rows: Iterable[Any]) -> dict[RunKey, tuple[Any, ...]]:
     return {key: tuple(of_run) for key, of_run in found.items()}
 
 
-def gains_over_alone(rows: Sequence[GainRow], styles: Mapping[str, Style]) -> Picture:
+def gains_over_local_only(rows: Sequence[GainRow], styles: Mapping[str, Style]) -> Plot:
     """Plot each client's accuracy against its local-only accuracy, with one panel per arm."""
     by_arm = {arm: [row for row in rows if row.key.arm == arm and math.isfinite(row.alone)] for arm in styles}
     by_arm = {arm: of_arm for arm, of_arm in by_arm.items() if of_arm}
@@ -427,4 +427,4 @@ def gains_over_alone(rows: Sequence[GainRow], styles: Mapping[str, Style]) -> Pi
         "local-only training. Rings: the global adapter; dots: the adapter that the client selects after "
         "personalization."
     )
-    return Picture("gains", "Gain per client over local-only training", caption, figure)
+    return Plot("gains", "Gain per client over local-only training", caption, figure)

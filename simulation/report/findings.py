@@ -21,7 +21,7 @@ from raflora.simulation.report.summary import (
     rivals_of,
 )
 from raflora.simulation.results import ALONE
-from raflora.simulation.schedule import SAME, Choice
+from raflora.simulation.schedule import SAME, TuningChoice
 
 OURS = "raflora"
 SAME_BYTES = 1.05  # downloads within this factor of each other count as equal
@@ -39,12 +39,12 @@ class Finding:
     is_detail: bool = False  # shown only in the full list
 
 
-def findings_of(summaries: Sequence[ArmSummary], choices: Sequence[Choice] = ()) -> tuple[Finding, ...]:
+def findings_of(summaries: Sequence[ArmSummary], choices: Sequence[TuningChoice] = ()) -> tuple[Finding, ...]:
     """Return the findings for one stage's arms: unfavorable ones first, and details last within each kind."""
-    found = [*_lost(summaries), *_ran_away(summaries)]
+    found = [*_about_unfinished(summaries), *_about_divergence(summaries)]
     for of_setting in by_setting(summaries).values():
         federations = [each for each in of_setting if each.method != ALONE]
-        found += [*_of_ours(federations), *_against_alone(of_setting)]
+        found += [*_about_raflora(federations), *_against_local_only(of_setting)]
         found += _about_ranks([each for each in federations if each.is_reference and each.accuracy.n])
     found += [*_about_rounds(summaries), *_about_trust(summaries), *_about_tuning(summaries, choices)]
     return tuple(sorted(found, key=lambda finding: (not finding.is_against, finding.is_detail)))
@@ -72,7 +72,7 @@ def best_and_worst(summaries: Sequence[ArmSummary]) -> Mapping[str, tuple[str, s
     return found
 
 
-def _of_ours(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
+def _about_raflora(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
     """Yield the findings on the raFLoRA arms of one setting. Only arms with the same `level` are compared."""
     measured = [each for each in summaries if each.accuracy.n]
     for level in sorted({each.level for each in measured}):
@@ -96,7 +96,7 @@ def _of_ours(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
                 yield from _against_reference(plain, reference)
 
 
-def _against_alone(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
+def _against_local_only(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
     """Compare the first raFLoRA arm with local-only training, as the mean over all clients."""
     for arm in [each for each in summaries if each.method == OURS][:1]:
         for alone in (each for each in summaries if each.method == ALONE):
@@ -199,7 +199,7 @@ def _against_reference(arm: ArmSummary, reference: ArmSummary) -> Iterator[Findi
         yield Finding(f"{arm.arm} is {amount} above {what}.", False)
 
 
-def _lost(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
+def _about_unfinished(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
     for index, each in enumerate(each for each in summaries if each.lost):
         of = f"{len(each.lost)} of {len(each.lost) + each.finished} runs"
         yield Finding(
@@ -210,7 +210,7 @@ def _lost(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         )
 
 
-def _ran_away(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
+def _about_divergence(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
     for index, each in enumerate(each for each in summaries if each.running_away):
         yield Finding(
             f"{each.arm}: in {each.running_away} of {each.finished} finished runs the norm of the global update "
@@ -269,7 +269,7 @@ def _about_trust(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
         yield Finding(f"{number[0].upper()}{number[1:]} only: no difference here can be called significant.", True)
 
 
-def _about_tuning(summaries: Sequence[ArmSummary], choices: Sequence[Choice]) -> Iterator[Finding]:
+def _about_tuning(summaries: Sequence[ArmSummary], choices: Sequence[TuningChoice]) -> Iterator[Finding]:
     if len(summaries) > 1 and summaries[0].stage == SAME:
         if have_one_rate(summaries):
             sentence = "Learning rates were not tuned here: one shared value suits some arms better than others."

@@ -43,7 +43,7 @@ def is_clearly_worse(row: GainRow) -> bool:
     return row.alone - accuracy_kept(row) > give_or_take
 
 
-def summarise_gains(results: Results) -> tuple[GainSummary, ...]:
+def summarize_gains(results: Results) -> tuple[GainSummary, ...]:
     """Return one summary per arm with gain rows, in row order. Clients without test records are excluded."""
     found: dict[tuple[str, str], dict[int, list[GainRow]]] = {}
     for row in results.gains:

@@ -39,7 +39,7 @@ class Style:
 
 
 @dataclass(frozen=True)
-class Picture:
+class Plot:
     """A matplotlib figure with its title and caption."""
 
     name: str  # used for its file name and its anchor in the page
@@ -74,7 +74,7 @@ def new_figure(width_inches: float, height_inches: float, rows: int = 1, columns
     return figure, axes
 
 
-def whole_rounds(axis: Any, last_round: int) -> None:
+def set_round_axis(axis: Any, last_round: int) -> None:
     """Make the x-axis show the rounds, from the first to the last, with integer ticks."""
     from matplotlib.ticker import MaxNLocator  # noqa: PLC0415
 
@@ -126,7 +126,7 @@ def id_of(kind: str, arm: str, seed: int | None = None) -> str:
     return name if seed is None else f"{name}:{seed}"
 
 
-def svg_of(picture: Picture) -> str:
+def svg_of(picture: Plot) -> str:
     """Return the plot as a standalone SVG document. The first rendering of equal rows gives identical text."""
     buffer = io.StringIO()
     with _reproducible(picture.name):
@@ -135,7 +135,7 @@ def svg_of(picture: Picture) -> str:
     return buffer.getvalue()
 
 
-def inline_svg(picture: Picture, prefix: str) -> str:
+def inline_svg(picture: Plot, prefix: str) -> str:
     """Return the plot as inline SVG, with prefixed ids and the page's colors."""
     svg = svg_of(picture)
     svg = svg[svg.index("<svg") :]
@@ -153,7 +153,7 @@ def inline_svg(picture: Picture, prefix: str) -> str:
     return svg.replace("<svg", f'<svg role="img" aria-label="{picture.title}"', 1)
 
 
-def write_png(picture: Picture, path: Path) -> None:
+def write_png(picture: Plot, path: Path) -> None:
     """Write the plot as a PNG file with a white background."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with _reproducible(picture.name):

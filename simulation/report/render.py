@@ -15,7 +15,7 @@ from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.figures import draw_all
 from raflora.simulation.report.findings import Finding, best_and_worst, findings_of
-from raflora.simulation.report.gains import gains_table, summarise_gains
+from raflora.simulation.report.gains import gains_table, summarize_gains
 from raflora.simulation.report.page import STYLE
 from raflora.simulation.report.plotting import inline_svg
 from raflora.simulation.report.stages import Group, Stage, cpu_variant, stages_of
@@ -32,7 +32,7 @@ from raflora.simulation.report.tables import (
     table_of,
 )
 from raflora.simulation.results import ALONE, Results
-from raflora.simulation.schedule import BEST, FINISHED, TUNING, Choice
+from raflora.simulation.schedule import BEST, FINISHED, TUNING, TuningChoice
 
 _NAMED_MISSING = 5  # the number of missing runs listed by name; the others are only counted
 
@@ -51,7 +51,7 @@ class ExperimentReport:
 
     experiment: ExperimentConfig
     results: Results
-    choices: tuple[Choice, ...] = ()
+    choices: tuple[TuningChoice, ...] = ()
     baseline: str = ""  # the arm that the others are compared with; empty: FlexLoRA, or else the first arm
     made_with: str = ""  # versions and date, for the footer
     missing: tuple[str, ...] = ()  # the labels of runs that have no results
@@ -191,7 +191,7 @@ def _stage_section(report: ExperimentReport, stage: Stage, arms: Sequence[str]) 
             parts.append(f"<h3>{escape(group.title)}</h3>")
         parts.append(_accuracy_table(group))
     parts += [
-        gains_table(summarise_gains(report.results.of_stage(stage.name))),
+        gains_table(summarize_gains(report.results.of_stage(stage.name))),
         _energy_table(stage),
         _rank_table(stage),
     ]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raflora.simulation.experiment import ExperimentConfig
-from raflora.simulation.report.summary import ArmSummary, summarise
+from raflora.simulation.report.summary import ArmSummary, summarize
 from raflora.simulation.results import Results
 from raflora.simulation.schedule import BEST, SAME
 
@@ -42,7 +42,7 @@ def stages_of(results: Results, experiment: ExperimentConfig, baseline: str = ""
 
     A group without the requested baseline uses the default: FlexLoRA (rank-agnostic averaging), or else its first arm.
     """
-    summaries = summarise(results, experiment)
+    summaries = summarize(results, experiment)
     found = []
     for name in (SAME, BEST):
         of_stage = tuple(each for each in summaries if each.stage == name)

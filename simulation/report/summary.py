@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from statistics import fmean, stdev
 
 from raflora.coordinator.aggregation.method import MethodOptions
-from raflora.coordinator.watching.warnings import runs_away
+from raflora.coordinator.watching.warnings import is_diverging
 from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.results import ALONE, PartitionRow, Results, RoundRow, RunKey, RunRow
@@ -59,7 +59,7 @@ class Spread:
 
 
 @dataclass(frozen=True)
-class Census:
+class ArmSettings:
     """The properties of an arm that come from the experiment's settings."""
 
     set: str = ""  # the arm's overrides as text, if any; only arms with equal overrides are compared
@@ -78,7 +78,7 @@ class ArmSummary:
     decay: str
     smallest_rank: int
     global_rank: int
-    census: Census
+    census: ArmSettings
     finished: int  # runs
     lost: tuple[str, ...]  # one reason per run that did not finish: "diverged: ..." or "stopped: ..."
     accuracy: Spread  # the global adapter at its full rank
@@ -137,7 +137,7 @@ def spread_of(values: Iterable[float]) -> Spread:
     return Spread(fmean(found), stdev(found) if len(found) > 1 else math.nan, len(found))
 
 
-def summarise(results: Results, experiment: ExperimentConfig | None = None) -> tuple[ArmSummary, ...]:
+def summarize(results: Results, experiment: ExperimentConfig | None = None) -> tuple[ArmSummary, ...]:
     """Return one summary per arm for the stages "same" and "best", in the experiment's order; other arms come last.
 
     Without an experiment, all arms count as having equal settings, and accuracy at the clients' own ranks is unknown.
@@ -149,9 +149,11 @@ def summarise(results: Results, experiment: ExperimentConfig | None = None) -> t
     arms = {arm.name: arm for arm in experiment.arms} if experiment else {}
     order = {arm: index for index, arm in enumerate(arms)}
     ordered = sorted(groups, key=lambda at: (at[0] != SAME, order.get(at[1], len(order))))
-    census = {name: _census(experiment, arm) for name, arm in arms.items()} if experiment else {}
+    census = {name: _arm_settings(experiment, arm) for name, arm in arms.items()} if experiment else {}
     views = _views(results)
-    return tuple(_summary([(run, views[run.key]) for run in groups[at]], census.get(at[1], Census())) for at in ordered)
+    return tuple(
+        _summary([(run, views[run.key]) for run in groups[at]], census.get(at[1], ArmSettings())) for at in ordered
+    )
 
 
 def differences(summaries: Sequence[ArmSummary], baseline: str) -> tuple[Difference, ...]:
@@ -193,7 +195,7 @@ def is_running_away(rounds: Sequence[RoundRow]) -> bool:
     Such a run may still finish. In a healthy run, the norm grows by a third to a half in ten rounds as the loss falls.
     """
     norms, losses = [row.norm for row in rounds], [row.train_loss for row in rounds]
-    return any(runs_away(norms[:end], losses[:end]) for end in range(1, len(rounds) + 1))
+    return any(is_diverging(norms[:end], losses[:end]) for end in range(1, len(rounds) + 1))
 
 
 @dataclass
@@ -225,16 +227,16 @@ def _views(results: Results) -> Mapping[RunKey, _View]:
     return views
 
 
-def _census(experiment: ExperimentConfig, arm: Arm) -> Census:
+def _arm_settings(experiment: ExperimentConfig, arm: Arm) -> ArmSettings:
     clients = experiment.for_arm(arm).clients
     clients_of_rank: dict[int, int] = {}
     for rank, count in zip(clients.ranks, rank_counts(clients.ranks, clients.rank_weights, clients.count), strict=True):
         clients_of_rank[rank] = clients_of_rank.get(rank, 0) + count
     words = ", ".join(f"{key} = {value}" for key, value in sorted(arm.set.items()))
-    return Census(words, clients_of_rank, arm.options == MethodOptions(arm.method))
+    return ArmSettings(words, clients_of_rank, arm.options == MethodOptions(arm.method))
 
 
-def _summary(runs: Sequence[tuple[RunRow, _View]], census: Census) -> ArmSummary:
+def _summary(runs: Sequence[tuple[RunRow, _View]], census: ArmSettings) -> ArmSummary:
     first = runs[0][0]
     finished = [(run, view) for run, view in runs if run.status == FINISHED and run.global_rank in view.final(run)]
     last = [view.rounds[-1] for _, view in finished if view.rounds]

@@ -44,7 +44,17 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system.failpoints import arm_as_planned, reach
 from raflora.coordinator.server import run_coordinator
-from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Polled, Task, TaskKind, Update, Welcome
+from raflora.worker.messages import (
+    Blob,
+    Evaluation,
+    HandshakeResult,
+    MaskedTask,
+    Outcome,
+    PollResult,
+    Task,
+    TaskKind,
+    Update,
+)
 from raflora.worker.supervision.supervisor import OnProgress, TrainerProcess
 from raflora.worker.trainer.model.handed_out import read_remainder
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Loaded, Train, Trained
@@ -213,13 +223,13 @@ class Witness(CoordinatorClient):
         self._tell = tell
         self._name = client_id
 
-    async def handshake(self) -> Welcome:
+    async def handshake(self) -> HandshakeResult:
         """The first answer of a life."""
         welcome = await super().handshake()
         self._tell("ready")
         return welcome
 
-    async def poll_task(self, *args: Any, **kwargs: Any) -> Polled:
+    async def poll_task(self, *args: Any, **kwargs: Any) -> PollResult:
         """A task whose result was acknowledged must never come again."""
         polled = await super().poll_task(*args, **kwargs)
         for task in polled.tasks:

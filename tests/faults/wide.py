@@ -15,11 +15,11 @@ from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Enrolment, Outcome, RankProfile, Task, Update
+from raflora.worker.messages import Blob, JoinDetails, Outcome, RankProfile, Task, Update
 from raflora.worker.transport import uploads
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import Slices
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.downloads import SliceCache
+from raflora.worker.transport.retry import Clock, Retrier
 
 RANK = 8
 WIDE = AdapterSpec((ModuleShape("wide", 64_000, 48_000),))
@@ -54,19 +54,19 @@ class WideClient:
     name: str
 
     @property
-    def contact(self) -> Contact:
-        return Contact(self.folder, Clock(sleep=at_once))
+    def contact(self) -> Retrier:
+        return Retrier(self.folder, Clock(sleep=at_once))
 
     async def join(self) -> None:
         profile = RankProfile(RANK, "cpu", 1 << 30, 10)
-        await self.rpc.join(Enrolment(PROTOCOL, profile, BASE_MODEL, WIDE))
+        await self.rpc.join(JoinDetails(PROTOCOL, profile, BASE_MODEL, WIDE))
 
     async def task(self) -> Task:
         polled = await self.contact.insist(lambda: self.rpc.poll_task(30.0))
         return polled.tasks[0]
 
     async def fetch(self, task: Task) -> Path:
-        return await Slices(self.folder / "slices", self.rpc, self.contact).fetch(task.adapter)
+        return await SliceCache(self.folder / "slices", self.rpc, self.contact).fetch(task.adapter)
 
     async def send(self, task: Task, update: bytes) -> Blob:
         path, blob = self.folder / "update.safetensors", Blob(digest_of(update), len(update))

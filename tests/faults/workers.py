@@ -15,7 +15,7 @@ import tiny_trainer
 from coordinators import config_of
 
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.auth.identity import holding
+from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.run import work
 from raflora.worker.transport.retry import Clock
@@ -77,7 +77,7 @@ def mishap(folder: Path, *what: str) -> None:
 async def main(address: str, folder: str, name: str) -> None:
     """What `raflora worker` does, with the trainer without torch."""
     config = worker_config(address, Path(folder), name)
-    with holding(config.state_dir):
+    with lock_state_dir(config.state_dir):
         await work(config, TRAINER)
 
 

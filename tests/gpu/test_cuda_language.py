@@ -13,7 +13,7 @@ from tiny_models import LLAMA_ORDER, PLAN, tiny_llama  # noqa: E402
 
 from raflora.common.lora.adapter import initial_adapter  # noqa: E402
 from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
-from raflora.worker.trainer.measuring.evaluation import Pace, TestData, evaluate_by  # noqa: E402
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, write_adapter  # noqa: E402
 from raflora.worker.trainer.tasks.data import load_data  # noqa: E402
 from raflora.worker.trainer.tasks.language import language_trainer  # noqa: E402
@@ -46,7 +46,7 @@ def test_a_language_model_learns_an_answer_and_gives_it(
     write_adapter(model, initial_adapter(model.spec, 8, seed=5), scaling=1.0)
     plan = dataclasses.replace(PLAN, local_steps=60, learning_rate=2e-2)
     train(model, tests.data.train, plan, collator=preparation.collator, memory_batch=2, report=lambda *_: None)
-    pace = Pace(memory_batch=4, report=lambda *_: None)
+    pace = EvaluationOptions(memory_batch=4, report=lambda *_: None)
     _, written = evaluate_by(EvaluationPlan(GENERATION, 8, EXACT), model, tests, pace)
     _, chosen = evaluate_by(EvaluationPlan(CHOICE), model, tests, pace)
     assert (written["exact_match"], written["token_accuracy"], chosen["accuracy"]) == (1.0, 1.0, 1.0)

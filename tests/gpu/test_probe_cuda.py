@@ -10,7 +10,7 @@ from tiny_models import MOODS
 
 from raflora.cli.main import main
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.profiling.measurement import Measurement, line_through, read_probe
+from raflora.worker.profiling.measurement import Measurement, fit_memory, read_probe
 from raflora.worker.supervision.process import TaskFailed
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
@@ -50,7 +50,7 @@ async def test_peak_memory_is_a_straight_line_over_the_rank(model: Path) -> None
         found = [(rank, await trainer.dry_run(dry_run(model, rank), lambda _: None)) for rank in (256, 1024, 4096)]
     finally:
         await trainer.stop()
-    line = line_through(
+    line = fit_memory(
         [
             Measurement(lora_rank=rank, micro_batch=4, peak_bytes=done.peak_bytes, seconds_per_step=1.0)
             for rank, done in found

@@ -7,7 +7,7 @@ import pytest
 from raflora.simulation.data.digits import BASE_FOLDER, LABELS, sites_for, write_jsonl
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
 from raflora.worker.gpu_sharing.devices import devices_of
-from raflora.worker.gpu_sharing.turn import Turns
+from raflora.worker.gpu_sharing.turn import DeviceScheduler
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
@@ -29,7 +29,7 @@ async def test_the_memory_is_free_when_the_next_one_has_its_turn(tmp_path: Path)
         )
         for name in ("lungs", "eyes")
     )
-    first, second = (TrainerProcess(600, turns=Turns(config)) for config in (lungs, eyes))
+    first, second = (TrainerProcess(600, turns=DeviceScheduler(config)) for config in (lungs, eyes))
     free_bytes, _ = torch.cuda.mem_get_info(0)
     order = ModelOrder("image-classification", LABELS, ("all-linear",), (), 8, 0)
     try:

@@ -16,9 +16,9 @@ from raflora.cli.run.personalize import personalize as raflora_home
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.guard.egress import departures_in
+from raflora.worker.guard.egress import read_entries
 from raflora.worker.personalization import history
-from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.run import work
 
 
@@ -67,10 +67,12 @@ async def test_who_asked_for_nothing_may_ask_later_and_of_other_records_in_betwe
     async with serving(federation_of(tmp_path / "c", rounds__num_rounds=1)) as address:
         config = site_in(site, address, own, home="off")
         await worked(config)
-    first = await ask_for_own(config.state_dir, data=own)
-    others = await ask_for_own(config.state_dir, data=own.model_copy(update={"test": str(site / "more.jsonl")}))
+    first = await request_personalization(config.state_dir, data=own)
+    others = await request_personalization(
+        config.state_dir, data=own.model_copy(update={"test": str(site / "more.jsonl")})
+    )
     assert (first.num_records, others.num_records) == (24, 40)
-    assert await ask_for_own(config.state_dir, data=own) == first
+    assert await request_personalization(config.state_dir, data=own) == first
 
 
 @pytest.mark.torch
@@ -101,12 +103,12 @@ async def test_a_site_ends_with_a_stock_peft_folder_and_a_sentence_that_is_true_
     assert model.peft_config["default"].r == 8  # the ranks above the site's own are in it
     assert (told.gain.alone, told.gain.home, told.gain.kept) == (gain["alone"], gain["home"], gain["kept"])
     assert status.gains.sites == 1
-    assert departures_in(config.state_dir)[0][-1]["metrics"]["alone"] == gain["alone"]
+    assert read_entries(config.state_dir)[0][-1]["metrics"]["alone"] == gain["alone"]
     assert right_share(model, side_images(30, 1)) == gain["home"] > 0.8
 
     (home / "gain.json").unlink()
     shutil.rmtree(next((config.state_dir / history.WORK).glob("*/home")).parent)
-    by_itself = await ask_for_own(config.state_dir)  # as `raflora home` does, and without a coordinator
+    by_itself = await request_personalization(config.state_dir)  # as `raflora home` does, and without a coordinator
     assert (by_itself.alone, by_itself.home) == (gain["alone"], gain["home"])
 
     await is_answered_anew(config, model, capsys)
@@ -131,7 +133,7 @@ async def is_answered_anew(config: WorkerConfig, model: PeftModel, capsys: pytes
     assert told["home"] == right_share(model, side_images(60, 2))
     assert times_in(config.state_dir / history.WORK) == made
     # A part of what was trained on is no test: the old answer, and what it is of.
-    held_out = await ask_for_own(config.state_dir, data=config.data.model_copy(update={"test": None}))
+    held_out = await request_personalization(config.state_dir, data=config.data.model_copy(update={"test": None}))
     assert held_out.sentence.startswith(f"{told['sentence']} These are not the records that your settings hold out now")
 
 

@@ -32,7 +32,7 @@ from raflora.coordinator.stores.backup import (
     JOURNAL_FILE,
     MANIFEST_FILE,
     SKIPPED_LEASES,
-    Source,
+    BackupSource,
     back_up,
     read_backup,
     restore,
@@ -44,8 +44,8 @@ from raflora.worker.messages import Outcome
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 
-def source_of(config: CoordinatorConfig) -> Source:
-    return Source(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
+def source_of(config: CoordinatorConfig) -> BackupSource:
+    return BackupSource(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
 
 
 def at(config: CoordinatorConfig, state_dir: Path) -> CoordinatorConfig:
@@ -177,7 +177,7 @@ async def test_nothing_is_ever_restored_or_backed_up_over_something(made: Path, 
     with pytest.raises(ConfigError, match="nothing is ever restored over it"):
         restore(made, state)
     with pytest.raises(ConfigError, match="exists already"):
-        back_up(Source("digits", state, state / JOURNAL_FILE), made)
+        back_up(BackupSource("digits", state, state / JOURNAL_FILE), made)
     assert sorted(state.rglob("*")) == before
     assert not [path for path in tmp_path.iterdir() if ".restoring-" in path.name]  # noqa: ASYNC240
 

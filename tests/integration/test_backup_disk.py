@@ -10,7 +10,7 @@ from coordinators import clients_of, config_of, observing, serving
 from raflora.common.errors import CorruptStore, TooBusy
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores import backup as backup_module
-from raflora.coordinator.stores.backup import JOURNAL_FILE, MANIFEST_FILE, Source, back_up, read_backup, restore
+from raflora.coordinator.stores.backup import JOURNAL_FILE, MANIFEST_FILE, BackupSource, back_up, read_backup, restore
 from raflora.coordinator.stores.blobs import FileBlobs
 
 RANKS = {"ada": 2, "bob": 4}
@@ -27,8 +27,8 @@ async def config(tmp_path: Path) -> CoordinatorConfig:
     return config
 
 
-def source_of(config: CoordinatorConfig) -> Source:
-    return Source(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
+def source_of(config: CoordinatorConfig) -> BackupSource:
+    return BackupSource(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
 
 
 class Tape:

@@ -26,7 +26,7 @@ from raflora.common.transport.channel import REASON_KEY
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2 as pb
-from raflora.worker.messages import Enrolment, Evaluation, Outcome, RankProfile, Task, TaskKind
+from raflora.worker.messages import Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind
 
 RANKS = {"ada": 2, "bob": 4, "cem": 4}
 ACCURACIES = {1: 0.5, 2: 0.875, 3: 0.5, 4: 0.625}  # by round
@@ -42,7 +42,7 @@ class ScoredClient(NumpyClient):
 
     async def join(self, base_model: str = BASE_MODEL) -> None:
         profile = RankProfile(self.rank, "cpu", 1 << 30, self.num_examples, evaluates_only=self.evaluates_only)
-        await self.rpc.join(Enrolment(PROTOCOL, profile, base_model, SPEC))
+        await self.rpc.join(JoinDetails(PROTOCOL, profile, base_model, SPEC))
 
     async def do(self, task: Task) -> Outcome:
         if task.kind is TaskKind.TRAIN:

@@ -19,7 +19,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Enrolment, RankProfile, Task
+from raflora.worker.messages import JoinDetails, RankProfile, Task
 
 RANK, ROUNDS = 8, 6
 SITES = {"ada": (8, 32), "bob": (4, 32), "eve": (8, 4)}  # rank, records
@@ -35,7 +35,7 @@ class Site(Client):
 
     async def join(self, base_model: str = DIGEST) -> None:
         profile = RankProfile(self.rank, "cpu", 1 << 30, self.num_examples)
-        await self.rpc.join(Enrolment(PROTOCOL, profile, base_model, SPEC))
+        await self.rpc.join(JoinDetails(PROTOCOL, profile, base_model, SPEC))
 
     async def train(self, task: Task) -> bytes:
         begun = decode(await self.download(task), Layout(SPEC, task.lora_rank), self.client_id)

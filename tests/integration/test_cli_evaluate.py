@@ -23,9 +23,9 @@ from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, write_peft_folder
 from raflora.worker.trainer.measuring.benchmarks import Benchmark, _model_of
-from raflora.worker.trainer.measuring.generation import Prompted, log_likelihoods
+from raflora.worker.trainer.measuring.generation import PromptedAnswer, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
-from raflora.worker.trainer.model.merge import MergeOrder, merge
+from raflora.worker.trainer.model.merge import MergeRequest, merge
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
@@ -98,7 +98,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
         replace(ORIGIN, base_model=base.path, base_model_digest=model.base_model_digest, task="causal-lm"),
     )
     (folder / "merged").mkdir()
-    merge(MergeOrder(base, folder / "adapter", model.base_model_digest, "causal-lm", (), ()), folder / "merged")
+    merge(MergeRequest(base, folder / "adapter", model.base_model_digest, "causal-lm", (), ()), folder / "merged")
     other_weights(folder / "base", folder / "other")
     (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in ROWS))
     (folder / "tasks").mkdir()
@@ -162,7 +162,7 @@ def likelihood_of(site: Site, adapter: Adapter, count: int) -> float:
     for row in ROWS[:count]:
         prompt = tokenizer(row["question"])["input_ids"]
         whole = tokenizer(f"{row['question']}{row['answer']}")["input_ids"]
-        given.append(Prompted(prompt, whole[len(prompt) :]))
+        given.append(PromptedAnswer(prompt, whole[len(prompt) :]))
     found = log_likelihoods(site.model, given, batch=2, report=lambda *_: None)
     return sum(found) / count
 

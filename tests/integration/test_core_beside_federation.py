@@ -17,7 +17,7 @@ from masking_sites import at_work, masking, stored
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, NotFinite, WrongRank, WrongSize
 from raflora.common.lora.adapter import CORE, Adapter, effective, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, decode, encode
-from raflora.common.lora.core_matrix import balanced, taught_spec, with_idle_cores
+from raflora.common.lora.core_matrix import balanced, slice_and_core_spec, with_zero_cores
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import federation_pb2 as pb
@@ -26,7 +26,7 @@ from raflora.worker.messages import Outcome, Task
 
 RANK = 8
 RANKS = {"ada": 2, "bob": 4}
-UPDATES = taught_spec(SPEC, RANK)
+UPDATES = slice_and_core_spec(SPEC, RANK)
 
 
 def federation(folder: Path, **changes: Any) -> CoordinatorConfig:
@@ -86,11 +86,11 @@ def without_cores(sent: Adapter) -> Adapter:
 
 
 def smaller(sent: Adapter) -> Adapter:
-    return with_idle_cores(sent, 5)
+    return with_zero_cores(sent, 5)
 
 
 def of_another_rank(_: Adapter) -> Adapter:
-    return with_idle_cores(initial_adapter(SPEC, 3, seed=1), RANK)
+    return with_zero_cores(initial_adapter(SPEC, 3, seed=1), RANK)
 
 
 def of_another_layer(sent: Adapter) -> Adapter:
@@ -165,6 +165,6 @@ async def test_a_site_with_a_privacy_budget_sends_a_core_that_changes_nothing(tm
         await asyncio.gather(*sites.values())
     for name, learnt in (("ada", 1.0), ("cem", 0.0)):
         content = (tmp_path / name / "state" / "update.safetensors").read_bytes()
-        sent = decode(content, Layout(taught_spec(tiny_trainer.SPEC, 4), RANKS_OF_SITES[name]), name)
+        sent = decode(content, Layout(slice_and_core_spec(tiny_trainer.SPEC, 4), RANKS_OF_SITES[name]), name)
         np.testing.assert_array_equal(sent.tensors["q_proj.core"], np.full((4, 4), learnt))
     assert stored(config).round == 1

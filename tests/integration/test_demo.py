@@ -14,9 +14,9 @@ from rich.console import Console
 
 from benchmarks import collapse_picture
 from raflora.cli.main import main
-from raflora.cli.one_machine.demo import Wishes, run_demo
-from raflora.cli.one_machine.demo_results import Check
-from raflora.cli.one_machine.demo_setting import MARKER, DemoSite, Setting, prepare, write_settings
+from raflora.cli.one_machine.demo import DemoOptions, run_demo
+from raflora.cli.one_machine.demo_results import ExportCheck
+from raflora.cli.one_machine.demo_setting import MARKER, DemoSetup, DemoSite, prepare, write_settings
 from raflora.cli.one_machine.federation import run_federation
 from raflora.cli.one_machine.processes import output_of
 from raflora.cli.one_machine.screen import LocalScreen
@@ -35,8 +35,8 @@ def screen_into(file: StringIO, *, terminal: bool = False) -> LocalScreen:
     )
 
 
-def one_site(folder: Path) -> Setting:
-    return Setting(folder, rounds=1, seed=0, sites=(DemoSite("site-a", 2),))
+def one_site(folder: Path) -> DemoSetup:
+    return DemoSetup(folder, rounds=1, seed=0, sites=(DemoSite("site-a", 2),))
 
 
 def processes_that_name(text: str) -> list[str]:
@@ -56,10 +56,10 @@ def processes_that_name(text: str) -> list[str]:
 @pytest.mark.search
 @pytest.mark.slow
 async def test_two_federations_end_with_a_folder_that_peft_loads(tmp_path: Path) -> None:
-    setting = Setting(tmp_path / "demo", rounds=2, seed=0, sites=(DemoSite("site-a", 2), DemoSite("site-b", 4)))
+    setting = DemoSetup(tmp_path / "demo", rounds=2, seed=0, sites=(DemoSite("site-a", 2), DemoSite("site-b", 4)))
     shown = StringIO()
     with screen_into(shown) as screen:
-        check = await run_demo(setting, Wishes(), screen)
+        check = await run_demo(setting, DemoOptions(), screen)
     assert check.agrees
     results = json.loads(setting.results.read_text(encoding="utf-8"))
     assert [federation["method"] for federation in results["federations"]] == ["raflora", "flexlora"]
@@ -172,7 +172,7 @@ def test_two_methods_get_the_same_settings(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("loaded", "agrees"), [(0.887, True), (0.887 + 1e-7, True), (0.887 + 1 / 300, False)])
 def test_one_example_named_otherwise_is_a_mismatch(loaded: float, agrees: bool) -> None:
-    check = Check(
+    check = ExportCheck(
         reported_accuracy=0.887, loaded_accuracy=loaded, base_accuracy=0.1, num_examples=300, load=("base", "model")
     )
     assert check.agrees is agrees

@@ -19,7 +19,7 @@ from identities import Identities, serving
 
 from raflora.cli.diagnosis import network
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, ok, warning, worst
-from raflora.cli.diagnosis.network import Target, check_way, clock
+from raflora.cli.diagnosis.network import Target, check_connection, clock
 from raflora.cli.main import main
 from raflora.common.auth.identity import Role, Subject
 from raflora.common.text.timestamps import DAY_SECONDS
@@ -47,7 +47,8 @@ async def federation(folder: Path, identities: Identities, **identity: Any) -> A
 
 async def way(address: str, tls: Tls | Pem | None, **how: Any) -> dict[str, Check]:
     return {
-        check.name: check async for check in check_way(Target(address, tls, how.pop("seconds", LONG_SECONDS), **how))
+        check.name: check
+        async for check in check_connection(Target(address, tls, how.pop("seconds", LONG_SECONDS), **how))
     }
 
 

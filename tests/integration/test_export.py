@@ -321,15 +321,15 @@ def test_a_merged_model_that_loads_as_another_one_is_refused(tmp_path: Path) -> 
     )  # fmt: skip
     into.mkdir()
     order = order_of(base, tmp_path / "adapter")
-    written = merge._write_sum(order, base, into)
+    written = merge._write_merged(order, base, into)
     merge._check_written(order, into, written)
     shutil.copyfile(base / "model.safetensors", into / "model.safetensors")  # as if the sum had got lost
     with pytest.raises(ModelError, match=rf"another one from its files: 1 tensors differ \({layer}.weight\)"):
         merge._check_written(order, into, written)
 
 
-def order_of(base: Path, adapter: Path) -> merge.MergeOrder:
-    return merge.MergeOrder(
+def order_of(base: Path, adapter: Path) -> merge.MergeRequest:
+    return merge.MergeRequest(
         model=ModelConfig(path=str(base), device="cpu"),
         adapter=adapter,
         base_model_digest=digest_of_weights(base),

@@ -15,7 +15,7 @@ from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, admin_pb2_grpc, federation_pb2, status_pb2
 from raflora.v1 import federation_pb2_grpc as rpc
-from raflora.worker.messages import Blob, Enrolment, Outcome, Progress, RankProfile
+from raflora.worker.messages import Blob, JoinDetails, Outcome, Progress, RankProfile
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 SEED = 20_261_123
@@ -61,7 +61,7 @@ async def test_joining_a_hundred_times_makes_one_client_and_no_event(tmp_path: P
     async with serving(config) as address, observing(address) as observer, clients_of(address, {"ada": 2}) as (ada,):
         before = entries_of(config)
         places = {
-            await ada.rpc.join(Enrolment(PROTOCOL, RankProfile(2, "cpu", 1 << 30, 10), BASE_MODEL, SPEC))
+            await ada.rpc.join(JoinDetails(PROTOCOL, RankProfile(2, "cpu", 1 << 30, 10), BASE_MODEL, SPEC))
             for _ in range(100)
         }
         assert (await observer.see()).clients_known == 1

@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 @pytest.fixture(autouse=True)
 def unarmed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(initialization, "ROOM_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(initialization, "STORAGE_RETRY_SECONDS", 0.05)
     monkeypatch.setattr("raflora.coordinator.engine._FULL_DISK_PAUSE_SECONDS", 0.01)
     yield
     failpoints.arm(None)

@@ -14,7 +14,7 @@ from group_bench import OTHER_RANK, PLANS, RANK, Alone, Bench, bench_of, site
 from tiny_models import LLAMA_ORDER
 
 from raflora.worker.config import LaunchConfig, WorkerConfig
-from raflora.worker.distributed.accelerate_file import settled
+from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.supervision.supervisor import TrainerProcess
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -31,7 +31,7 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def launched_by(config: WorkerConfig, path: Path, **content: object) -> WorkerConfig:
     path.write_text(yaml.safe_dump(TWO | content))
-    return settled(config.model_copy(update={"launch": LaunchConfig(accelerate_config=path)}))[0]
+    return apply_launch_options(config.model_copy(update={"launch": LaunchConfig(accelerate_config=path)}))[0]
 
 
 FSDP: Mapping[str, tuple[Mapping[str, object], tuple[int, int]]] = {

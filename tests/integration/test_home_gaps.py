@@ -19,22 +19,22 @@ from worker_site import RANK, SLICE, InstantClock, train
 from raflora.common.errors import ConfigError
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.auth.identity import holding
+from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.context import JoinTerms, WorkerContext
-from raflora.worker.messages import Polled
+from raflora.worker.messages import PollResult
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
-from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter
-from raflora.worker.personalization.recipe import Stage, leg_at_home, rest_of
+from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, rest_of
 from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.run import work
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Load, ModelOrder
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 from raflora.worker.transport.wire_messages import task_of
 
 PLAN = TrainingPlan(
@@ -48,8 +48,8 @@ PLAN = TrainingPlan(
     seed=7,
 )
 
-NOTHING = Polled((), is_finished=False, status_sentence="waiting for bob")
-A_TASK = Polled((task_of(train()),), is_finished=False, status_sentence="")
+NOTHING = PollResult((), is_finished=False, status_sentence="waiting for bob")
+A_TASK = PollResult((task_of(train()),), is_finished=False, status_sentence="")
 
 
 async def worked(config: WorkerConfig, trainer: Sequence[str] = TRAINER) -> list[str]:
@@ -66,8 +66,11 @@ async def test_one_setting_turns_it_off_until_somebody_asks(tmp_path: Path) -> N
         await worked(worker_config(address, tmp_path / "ada", "ada").model_copy(update={"home": "off"}))
     assert not (state / "home").exists()
     assert [path.name for path in (state / history.WORK).iterdir()] == ["past.json"]
-    with holding(state), pytest.raises(ConfigError, match='at work with home = "off"; ask again when it has ended'):
-        await ask_for_own(state)
+    with (
+        lock_state_dir(state),
+        pytest.raises(ConfigError, match='at work with home = "off"; ask again when it has ended'),
+    ):
+        await request_personalization(state)
 
 
 async def test_a_trainer_that_fails_at_home_fails_no_federation(tmp_path: Path) -> None:
@@ -100,8 +103,8 @@ async def test_answers_come_on_the_way_and_who_looks_sees_how_far_it_is(tmp_path
     seen: list[PersonalizationProgress] = []
     course = ProgressReporter(config.state_dir, seconds_per_step=1.0)
     course.begin("training alone", [10])
-    with holding(config.state_dir):  # as the worker does that makes it
-        asking = asyncio.create_task(ask_for_own(config.state_dir, on_standing=seen.append))
+    with lock_state_dir(config.state_dir):  # as the worker does that makes it
+        asking = asyncio.create_task(request_personalization(config.state_dir, on_standing=seen.append))
         while not seen and not asking.done():
             await asyncio.wait({asking}, timeout=0.05)
         history.answer(config.state_dir)
@@ -123,7 +126,7 @@ async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationCon
         load = Load(config.model_dump_json(), order, "tiny")
         loaded = await trainer.load(load)
         (folder / "mishaps").write_text("".join(f"{one}\n" for one in mishaps))
-        known = history.Past(history.Federation(load, "f" * 64, "float32", RANK), {1: PLAN, 2: PLAN})
+        known = history.TrainingHistory(history.Federation(load, "f" * 64, "float32", RANK), {1: PLAN, 2: PLAN})
         yield PersonalizationContext(config, trainer, loaded, known)
     finally:
         await trainer.stop()
@@ -138,12 +141,12 @@ def second_hangs(site: PersonalizationContext) -> bool:
 async def trained_two_rounds(site: PersonalizationContext, config: WorkerConfig) -> PersonalizationScheduler:
     """The agent's side of it, in a federation that goes on."""
     client = CoordinatorClient(config.coordinator, Credentials("ada", "key", "0"))
-    means = WorkerContext(config, client, site.trainer, Contact(config.state_dir, Clock()), InstantClock().clock)
+    means = WorkerContext(config, client, site.trainer, Retrier(config.state_dir, Clock()), InstantClock().clock)
     at_home = PersonalizationScheduler(means)
     terms = JoinTerms(tiny_trainer.SPEC, MANIFEST_DIGEST, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK)
     await at_home.joined(terms, site.loaded)
     for number in (1, 2):
-        history.note(config.state_dir, replace(task_of(train()), round=number), steps=2)
+        history.record_task(config.state_dir, replace(task_of(train()), round=number), steps=2)
     return at_home
 
 
@@ -158,10 +161,10 @@ async def test_who_asks_while_the_worker_runs_is_answered_by_it(tmp_path: Path, 
         at_home = await trained_two_rounds(site, site.config.model_copy(update={"home": home}))
         (site.config.state_dir / "home").mkdir()
         (site.config.state_dir / "home" / "gain.json").write_text('{"of": "older", "sentence": "", "kept": "home"}')
-        with holding(site.config.state_dir):
-            asking = asyncio.create_task(ask_for_own(site.config.state_dir))
+        with lock_state_dir(site.config.state_dir):
+            asking = asyncio.create_task(request_personalization(site.config.state_dir))
 
-            async def poll() -> Polled:
+            async def poll() -> PollResult:
                 await asyncio.wait({asking}, timeout=0.2)
                 return NOTHING
 
@@ -177,10 +180,10 @@ async def test_a_gap_is_used_until_a_task_comes(tmp_path: Path) -> None:
         config = site.config.model_copy(update={"home": "meanwhile"})
         at_home = await trained_two_rounds(site, config)
 
-        async def nothing() -> Polled:
+        async def nothing() -> PollResult:
             return NOTHING
 
-        async def comes() -> Polled:
+        async def comes() -> PollResult:
             while not second_hangs(site):  # noqa: ASYNC110 # another process's doing
                 await asyncio.sleep(0)
             return A_TASK
@@ -217,7 +220,7 @@ async def test_steps_that_were_kept_are_not_made_again(tmp_path: Path) -> None:
 
 
 def test_a_rate_that_sinks_goes_on_sinking_after_a_stop() -> None:
-    leg = leg_at_home([PLAN, PLAN])
+    leg = fine_tuning_stage([PLAN, PLAN])
     assert (leg.plan.local_steps, leg.plan.warmup_steps, leg.plan.learning_rate, leg.decays) == (20, 2, 0.1, True)
     rest = rest_of(leg, 11)
     assert (rest.plan.local_steps, rest.plan.warmup_steps) == (9, 0)

@@ -15,7 +15,7 @@ from transformers.utils.import_utils import KERNELS_MIN_VERSION
 from raflora.simulation.executors import run_processes
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.supervision.process import DEFAULT_COMMAND
-from raflora.worker.trainer.hub_code import leave_hub_kernels
+from raflora.worker.trainer.hub_code import disable_model_hub_kernels
 from raflora.worker.trainer_protocol import Load, Loaded, answer_from_line, to_line
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
@@ -84,14 +84,14 @@ def test_a_model_that_was_loaded_before_goes_without(monkeypatch: pytest.MonkeyP
     monkeypatch.setenv(SWITCH, "")  # so that it is put back
     monkeypatch.delenv(SWITCH)
     chosen = Kernelized(kernel_config="mine")
-    leave_hub_kernels(torch.nn.Sequential(chosen))
+    disable_model_hub_kernels(torch.nn.Sequential(chosen))
     assert (chosen.use_kernels, SWITCH in os.environ) == (True, False)
 
     model = torch.nn.Sequential(Kernelized())
-    leave_hub_kernels(model)
+    disable_model_hub_kernels(model)
     assert (model[0].use_kernels, os.environ[SWITCH]) == (False, "NO")
 
     monkeypatch.setenv(SWITCH, "YES")
     model = torch.nn.Sequential(Kernelized())
-    leave_hub_kernels(model)
+    disable_model_hub_kernels(model)
     assert model[0].use_kernels

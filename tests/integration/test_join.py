@@ -12,14 +12,14 @@ import pytest
 from identities import Identities, serving
 from joining_sites import federation, token_at
 
-from raflora.cli.joining.join import RANK_WITHOUT_GPU, Joining, settings_by
+from raflora.cli.joining.join import RANK_WITHOUT_GPU, JoinOptions, ensure_settings
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.worker.config import WorkerConfig
-from raflora.worker.profiling.measurement import shows_gpu
+from raflora.worker.profiling.measurement import has_gpu_device
 
-pytestmark = pytest.mark.skipif(shows_gpu(), reason="here the rank would be measured, which takes a GPU's time")
+pytestmark = pytest.mark.skipif(has_gpu_device(), reason="here the rank would be measured, which takes a GPU's time")
 NOTES = "id;note;urgent\n1;Chest pain since noon;yes\n2;Asks for a copy of a letter;No\n"
 
 
@@ -43,14 +43,14 @@ def is_written() -> bool:
     return Path("clinic-a.toml").exists()
 
 
-def joining(token: str, **changes: object) -> Joining:
-    return Joining(**{"join": token, "data": Path("notes.csv"), "model": "/models/tiny", "yes": True, **changes})  # type: ignore[arg-type]
+def joining(token: str, **changes: object) -> JoinOptions:
+    return JoinOptions(**{"join": token, "data": Path("notes.csv"), "model": "/models/tiny", "yes": True, **changes})  # type: ignore[arg-type]
 
 
 async def test_a_token_and_a_file_become_settings_that_are_shown_and_kept(
     token: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    file = await settings_by(joining(token), ("policy.max_rank=16",))
+    file = await ensure_settings(joining(token), ("policy.max_rank=16",))
     said = capsys.readouterr().out
     assert "Chest pain since noon  ->  yes" in said
     assert "sequence-classification: no, yes, perhaps" in said
@@ -65,16 +65,16 @@ async def test_a_token_and_a_file_become_settings_that_are_shown_and_kept(
     assert token_file is not None
     assert token_file.stat().st_mode & 0o777 == 0o600
 
-    assert await settings_by(joining(token), ()) == file
+    assert await ensure_settings(joining(token), ()) == file
     assert "is there already: this site takes part as it says" in capsys.readouterr().out
 
 
 async def test_a_token_of_another_federation_does_not_lead_into_the_first(tmp_path: Path, token: str) -> None:
-    file = await settings_by(joining(token), ())
+    file = await ensure_settings(joining(token), ())
     before = {path: path.read_bytes() for path in (file, Path("clinic-a.token"))}
     others = token_at(Identities(tmp_path / "another-authority"), "127.0.0.1:1")
     with pytest.raises(ConfigError, match="takes part in another federation than this token is for"):
-        await settings_by(joining(others), ())
+        await ensure_settings(joining(others), ())
     assert {path: path.read_bytes() for path in before} == before
 
 
@@ -84,25 +84,25 @@ async def test_where_all_sites_train_alike_no_rank_is_written(tmp_path: Path, mo
     write_notes(NOTES)
     config = federation(tmp_path, identities, model__labels=["no", "yes"], aggregation__method="core")
     async with serving(config) as address:
-        file = await settings_by(joining(token_at(identities, address)), ())
+        file = await ensure_settings(joining(token_at(identities, address)), ())
     assert settings_of(WorkerConfig, file).rank == 0
 
 
 async def test_nothing_is_written_where_nobody_can_say_yes(token: str) -> None:
     with pytest.raises(ConfigError, match="if it is, add --yes"):
-        await settings_by(joining(token, yes=False), ())
+        await ensure_settings(joining(token, yes=False), ())
     assert not is_written()
 
 
 async def test_names_that_could_be_numbers_stay_names(token: str) -> None:
     write_notes("0;1\nChest pain since noon;yes\nAsks for a copy of a letter;no\n")
-    settings = settings_of(WorkerConfig, await settings_by(joining(token, model="2026"), ()))
+    settings = settings_of(WorkerConfig, await ensure_settings(joining(token, model="2026"), ()))
     assert (settings.data.text_column, settings.data.label_column, settings.model.path) == ("0", "1", "2026")
 
 
 async def test_a_rejected_record_needs_no_label(token: str, capsys: pytest.CaptureFixture[str]) -> None:
     write_notes("note,urgent,answer\n(unreadable scan),,ignore\nChest pain since noon,yes,accept\n")
-    settings = settings_of(WorkerConfig, await settings_by(joining(token), ()))
+    settings = settings_of(WorkerConfig, await ensure_settings(joining(token), ()))
     assert settings.data.label_column == "urgent"
     assert "unreadable" not in capsys.readouterr().out
 
@@ -115,7 +115,7 @@ def test_a_token_whose_site_is_a_path_is_damaged() -> None:
 def test_ctrl_c_at_the_question_ends_it_at_once() -> None:
     program = """
 import asyncio
-from raflora.cli.joining.join import Joining, _ask
+from raflora.cli.joining.join import JoinOptions, _ask
 async def ask():
     _ask(Joining())
 asyncio.run(ask())
@@ -138,7 +138,7 @@ asyncio.run(ask())
 
 async def test_a_model_that_only_the_operator_knows_is_asked_for(token: str) -> None:
     with pytest.raises(ConfigError, match="it calls 'tiny': say where yours is with --model"):
-        await settings_by(joining(token, model=None), ())
+        await ensure_settings(joining(token, model=None), ())
 
 
 @pytest.mark.parametrize(
@@ -151,15 +151,15 @@ async def test_a_model_that_only_the_operator_knows_is_asked_for(token: str) -> 
 )
 async def test_what_is_no_token_says_what_it_is(given: str, says: str) -> None:
     with pytest.raises(BadJoinToken, match=says):
-        await settings_by(joining(given), ())
+        await ensure_settings(joining(given), ())
 
 
 async def test_a_file_without_records_costs_no_token(token: str) -> None:
     write_notes("")
     with pytest.raises(ConfigError, match=r"notes\.csv"):
-        await settings_by(joining(token), ())
+        await ensure_settings(joining(token), ())
     write_notes(NOTES)
-    await settings_by(joining(token), ())
+    await ensure_settings(joining(token), ())
     assert is_written()
 
 
@@ -171,5 +171,5 @@ async def test_where_sites_train_with_code_of_their_own_no_settings_are_written(
     identities = Identities(tmp_path / "authority")
     async with serving(federation(tmp_path, identities, model__task="custom", model__labels=[])) as address:
         with pytest.raises(ConfigError, match="every site trains with code of its own"):
-            await settings_by(joining(token_at(identities, address)), ())
+            await ensure_settings(joining(token_at(identities, address)), ())
     assert not is_written()

@@ -10,7 +10,7 @@ import pytest
 from coordinators import clients_of, config_of, entries_of, observing, serving, settings_of, to_toml
 from rich.console import Console
 
-from raflora.cli.one_machine.federation import Files, Story, run_federation
+from raflora.cli.one_machine.federation import Files, RunRecord, run_federation
 from raflora.cli.one_machine.screen import LocalScreen
 from raflora.cli.results.origin import origin_of_published
 from raflora.cli.support.errors import Failed
@@ -117,7 +117,7 @@ async def work_at(address: str, ranks: Mapping[str, int]) -> None:
 
 async def follow(
     folder: Path, ranks: Mapping[str, int], *, join_seconds: float = 60.0, **changes: Any
-) -> tuple[Story, list[str]]:
+) -> tuple[RunRecord, list[str]]:
     """What `raflora local` does with these settings, and the rounds that it shows."""
     settings = folder / "federation.toml"
     settings.write_text(to_toml(settings_of(folder, **changes)), encoding="utf-8")

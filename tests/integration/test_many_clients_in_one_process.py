@@ -9,7 +9,7 @@ from coordinators import BASE_MODEL, SPEC, config_of, serving
 from raflora.common.transport.channel import MAX_CALLS_PER_CONNECTION
 from raflora.common.version import PROTOCOL
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Enrolment, RankProfile
+from raflora.worker.messages import JoinDetails, RankProfile
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 PATIENCE_SECONDS = 30.0  # a bound, below the wait of the polls
@@ -25,7 +25,7 @@ async def test_more_clients_wait_than_a_connection_takes_calls_and_one_more_is_a
         ]
         for client in clients:
             stack.push_async_callback(client.close)
-            await client.join(Enrolment(PROTOCOL, RankProfile(4, "cpu", 0, 100), BASE_MODEL, SPEC))
+            await client.join(JoinDetails(PROTOCOL, RankProfile(4, "cpu", 0, 100), BASE_MODEL, SPEC))
 
         polls = [asyncio.create_task(client.poll_task()) for client in clients[:-1]]
         async with asyncio.timeout(PATIENCE_SECONDS):

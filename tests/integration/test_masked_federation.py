@@ -15,7 +15,7 @@ from tiny_trainer import SPEC
 from worker_site import TRAINER
 
 from raflora.cli.diagnosis.checks import warning
-from raflora.cli.diagnosis.network import Target, check_way
+from raflora.cli.diagnosis.network import Target, check_connection
 from raflora.common.auth.identity import Role
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, decode
@@ -153,7 +153,7 @@ async def test_the_status_says_what_is_masked_and_what_is_never_learnt(tmp_path:
     async with serving(few) as address, at_work(tmp_path, address) as sites, observing(address) as observer:
         await asyncio.gather(*sites.values())
         status = await observer.finished()
-        diagnosed = [check async for check in check_way(Target(address, None, timeout_seconds=20))]
+        diagnosed = [check async for check in check_connection(Target(address, None, timeout_seconds=20))]
     assert status.privacy == "updates are masked: the coordinator learns sums of 3 organisations or more"
     assert Counter(p.contributors for p in status.last_round.partitions) == {5: 1, 2: 1}
     never = (

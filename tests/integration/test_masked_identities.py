@@ -15,7 +15,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import new_key, public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.roster import Attempt
-from raflora.common.secure_aggregation.signatures import member_of, signer_of, vouched
+from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
 from raflora.worker.auth.certificates import identity_in
 from raflora.worker.config import SitePolicy
 
@@ -32,7 +32,7 @@ def offer_of(identities: Identities, name: str) -> Offer:
     assert papers.certificate
     assert papers.key
     plain = Offer(public_of(new_key()), public_of(new_key()), 40, 1.0, "plan")
-    return read_offer(vouched(plain, ATTEMPT, name, papers.certificate, papers.key).to_bytes(), name)
+    return read_offer(sign_offer(plain, ATTEMPT, name, papers.certificate, papers.key).to_bytes(), name)
 
 
 def test_keys_belong_to_the_organisation_of_the_certificate_that_signed_them(identities: Identities) -> None:

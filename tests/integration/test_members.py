@@ -36,7 +36,7 @@ from raflora.coordinator.membership.rate_limit import BURST
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Enrolment, Outcome, RankProfile
+from raflora.worker.messages import Blob, JoinDetails, Outcome, RankProfile
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 
@@ -63,7 +63,7 @@ async def test_a_profile_that_changes_all_the_time_is_recorded_for_a_while_only(
 
         async def join(count: int) -> None:
             profile = RankProfile(4, "x" * 200, 1 << 30, 100 + count)
-            await eve.rpc.join(Enrolment(1, profile, BASE_MODEL, SPEC))
+            await eve.rpc.join(JoinDetails(1, profile, BASE_MODEL, SPEC))
 
         assert BURST <= await until_refused(join) < 2 * BURST
         before = len(entries_of(config))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raflora.common.system.fork_client import READY
-from raflora.common.system.fork_server import through
+from raflora.common.system.fork_server import via_fork_server
 
 SECONDS = 60
 ROOT = Path(__file__).parents[2]
@@ -52,7 +52,7 @@ class Place:
 
     def start(self, **options: object) -> "subprocess.Popen[str]":
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        command = through(self.path, COMMAND)
+        command = via_fork_server(self.path, COMMAND)
         return subprocess.Popen(command, text=True, start_new_session=True, **pipes, **options)  # type: ignore[call-overload,no-any-return]
 
 
@@ -111,9 +111,9 @@ def test_who_has_another_environment_for_libraries_starts_by_itself(place: Place
 
 
 def test_without_a_nursery_a_process_starts_by_itself(tmp_path: Path) -> None:
-    command = through(tmp_path / "nobody", COMMAND)
+    command = via_fork_server(tmp_path / "nobody", COMMAND)
     assert subprocess.run(command, capture_output=True, timeout=SECONDS, check=True).stdout == b"by itself\n"
-    assert through(None, COMMAND) == COMMAND
+    assert via_fork_server(None, COMMAND) == COMMAND
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

@@ -34,7 +34,7 @@ from raflora.common.lora.codec import digest_of
 from raflora.coordinator import initialization, server
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores import bucket
-from raflora.coordinator.stores.backup import JOURNAL_FILE, Source, back_up, restore
+from raflora.coordinator.stores.backup import JOURNAL_FILE, BackupSource, back_up, restore
 from raflora.coordinator.stores.owner import OWNER_FILE
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Outcome
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 @pytest.fixture
 def shelf(monkeypatch: pytest.MonkeyPatch) -> Iterator[Shelf]:
-    monkeypatch.setattr(initialization, "ROOM_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(initialization, "STORAGE_RETRY_SECONDS", 0.05)
     monkeypatch.setattr(bucket, "REST_SECONDS", 0.01)
     monkeypatch.setattr(bucket, "_RETRIES", 0)  # obstore's own, which pause
     monkeypatch.setattr(server, "REST_SECONDS", 0.01)
@@ -263,7 +263,7 @@ async def test_a_prefix_belongs_to_one_federation(tmp_path: Path, shelf: Shelf) 
 async def test_a_restored_copy_deletes_nothing_that_the_original_needs(tmp_path: Path, shelf: Shelf) -> None:
     config = config_for(tmp_path / "fed", store__blobs=URL, store__keep_rounds=1)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
-        source = Source(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
+        source = BackupSource(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
         await asyncio.to_thread(back_up, source, tmp_path / "backup")
         await do_round(clients)
         await until(observer, lambda status: status.last_round.round == 1)

@@ -31,8 +31,8 @@ from peft import PeftModel
 import raflora
 from raflora.cli.main import main
 from raflora.common.errors import BaseModelMismatch, ConfigError, InvalidRequest, RafloraError
-from raflora.common.settings import trainers_nursery
-from raflora.common.system.fork_server import through
+from raflora.common.settings import trainer_fork_server
+from raflora.common.system.fork_server import via_fork_server
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.trainer.tasks.task import ModelError
@@ -227,7 +227,9 @@ async def test_two_of_one_site_cannot_be_and_a_notebook_s_event_loop_is_no_hindr
 async def _script(*arguments: str) -> asyncio.subprocess.Process:
     """A script as a process of its own, which is there at once: torch is loaded already."""
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(SCRIPT), *arguments)
-    return await asyncio.create_subprocess_exec(*through(trainers_nursery(), command), start_new_session=True)
+    return await asyncio.create_subprocess_exec(
+        *via_fork_server(trainer_fork_server(), command), start_new_session=True
+    )
 
 
 async def test_a_killed_script_costs_a_task_and_goes_on_when_it_is_started_again(tmp_path: Path) -> None:

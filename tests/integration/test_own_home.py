@@ -18,8 +18,8 @@ import raflora
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.worker.config import WorkerConfig
-from raflora.worker.personalization.evaluation import by_own_measure
-from raflora.worker.personalization.on_demand import ask_for_own
+from raflora.worker.personalization.evaluation import custom_script_outcomes
+from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.personalization.selection import Adapter
 from raflora.worker.run import work
 from raflora.worker.trainer_protocol import Evaluated
@@ -63,7 +63,7 @@ async def test_a_loop_goes_on_at_home_and_its_site_is_told_what_the_federation_g
     assert {one["kind"] for one in map(json.loads, (tmp_path / "ada/egress.jsonl").read_text().splitlines())} == {
         *("join", "update", "evaluation")
     }
-    assert (await ask_for_own(tmp_path / "ada")).sentence == gain["sentence"]
+    assert (await request_personalization(tmp_path / "ada")).sentence == gain["sentence"]
     assert adapted is not None
 
 
@@ -91,7 +91,7 @@ async def test_without_the_setting_a_loop_has_the_federation_s_rounds_and_is_tol
         file = site_file(tmp_path, "ada", address, 2)
         [(_, rounds)] = await beside(partial(take_part, file, 0, Tiny()))
         with pytest.raises(ConfigError, match='home = "afterwards" in its settings'):
-            await ask_for_own(tmp_path / "ada")
+            await request_personalization(tmp_path / "ada")
         assert rounds == [1]
         file.write_text(f"{AFTERWARDS}\n{file.read_text()}")  # as it says, while the coordinator answers
         [(_, rounds)] = await beside(partial(take_part, file, 0, Tiny()))
@@ -108,14 +108,14 @@ async def test_a_script_that_a_worker_started_is_started_again_by_who_asks(tmp_p
         settings.state_dir.mkdir()
         await work(settings)
     assert not (tmp_path / "ada/home").exists()
-    gain = await ask_for_own(tmp_path / "ada")  # without a coordinator
+    gain = await request_personalization(tmp_path / "ada")  # without a coordinator
     assert "your code evaluates nothing" in gain.sentence
     PeftModel.from_pretrained(Tiny(), str(tmp_path / "ada/home"))
 
 
 def test_a_measure_that_cannot_be_compared_is_told_what_would_do() -> None:
     def found(**metrics: float) -> Any:
-        return by_own_measure({kept: Evaluated(100, metrics) for kept in Adapter})
+        return custom_script_outcomes({kept: Evaluated(100, metrics) for kept in Adapter})
 
     assert "`outcomes`, a list with such a number for each record" in found(eval_loss=1.0).untold
     outcomes = found(accuracy=0.9, eval_loss=1.0)

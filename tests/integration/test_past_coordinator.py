@@ -22,10 +22,10 @@ from raflora.worker.messages import Blob, Outcome, Task
 from raflora.worker.run import work
 from raflora.worker.transport import presigned_urls
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import Slices
+from raflora.worker.transport.downloads import SliceCache
 from raflora.worker.transport.object_store import Transfers
 from raflora.worker.transport.presigned_urls import Piece, put_piece
-from raflora.worker.transport.retry import Contact
+from raflora.worker.transport.retry import Retrier
 from raflora.worker.transport.uploads import Upload, send
 
 FELL_BACK = "adapters and updates go through the coordinator, not through its object store"
@@ -50,14 +50,14 @@ async def ada(tmp_path: Path, shelf: Shelf) -> AsyncIterator[NumpyClient]:
         yield ada
 
 
-def contact_in(folder: Path) -> Contact:
-    return Contact(folder, InstantClock().clock)
+def contact_in(folder: Path) -> Retrier:
+    return Retrier(folder, InstantClock().clock)
 
 
 async def fetched(ada: NumpyClient, folder: Path, source: Transfers) -> Task:
     """Her slice, through all that a worker does with it."""
     task = await ada.fetch_task()
-    path = await Slices(folder / "slices", source, contact_in(folder)).fetch(task.adapter)
+    path = await SliceCache(folder / "slices", source, contact_in(folder)).fetch(task.adapter)
     assert digest_of(path.read_bytes()) == task.adapter.digest
     assert task.adapter.size_bytes > 4 * PIECE
     return task
@@ -274,8 +274,8 @@ async def test_an_older_coordinator_is_no_obstacle(tmp_path: Path) -> None:
     async with scripted_site(tmp_path) as site:
         client = CoordinatorClient(site.config().coordinator, Credentials("ada", "key", "0"))
         source = Transfers(client, "https://store.example.org")
-        contact = Contact(tmp_path, site.time.clock)
-        path = await Slices(tmp_path / "slices", source, contact).fetch(Blob(SLICE_DIGEST, len(SLICE)))
+        contact = Retrier(tmp_path, site.time.clock)
+        path = await SliceCache(tmp_path / "slices", source, contact).fetch(Blob(SLICE_DIGEST, len(SLICE)))
         assert path.read_bytes() == SLICE
         await client.close()
 

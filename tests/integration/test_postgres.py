@@ -18,7 +18,7 @@ from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.common.errors import ConfigError, Unavailable
 from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores import database as stores_database
-from raflora.coordinator.stores.backup import Source, back_up, restore
+from raflora.coordinator.stores.backup import BackupSource, back_up, restore
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.worker.messages import Outcome
 
@@ -194,7 +194,7 @@ async def test_a_backup_goes_back_into_postgres_or_into_a_file(tmp_path: Path, p
     config = config_of(tmp_path, store__journal=database, rounds__num_rounds=1)
     async with serving(config) as address, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
-        source = Source(config.name, config.state_dir, database)
+        source = BackupSource(config.name, config.state_dir, database)
         made = await asyncio.to_thread(back_up, source, tmp_path / "backup")
     assert made.round == 1
     with empty_database(postgres, "raflora_test_restored") as another:

@@ -14,24 +14,24 @@ from tiny_models import save_bert, tiny_llama
 from worker_site import TRAINER, Site, scripted_site
 
 from raflora.cli.main import main
-from raflora.cli.planning.probe import Bench, measured
+from raflora.cli.planning.probe import ProbeContext, run_measurements
 from raflora.cli.planning.probe_screen import ProbeScreen
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.messages import ModelRequest, Welcome
+from raflora.worker.messages import HandshakeResult, ModelRequest
 from raflora.worker.profiling.measurement import (
     FILE_NAME,
     Measurement,
     Probe,
     Proposal,
-    line_through,
+    fit_memory,
     read_probe,
     write_probe,
 )
-from raflora.worker.profiling.proposal import Question
+from raflora.worker.profiling.proposal import SearchSpace
 from raflora.worker.run import work
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.model.base_model import digest_of_weights
@@ -40,7 +40,9 @@ from raflora.worker.transport.retry import Clock
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 
 MIB = 1 << 20
-WELCOME = Welcome(1, "scripted", ModelRequest("tiny", "", "sequence-classification", ("no", "yes"), (), (), 4, 1))
+WELCOME = HandshakeResult(
+    1, "scripted", ModelRequest("tiny", "", "sequence-classification", ("no", "yes"), (), (), 4, 1)
+)
 
 
 def write_worker(folder: Path, model: Path, address: str = "127.0.0.1:1", **more: Any) -> Path:
@@ -180,14 +182,14 @@ def test_without_a_coordinator_the_operator_s_file_is_asked_for(
 # --- measured in a trainer process that may die
 
 
-def bench_of(folder: Path) -> Bench:
+def bench_of(folder: Path) -> ProbeContext:
     config = WorkerConfig(
         state_dir=folder / "state", model=ModelConfig(path=str(folder)), data=DataConfig(train="none")
     )
-    return Bench(config, WELCOME, 5, TrainerProcess(60, TRAINER))
+    return ProbeContext(config, WELCOME, 5, TrainerProcess(60, TRAINER))
 
 
-QUESTION = Question(
+QUESTION = SearchSpace(
     levels=(1, 2, 4),
     batch_size=4,
     memory_batch=None,
@@ -199,7 +201,7 @@ QUESTION = Question(
 
 async def test_a_trainer_that_dies_costs_one_measurement(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "mishaps").write_text("\ncrash\nout_of_memory\n")
-    answer = await measured(bench_of(tmp_path), QUESTION, ProbeScreen())
+    answer = await run_measurements(bench_of(tmp_path), QUESTION, ProbeScreen())
     assert [(f.lora_rank, f.micro_batch, f.reason) for f in answer.failures] == [
         (4, 1, "trainer_died"),
         (2, 1, "out_of_memory"),
@@ -210,7 +212,7 @@ async def test_a_trainer_that_dies_costs_one_measurement(tmp_path: Path, capsys:
 
 
 async def test_the_line_of_a_trainer_is_found_again(tmp_path: Path) -> None:
-    answer = await measured(bench_of(tmp_path), QUESTION, ProbeScreen())
+    answer = await run_measurements(bench_of(tmp_path), QUESTION, ProbeScreen())
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.micro_batch) == (4, 4)
     line = answer.proposal.line
@@ -250,7 +252,7 @@ def probe_of(rank: int, *, base_model_digest: str = tiny_trainer.BASE_MODEL_DIGE
         memory_bytes=1 << 30,
         memory_share=0.9,
         measurements=found,
-        proposal=Proposal(lora_rank=rank, micro_batch=2, examples_per_second=4.0, line=line_through(found)),
+        proposal=Proposal(lora_rank=rank, micro_batch=2, examples_per_second=4.0, line=fit_memory(found)),
     )
 
 

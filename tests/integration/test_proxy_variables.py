@@ -8,7 +8,7 @@ import pytest
 from coordinators import serving
 from faults.workers import tiny_federation
 
-from raflora.cli.diagnosis.network import Target, check_way
+from raflora.cli.diagnosis.network import Target, check_connection
 from raflora.cli.main import main
 from raflora.common.transport.channel import proxy_for
 
@@ -53,7 +53,7 @@ async def test_what_runs_on_this_machine_is_reached_without_the_proxy(
 
 
 async def test_elsewhere_the_proxy_that_refuses_is_named_with_its_way_out(proxy: Proxy) -> None:
-    checks = [check async for check in check_way(Target("coordinator.example:7070", None, 10.0))]
+    checks = [check async for check in check_connection(Target("coordinator.example:7070", None, 10.0))]
     assert proxy.asked[0].startswith("CONNECT coordinator.example:7070 ")
     assert "in https_proxy" in checks[0].found
     assert "cannot be reached through the proxy in https_proxy" in checks[-1].found
@@ -64,7 +64,7 @@ async def test_the_proxy_is_left_out_as_grpc_leaves_it_out(proxy: Proxy, monkeyp
     assert proxy_for("coordinator.example:7070") == "https_proxy"
     monkeypatch.setenv("no_proxy", "localhost,.example")
     assert proxy_for("coordinator.example:7070") == ""
-    checks = [check async for check in check_way(Target("unix:/nowhere", None, 1.0))]
+    checks = [check async for check in check_connection(Target("unix:/nowhere", None, 1.0))]
     assert not any("proxy" in check.found for check in checks)
     assert proxy.asked == []
 

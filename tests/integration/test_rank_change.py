@@ -20,7 +20,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.messages import Enrolment, MemoryMeasurement, Outcome, Place, RankProfile
+from raflora.worker.messages import JoinDetails, JoinResult, MemoryMeasurement, Outcome, RankProfile
 
 GIB = 1 << 30
 # 1 GiB and 1 GiB a rank: the levels 2, 4 and 8 take 3, 5 and 9 GiB.
@@ -33,13 +33,13 @@ class MeasuredClient(NumpyClient):
 
     memory_bytes: int = 4 * GIB
     measured: MemoryMeasurement | None = MEASURED
-    places: list[Place] = field(default_factory=list)
+    places: list[JoinResult] = field(default_factory=list)
 
     async def join(self, base_model: str = BASE_MODEL) -> None:
         profile = RankProfile(
             self.rank, "cuda", self.memory_bytes, self.num_examples, examples_per_second=9.0, measured=self.measured
         )
-        self.places.append(await self.rpc.join(Enrolment(PROTOCOL, profile, base_model, SPEC)))
+        self.places.append(await self.rpc.join(JoinDetails(PROTOCOL, profile, base_model, SPEC)))
 
     async def move_to(self, memory_bytes: int) -> None:
         """Another card: the worker starts again and joins with a new measurement."""

@@ -5,7 +5,7 @@ from pathlib import Path
 from coordinators import BASE_MODEL, SPEC, clients_of, config_of, observing, serving
 
 from raflora.common.version import PROTOCOL
-from raflora.worker.messages import Enrolment, RankProfile
+from raflora.worker.messages import JoinDetails, RankProfile
 
 
 async def test_who_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> None:
@@ -13,7 +13,7 @@ async def test_who_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> Non
     async with serving(config_of(tmp_path, rounds__min_clients=4)) as address, clients_of(address, ranks) as clients:
         for client, digest in zip(clients, ("1", "2", ""), strict=True):
             reading = {"tokenizer": digest} if digest else {}
-            enrolment = Enrolment(PROTOCOL, RankProfile(4, "cpu", 0, 10), BASE_MODEL, SPEC, reading)
+            enrolment = JoinDetails(PROTOCOL, RankProfile(4, "cpu", 0, 10), BASE_MODEL, SPEC, reading)
             warnings.append(" ".join((await client.rpc.join(enrolment)).warnings))
         async with observing(address) as observer:
             told = (await observer.see()).warnings

@@ -22,7 +22,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient, make_population
-from raflora.simulation.engine.run import Material, coordinator_config, play_on
+from raflora.simulation.engine.run import RunResources, coordinator_config, execute_run
 from raflora.simulation.schedule import RunPlan
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
@@ -62,7 +62,7 @@ def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPl
     )
 
 
-def material_in(folder: Path, modules_to_save: tuple[str, ...] = ()) -> Material:
+def material_in(folder: Path, modules_to_save: tuple[str, ...] = ()) -> RunResources:
     """The tiny ViT, and pictures whose bright side is to be named."""
     order = replace(VIT_ORDER, modules_to_save=modules_to_save)
     save_vit(folder)
@@ -77,7 +77,7 @@ def material_in(folder: Path, modules_to_save: tuple[str, ...] = ()) -> Material
         data = load_data(config, preparation, seed=0, offline=True)
         return TorchWork(model, Examples(data.train, data.test, preparation.collator))
 
-    return Material(
+    return RunResources(
         model=BaseModelConfig(base_model="vit", task="image-classification", labels=SIDES),
         target_modules=VIT_ORDER.target_modules,
         modules_to_save=modules_to_save,
@@ -173,7 +173,7 @@ async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
 ) -> None:
     plan, base = plan_of(method, per_round, num_rounds), tmp_path / "base"
     material = material_in(base, modules_to_save)
-    row = play_on(plan, material, tmp_path / "simulated")
+    row = execute_run(plan, material, tmp_path / "simulated")
     assert (row.status, row.rounds) == ("finished", num_rounds)
 
     clients = make_population(material.train_labels, None, plan.experiment.clients, validation=0.2, seed=plan.key.seed)

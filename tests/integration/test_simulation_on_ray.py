@@ -24,7 +24,7 @@ from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors import ray_backend
-from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import TrainerLost
 from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
@@ -102,7 +102,7 @@ def test_a_trainer_that_hangs_is_given_up(
     cluster: tuple[Any, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_backend, "SILENCE_SECONDS", 0.0)
-    fleet = ray_backend.RayBackend(cluster[0].address, RunPlace(tmp_path, tmp_path, tmp_path))
+    fleet = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
     trainer = fleet.start(fleet.devices()[0])
     try:
         assert trainer.ask(Hello()) == software_version()

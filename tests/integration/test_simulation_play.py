@@ -1,4 +1,4 @@
-"""`play` as the command uses it: the digits that come with scikit-learn, the demo's own base model, real training."""
+"""`execute_on_model` as the command uses it: the digits that come with scikit-learn, the demo's own base model, real training."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -10,10 +10,10 @@ import pytest
 pytest.importorskip("sklearn")
 torch = pytest.importorskip("torch")
 
-from raflora.simulation.clients.custom_work import OwnWork  # noqa: E402
+from raflora.simulation.clients.custom_work import CustomScriptWork  # noqa: E402
 from raflora.simulation.clients.torch_work import load_work  # noqa: E402
 from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare  # noqa: E402
-from raflora.simulation.engine.play import play, work_of  # noqa: E402
+from raflora.simulation.engine.play import execute_on_model, work_of  # noqa: E402
 from raflora.simulation.experiment import ExperimentConfig  # noqa: E402 - after the skips
 from raflora.simulation.results import Results, read_results  # noqa: E402
 from raflora.simulation.schedule import first_plans  # noqa: E402
@@ -54,11 +54,11 @@ def test_runs_share_a_model_and_leave_no_trace_on_it(prepared: PreparedExperimen
         results: Results = read_results(tmp_path / name)
         return results.rounds, results.partitions, results.accuracy
 
-    first = play(RAFLORA, prepared, tmp_path / "alone")
+    first = execute_on_model(RAFLORA, prepared, tmp_path / "alone")
     assert (first.status, first.rounds, first.global_rank, first.smallest_rank) == ("finished", 2, 8, 2)
     work = load_work(prepared, lora_rank=4)
     for plan, name in ((FLORA, "flora"), (FFA, "ffa"), (RAFLORA, "after the others")):
-        assert play(plan, prepared, tmp_path / name, work=work).status == "finished"
+        assert execute_on_model(plan, prepared, tmp_path / name, work=work).status == "finished"
     assert measured("after the others") == measured("alone")
     assert (
         len({row.train_loss for name in ("alone", "flora", "ffa") for row in read_results(tmp_path / name).rounds}) > 3
@@ -79,9 +79,9 @@ def test_a_script_of_one_s_own_plays_all_clients(prepared: PreparedExperiment, t
     experiment = ExperimentConfig.model_validate(given)
     material = replace(prepared, target_modules=("up", "down"))
     work = work_of(experiment, material, lora_rank=4)
-    assert isinstance(work, OwnWork)
+    assert isinstance(work, CustomScriptWork)
     for plan in first_plans(experiment):
-        row = play(plan, material, tmp_path / plan.key.arm, work=work)
+        row = execute_on_model(plan, material, tmp_path / plan.key.arm, work=work)
         assert (row.status, row.rounds) == ("finished", 2)
         rounds = read_results(tmp_path / plan.key.arm).rounds
         assert rounds[-1].train_loss < rounds[0].train_loss

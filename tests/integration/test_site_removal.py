@@ -17,7 +17,7 @@ from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
 from raflora.common.errors import Evicted, Revoked
 from raflora.common.transport.channel import Pem
-from raflora.coordinator.stores.backup import JOURNAL_FILE, Source, back_up, restore
+from raflora.coordinator.stores.backup import JOURNAL_FILE, BackupSource, back_up, restore
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import Outcome
@@ -151,7 +151,7 @@ async def test_a_backup_from_before_its_first_round_gives_an_adapter_without_it(
             for client in (ada, bob):
                 await client.do(await client.fetch_task())
             await ada.fetch_task()  # round 1 is published
-            source = Source(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
+            source = BackupSource(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
             await asyncio.to_thread(back_up, source, tmp_path / "backup")
             async with member_of(house, "dan", papers["dan"]) as dan:
                 await asyncio.gather(ada.work(), bob.work(), dan.work())

@@ -30,19 +30,19 @@ from sqlalchemy.engine import make_url
 
 from raflora.cli.diagnosis.checks import Verdict, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
-from raflora.cli.diagnosis.network import Target, check_ways
+from raflora.cli.diagnosis.network import Target, check_connections
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.watching.clients import list_clients
 from raflora.cli.watching.health import health
-from raflora.common.errors import DatabaseAway, NotFirst, RafloraError, TooBusy, Unavailable
-from raflora.common.settings import ANEW_VARIABLE
+from raflora.common.errors import DatabaseAway, NotLeader, RafloraError, TooBusy, Unavailable
+from raflora.common.settings import RESTART_VARIABLE
 from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Outcome
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 Start = Callable[..., CoordinatorProcess]
@@ -106,7 +106,7 @@ async def test_who_knows_both_goes_on_with_the_other(
     waiting = (await asyncio.to_thread(start("b").wait_until, "on standby"))["address"]
     both = f"{address},{waiting}"
     async with clients_of(both, RANKS) as clients:
-        ada, others, contact = clients[0], clients[1:], Contact(tmp_path, Clock())
+        ada, others, contact = clients[0], clients[1:], Retrier(tmp_path, Clock())
         tasks = [await client.fetch_task() for client in clients]
         assert await ada.do(tasks[0]) is Outcome.ACCEPTED
         first.kill()
@@ -205,7 +205,7 @@ async def test_a_doctor_beside_a_standby_knows_whose_its_port_is(start: Start, t
 
 async def verdict_on_the_ways_to(addresses: str, *, is_joining: bool = False) -> Verdict:
     target = Target(addresses, None, START_SECONDS, is_join_token=is_joining)
-    return worst([check async for check in check_ways(target)])
+    return worst([check async for check in check_connections(target)])
 
 
 async def somebody_waits(observer: Observer) -> status_pb2.FederationStatus:
@@ -238,7 +238,7 @@ async def test_who_lost_the_first_place_and_waits_for_the_database_ends_at_sigte
 async def test_who_begins_anew_waits_for_a_database_that_has_gone_away_again(
     start: Start, postgres: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(ANEW_VARIABLE, "1")
+    monkeypatch.setenv(RESTART_VARIABLE, "1")
     run(postgres, f"ALTER DATABASE {make_url(database).database} ALLOW_CONNECTIONS false")
     first = start("a")
     await asyncio.to_thread(first.wait_until, "beginning anew, to wait for the first place")
@@ -301,7 +301,7 @@ async def test_who_loses_the_database_while_taking_over_is_to_begin_anew(
 ) -> None:
     arm(lambda step: cut_off(postgres, database) if step == "seat.taken" else None)
     try:
-        with pytest.raises(NotFirst, match=r"could not go on: .* out of reach"):
+        with pytest.raises(NotLeader, match=r"could not go on: .* out of reach"):
             async with serving(config_of(tmp_path, store__journal=database)):
                 pass
     finally:
@@ -317,7 +317,7 @@ def test_a_lost_database_is_told_in_a_sentence_and_not_by_its_library(
     journal.serve_in(place.number)
     arm(lambda step: cut_off(postgres, database) if step == "journal.committing" else None)
     try:
-        with pytest.raises(NotFirst, match="went away in a commit"):
+        with pytest.raises(NotLeader, match="went away in a commit"):
             journal.append("digits", entries(1, 1))
     finally:
         arm(None)
@@ -350,11 +350,11 @@ def test_who_is_not_the_first_any_more_writes_nothing(database: str) -> None:
     second = seats[1].take(1.0)
     assert second is not None
     assert second.number > first.number
-    with pytest.raises(NotFirst):  # though nobody has written since
+    with pytest.raises(NotLeader):  # though nobody has written since
         old.append("digits", [entry(3)])
-    with pytest.raises(NotFirst):
+    with pytest.raises(NotLeader):
         old.save_snapshot("digits", 2, "{}")
-    with pytest.raises(NotFirst):
+    with pytest.raises(NotLeader):
         seats[0].renew(first.number)
     new.serve_in(second.number)
     new.append("digits", [entry(3)])

@@ -10,7 +10,7 @@ from coordinators import clients_of, config_of, serving
 from object_store import BUCKET, object_store
 from postgres import needs_postgres
 
-from raflora.common.errors import NotFirst
+from raflora.common.errors import NotLeader
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores.bucket import Bucket, new_copy
 from raflora.coordinator.stores.leader_lock import LeaderLock
@@ -43,6 +43,6 @@ async def test_who_loses_the_place_while_it_starts_deletes_no_update_of_its_succ
         async with serving(config) as address, clients_of(address, {"ada": 2}):
             pass  # founded
         shelf.fault = take_over_before_the_listing
-        with pytest.raises(NotFirst):
+        with pytest.raises(NotLeader):
             await asyncio.wait_for(run_coordinator(config), 60)
         assert f"digits/{update}" in shelf.objects()

@@ -15,8 +15,8 @@ from tiny_models import PLAN, VIT_ORDER, save_vit, side_images
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
-from raflora.common.settings import trainers_nursery
-from raflora.common.system.fork_server import through
+from raflora.common.settings import trainer_fork_server
+from raflora.common.system.fork_server import via_fork_server
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.supervision.process import DEFAULT_COMMAND
@@ -47,7 +47,7 @@ class TrainerProcess:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        command = through(trainers_nursery(), DEFAULT_COMMAND)
+        command = via_fork_server(trainer_fork_server(), DEFAULT_COMMAND)
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def send(self, line: bytes) -> None:
@@ -364,5 +364,5 @@ def test_a_site_that_took_part_with_class_numbers_goes_on_and_a_new_one_is_refus
         refused = trainer.ask(load)
         assert isinstance(refused, Failed)
         assert "none of the federation's 2 labels (3, 7)" in refused.message
-        egress.record(tmp_path, egress.Departure("update", round=1), time="2026-11-23T10:00:00+00:00")
+        egress.record(tmp_path, egress.EgressEntry("update", round=1), time="2026-11-23T10:00:00+00:00")
         assert isinstance(trainer.ask(load), Loaded)

@@ -12,7 +12,7 @@ import narrow_trainer
 import pytest
 from worker_site import Site, evaluate, scripted_site, train
 
-from raflora.cli.diagnosis.gpu_sharing import check_turns
+from raflora.cli.diagnosis.gpu_sharing import check_gpu_sharing
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import TurnsConfig, WorkerConfig
 from raflora.worker.gpu_sharing.devices import devices_of
@@ -93,7 +93,7 @@ async def test_a_near_deadline_goes_first_and_everybody_can_see_who_has_the_devi
         urgent.deadline_seconds = 500
         skin.script.tasks = [urgent]
         await skin.coordinator.heard_of[WAITING].wait()
-        [check] = await check_turns(sharing(eyes))
+        [check] = await check_gpu_sharing(sharing(eyes))
         numbers = {
             reading.name: reading.values
             for reading in readings_of(await devices_of(sharing(eyes)), str(eyes.state_dir))

@@ -20,8 +20,8 @@ from safetensors.numpy import load
 from web_page import PageProcess, federation, web
 
 from raflora.cli.main import main
-from raflora.cli.web.adapters import Adapters
-from raflora.cli.web.follower import Source
+from raflora.cli.web.adapters import ExportCache
+from raflora.cli.web.follower import CoordinatorEndpoint
 
 SECONDS = 60.0
 
@@ -82,7 +82,7 @@ def _look_at_two_rounds(page: PageProcess) -> None:
 
 def _ask_for_an_older_adapter(address: str, newest: str) -> None:
     """As happens when one is published just before the export begins."""
-    adapters = Adapters(Source(address, None))
+    adapters = ExportCache(CoordinatorEndpoint(address, None))
     made = adapters.export("0" * 64, "digits", best=False)
     assert made.digest == newest
     assert adapters.kept(newest) is made

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 from canned_coordinator import Canned, serving, training
 
-from raflora.cli.web.board import Board
-from raflora.cli.web.follower import Follower, Source
+from raflora.cli.web.board import DashboardState
+from raflora.cli.web.follower import CoordinatorEndpoint, Follower
 
 
-class EndedWhileItHears(Board):
+class EndedWhileItHears(DashboardState):
     """A board at which the end and a broken connection arrive together."""
 
     ending: "asyncio.Task[None]"
@@ -22,7 +22,7 @@ class EndedWhileItHears(Board):
 async def test_an_end_that_comes_with_an_error_is_an_end() -> None:
     board = EndedWhileItHears()
     with serving(Canned(watched=[training()], keeps_watching=True)) as address:
-        board.ending = asyncio.create_task(Follower(Source(address, None), board).follow())
+        board.ending = asyncio.create_task(Follower(CoordinatorEndpoint(address, None), board).follow())
         with pytest.raises(asyncio.CancelledError):
             async with asyncio.timeout(20):
                 await board.ending

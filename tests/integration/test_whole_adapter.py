@@ -14,14 +14,14 @@ from worker_site import RANK, Site, scripted_site, train
 from raflora.common.errors import CorruptTransfer
 from raflora.common.lora.adapter import initial_adapter, slice_adapter
 from raflora.common.lora.codec import encode
-from raflora.common.lora.remainder import RemainderLayout, coarsened, decode_remainder
+from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import Blob, Task
 
 WHOLE = initial_adapter(tiny_trainer.SPEC, RANK, seed=7)
 SLICE = encode(slice_adapter(WHOLE, 2, scaling=1.0))
-REMAINDER = b"".join(coarsened(WHOLE).remainder(2))
+REMAINDER = b"".join(quantize_adapter(WHOLE).remainder(2))
 
 
 async def fetched(client: NumpyClient, remainder: Blob, offset: int = 0) -> bytes:

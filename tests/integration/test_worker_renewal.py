@@ -23,12 +23,12 @@ from raflora.common.errors import BadJoinToken, NotAuthenticated, Revoked, Unava
 from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.auth.certificates import certificate_in, identity_in
-from raflora.worker.auth.enrollment import Admission, Renewal, Watch, keeper_of
+from raflora.worker.auth.enrollment import Admission, CertificateWatcher, Renewal, maintainer_of
 from raflora.worker.config import CoordinatorAddress, TlsConfig, WorkerConfig
 from raflora.worker.messages import Blob
 from raflora.worker.run import work
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.retry import Clock, Retrier
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ async def address(tmp_path: Path, identities: Identities) -> AsyncIterator[str]:
 
 def renewal(admission: Admission, config: WorkerConfig, clock: Clock) -> tuple[Renewal, CoordinatorClient]:
     client = client_of(admission)
-    keeper = keeper_of(admission, client, Contact(config.state_dir, clock), clock)
+    keeper = maintainer_of(admission, client, Retrier(config.state_dir, clock), clock)
     assert isinstance(keeper, Renewal)
     return keeper, client
 
@@ -227,8 +227,8 @@ async def test_certificate_files_of_the_sites_own_are_read_again_when_they_chang
                 raise Killed
 
     stepped.before_sleep = change
-    watch = keeper_of(Admission(where, "clinic-a"), client, Contact(tmp_path, stepped.clock), stepped.clock)
-    assert isinstance(watch, Watch)
+    watch = maintainer_of(Admission(where, "clinic-a"), client, Retrier(tmp_path, stepped.clock), stepped.clock)
+    assert isinstance(watch, CertificateWatcher)
     with capture_logs() as logs, pytest.raises(Killed):
         await watch.keep()
     assert [line["event"] for line in logs] == [

@@ -22,8 +22,8 @@ from raflora.worker.messages import Blob
 from raflora.worker.transport import client as client_module
 from raflora.worker.transport import downloads, uploads
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import KEPT_SLICES, Slices
-from raflora.worker.transport.retry import Clock, Contact
+from raflora.worker.transport.downloads import KEPT_SLICES, SliceCache
+from raflora.worker.transport.retry import Clock, Retrier
 
 CONTENT = hashlib.shake_256(b"update").digest(3 * CHUNK_BYTES + CHUNK_BYTES // 2)
 BLOB = Blob(hashlib.sha256(CONTENT).hexdigest(), len(CONTENT))
@@ -35,12 +35,12 @@ class Line:
 
     coordinator: ScriptedCoordinator
     client: CoordinatorClient
-    contact: Contact
+    contact: Retrier
     folder: Path
 
     @property
-    def slices(self) -> Slices:
-        return Slices(self.folder / "slices", self.client, self.contact)
+    def slices(self) -> SliceCache:
+        return SliceCache(self.folder / "slices", self.client, self.contact)
 
     async def send(self) -> None:
         path = self.folder / "update.safetensors"
@@ -57,7 +57,7 @@ async def line(tmp_path: Path) -> AsyncIterator[Line]:
 
     async def at_once(seconds: float) -> None: ...
 
-    yield Line(coordinator, client, Contact(tmp_path, Clock(sleep=at_once)), tmp_path)
+    yield Line(coordinator, client, Retrier(tmp_path, Clock(sleep=at_once)), tmp_path)
     await client.close()
     await coordinator.stop()
 
@@ -227,7 +227,7 @@ async def test_a_message_that_cannot_be_parsed_is_a_damaged_download(tmp_path: P
     with pytest.raises(CorruptTransfer, match=r"rank slice .*: a message that cannot be parsed"):
         await anext(client.download(BLOB, 0))
     with pytest.raises(CorruptTransfer, match="damaged 3 times in a row"):
-        await Slices(tmp_path / "slices", client, Contact(tmp_path, Clock())).fetch(BLOB)
+        await SliceCache(tmp_path / "slices", client, Retrier(tmp_path, Clock())).fetch(BLOB)
 
     await client.close()
     await server.stop(None)

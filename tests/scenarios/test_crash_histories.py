@@ -20,7 +20,7 @@ from rounds import EVERYBODY, RULES, claims, joins, publishes, uploads
 
 from raflora.common.errors import RafloraError
 from raflora.coordinator.engine import Engine, FederationClock
-from raflora.coordinator.federation.requests import Found, Outcome, Request, SubmitUpdate, Tick
+from raflora.coordinator.federation.requests import Initialize, Outcome, Request, SubmitUpdate, Tick
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.stores.entry import Entry
@@ -109,7 +109,7 @@ class Crashes(RuleBasedStateMachine):
 
     @initialize()
     def found(self) -> None:
-        self.ask(Found(replace(RULES, num_rounds=3, max_attempts=9), "manifest", "adapter-0"))
+        self.ask(Initialize(replace(RULES, num_rounds=3, max_attempts=9), "manifest", "adapter-0"))
         for client_id in EVERYBODY:
             self.ask(joins(client_id))
 

@@ -12,7 +12,7 @@ from rounds import EVERYBODY, RULES, claims, joins
 
 import raflora.coordinator.engine
 from raflora.coordinator.engine import Engine, FederationClock
-from raflora.coordinator.federation.requests import Found, Request
+from raflora.coordinator.federation.requests import Initialize, Request
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Transition, step
 from raflora.coordinator.stores.entry import Entry
@@ -73,7 +73,7 @@ def test_hours_without_anybody_cost_a_few_steps_a_minute(counted: Counter[str]) 
         engine = Engine("digits", journal, lambda _: None, lambda at: FederationClock(at, loop.time))
         running = asyncio.create_task(engine.run())
         selector.is_working = lambda: engine._writer._work_queue.qsize() > 0 or journal.is_busy
-        await engine.submit(Found(PATIENT, "manifest", "adapter-0"))
+        await engine.submit(Initialize(PATIENT, "manifest", "adapter-0"))
         for client_id in EVERYBODY:
             await engine.submit(joins(client_id))
         for client_id in EVERYBODY:

@@ -15,9 +15,9 @@ from rounds import EVERYBODY, RULES, Act, claims, joins, lost, opened, publishes
 from raflora.common.errors import TooBusy
 from raflora.coordinator.federation.events import FederationReopened, FederationStopped, evolve
 from raflora.coordinator.federation.explain import explain, explain_no_best
-from raflora.coordinator.federation.requests import ChangeRules, Found, Join, Outcome, SubmitEvaluation, Tick
+from raflora.coordinator.federation.requests import ChangeRules, Initialize, Join, Outcome, SubmitEvaluation, Tick
 from raflora.coordinator.federation.rounds import Evaluation, Kind
-from raflora.coordinator.federation.state import Phase, Profile, State, Stopping
+from raflora.coordinator.federation.state import Phase, Profile, State, StoppingRules
 from raflora.coordinator.federation.step import step
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of
@@ -26,7 +26,7 @@ EVE = "eve"  # who only evaluates, as a rule
 # Sums of these are exact: the model may add them up in any order.
 METRICS = st.sampled_from([{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}])
 STOPPINGS = st.builds(
-    Stopping,
+    StoppingRules,
     metric=st.sampled_from(["accuracy", "accuracy", "accuracy", "eval_loss"]),
     is_larger_better=st.sampled_from([True, True, False]),
     is_central=st.booleans(),
@@ -41,7 +41,7 @@ class Step:
 
     told: Mapping[str, Mapping[str, float]]  # by client: what it measures; who is not here tells nothing
     eve_is: str  # what she does when the round opens
-    stopping: Stopping | None  # the operator's new wish
+    stopping: StoppingRules | None  # the operator's new wish
 
 
 STEPS = st.builds(
@@ -55,10 +55,10 @@ STEPS = st.builds(
 class Story:
     """A federation, its journal and the model of it."""
 
-    def __init__(self, stopping: Stopping, every: int) -> None:
+    def __init__(self, stopping: StoppingRules, every: int) -> None:
         self.state, self.model, self.journal, self.now = State(), BestModel(), list[Entry](), 0.0
         rules = replace(RULES, num_rounds=6, evaluate_every=every, stopping=stopping)
-        self.ask(Found(rules, "manifest", "adapter-0"))
+        self.ask(Initialize(rules, "manifest", "adapter-0"))
         self.ask(Join(EVE, f"key-of-{EVE}", Profile(6, 100, evaluates_only=True)))
         for client_id in EVERYBODY:
             self.ask(joins(client_id))
@@ -117,7 +117,7 @@ class Story:
         return state
 
 
-def stops_of(steps: Iterable[Step], stopping: Stopping, every: int) -> Story:
+def stops_of(steps: Iterable[Step], stopping: StoppingRules, every: int) -> Story:
     """A story played to its end, with what must hold whatever it was."""
     story = Story(stopping, every)
     for each in steps:
@@ -134,7 +134,7 @@ def stops_of(steps: Iterable[Step], stopping: Stopping, every: int) -> Story:
 @given(steps=st.lists(STEPS, min_size=3, max_size=8), stopping=STOPPINGS, every=st.sampled_from([1, 1, 2]))
 @settings(deadline=None)  # of how many examples: tests/conftest.py
 def test_the_best_adapter_and_the_early_stop_are_what_a_small_model_finds(
-    steps: list[Step], stopping: Stopping, every: int
+    steps: list[Step], stopping: StoppingRules, every: int
 ) -> None:
     stops_of(steps, stopping, every)
 
@@ -142,6 +142,6 @@ def test_the_best_adapter_and_the_early_stop_are_what_a_small_model_finds(
 def test_such_stories_do_stop_early() -> None:
     """The property above is not empty: the same evaluation again and again ends a federation."""
     again = Step({client_id: {"accuracy": 0.5} for client_id in [*EVERYBODY, EVE]}, "here", None)
-    story = stops_of([again] * 6, Stopping("accuracy", patience=2), 1)
+    story = stops_of([again] * 6, StoppingRules("accuracy", patience=2), 1)
     assert (story.state.round, story.state.phase) == (3, Phase.FINISHED)
     assert story.state.stopped_early == "no improvement of accuracy for 2 evaluations; best 0.5 in round 1"

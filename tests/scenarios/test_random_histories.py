@@ -35,7 +35,7 @@ from raflora.coordinator.federation.requests import (
     CloseRound,
     Evict,
     Fail,
-    Found,
+    Initialize,
     Join,
     Leave,
     NoteSilence,
@@ -52,7 +52,7 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
-from raflora.coordinator.federation.state import Membership, Phase, Profile, State, Stopping
+from raflora.coordinator.federation.state import Membership, Phase, Profile, State, StoppingRules
 from raflora.coordinator.federation.step import pending, step
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
@@ -76,7 +76,7 @@ TWISTS = st.sampled_from(
 # Sums of these are exact: the model may add them up in any order.
 METRICS = st.sampled_from([{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}])
 STOPPINGS = st.builds(
-    Stopping,
+    StoppingRules,
     metric=st.sampled_from(["accuracy", "accuracy", "eval_loss", ""]),
     is_larger_better=st.booleans(),
     is_central=st.booleans(),
@@ -163,7 +163,7 @@ class Histories(RuleBasedStateMachine):
 
     @initialize(rules=RULE_SETS, clients=st.integers(0, 4), has_evaluator=st.booleans())
     def found(self, rules, clients: int, has_evaluator: bool) -> None:
-        self.ask(Found(rules, "manifest", "adapter-0"))
+        self.ask(Initialize(rules, "manifest", "adapter-0"))
         for client_id in ["ada", "bob", "cem", "dan"][:clients]:
             self.join(client_id, 4, client_id, False)
         if has_evaluator:

@@ -13,7 +13,7 @@ import raflora.worker.transport.retry
 from raflora.common.errors import InvalidRequest, RafloraError, TooBusy, Unavailable
 from raflora.worker.auth.identity import is_alive
 from raflora.worker.lease import heartbeat_pause_seconds
-from raflora.worker.transport.retry import REMIND_SECONDS, Clock, Contact, pause_seconds
+from raflora.worker.transport.retry import REMIND_SECONDS, Clock, Retrier, pause_seconds
 
 DOWN = Unavailable("coordinator 10.0.0.5:7070 cannot be reached: connection refused")
 
@@ -55,7 +55,7 @@ def test_heartbeats_are_spread_by_a_fifth_and_never_hot() -> None:
 
 
 async def test_an_outage_is_told_at_once_then_every_thirty_seconds_then_its_end(tmp_path: Path) -> None:
-    contact = Contact(tmp_path, Hands().clock)
+    contact = Retrier(tmp_path, Hands().clock)
     with capture_logs() as logs:
         assert await contact.insist(failing(*[DOWN] * 8)) == "answer"
     # The attempts are at 0, 1, 3, 7, 15, 31, 61 and 91 seconds; the answer comes at 121.
@@ -68,7 +68,7 @@ async def test_an_outage_is_told_at_once_then_every_thirty_seconds_then_its_end(
 
 async def test_a_coordinator_that_was_only_busy_is_not_said_to_be_back(tmp_path: Path) -> None:
     with capture_logs() as logs:
-        await Contact(tmp_path, Hands().clock).insist(failing(TooBusy("no room")))
+        await Retrier(tmp_path, Hands().clock).insist(failing(TooBusy("no room")))
     assert [line["event"] for line in logs] == ["no room; trying again", "the coordinator goes on"]
 
 
@@ -81,7 +81,7 @@ async def test_the_log_is_never_silent_for_longer_than_that_also_within_a_pause(
 
     structlog.configure(processors=[note, structlog.testing.LogCapture()])
     try:
-        await Contact(tmp_path, hands.clock).insist(failing(*[DOWN] * 12))
+        await Retrier(tmp_path, hands.clock).insist(failing(*[DOWN] * 12))
     finally:
         structlog.reset_defaults()
     assert said_at[-1] == 241
@@ -112,25 +112,25 @@ async def test_an_attempt_that_nobody_answers_is_no_reason_to_be_silent(
 
     structlog.configure(processors=[count, structlog.testing.LogCapture()])
     try:
-        assert await asyncio.wait_for(Contact(tmp_path, Hands().clock).insist(operation), 30) == "answer"
+        assert await asyncio.wait_for(Retrier(tmp_path, Hands().clock).insist(operation), 30) == "answer"
     finally:
         structlog.reset_defaults()
 
 
 async def test_what_may_pass_is_tried_again(tmp_path: Path) -> None:
-    contact = Contact(tmp_path, Hands().clock)
+    contact = Retrier(tmp_path, Hands().clock)
     assert await contact.insist(failing(TooBusy("8 uploads"), RafloraError("a bug over there"))) == "answer"
 
 
 async def test_a_refusal_is_an_answer_and_is_not_repeated(tmp_path: Path) -> None:
-    contact = Contact(tmp_path, Hands().clock)
+    contact = Retrier(tmp_path, Hands().clock)
     with pytest.raises(InvalidRequest):
         await contact.insist(failing(InvalidRequest("no")))
     assert is_alive(tmp_path, max_age_seconds=10, now=505)
 
 
 async def test_a_worker_without_contact_is_not_alive(tmp_path: Path) -> None:
-    contact = Contact(tmp_path, Hands().clock)
+    contact = Retrier(tmp_path, Hands().clock)
     contact.lost(DOWN)
     assert not is_alive(tmp_path, max_age_seconds=10, now=500)
     contact.made()

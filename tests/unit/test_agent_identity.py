@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.worker.auth.identity import client_id_of, enrol_key_of, holding
+from raflora.worker.auth.identity import client_id_of, enrol_key_of, lock_state_dir
 
 
 def test_a_worker_without_a_name_goes_by_its_host() -> None:
@@ -31,16 +31,19 @@ def test_a_file_that_is_no_key_is_named(tmp_path: Path) -> None:
 
 def test_two_workers_never_share_a_folder(tmp_path: Path) -> None:
     with (
-        holding(tmp_path),
+        lock_state_dir(tmp_path),
         pytest.raises(ConfigError, match="in use by another worker; each needs a folder of its own"),
-        holding(tmp_path),
+        lock_state_dir(tmp_path),
     ):
         pass
-    with holding(tmp_path):
+    with lock_state_dir(tmp_path):
         pass  # the first has ended
 
 
 def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="cannot be used: Not a directory"), holding(tmp_path / "file" / "state"):
+    with (
+        pytest.raises(ConfigError, match="cannot be used: Not a directory"),
+        lock_state_dir(tmp_path / "file" / "state"),
+    ):
         pass

@@ -14,7 +14,7 @@ from raflora.common.errors import (
     WrongOffset,
 )
 from raflora.common.transport.channel import Tls
-from raflora.common.transport.wire_errors import meaning_of
+from raflora.common.transport.wire_errors import error_from_status
 from raflora.worker.config import CoordinatorAddress, TlsConfig
 from raflora.worker.transport.address import tls_of
 
@@ -22,19 +22,21 @@ ADDRESS = "10.0.0.5:7070"
 
 
 def test_a_reason_from_the_coordinator_is_its_class_again() -> None:
-    error = meaning_of("ALREADY_EXISTS", "another worker is ada", {"raflora-reason": "identity_conflict"}, ADDRESS)
+    error = error_from_status(
+        "ALREADY_EXISTS", "another worker is ada", {"raflora-reason": "identity_conflict"}, ADDRESS
+    )
     assert (type(error), str(error)) == (IdentityConflict, "another worker is ada")
 
 
 def test_a_reason_that_this_version_does_not_know_is_still_an_error() -> None:
-    error = meaning_of("ABORTED", "something new", {"raflora-reason": "from_the_future"}, ADDRESS)
+    error = error_from_status("ABORTED", "something new", {"raflora-reason": "from_the_future"}, ADDRESS)
     assert type(error) is RafloraError
 
 
 @pytest.mark.parametrize(("text", "committed_bytes"), [("4096", 4096), ("-1", 0), ("many", 0)])
 def test_a_wrong_offset_carries_the_right_one(text: str, committed_bytes: int) -> None:
     trailing = {"raflora-reason": "wrong_offset", "raflora-committed-bytes": text}
-    error = meaning_of("OUT_OF_RANGE", "byte 7", trailing, ADDRESS)
+    error = error_from_status("OUT_OF_RANGE", "byte 7", trailing, ADDRESS)
     assert isinstance(error, WrongOffset)
     assert error.committed_bytes == committed_bytes
 
@@ -66,7 +68,7 @@ def test_a_wrong_offset_carries_the_right_one(text: str, committed_bytes: int) -
     ],
 )
 def test_silence_is_told_in_plain_words(code: str, details: str, words: str) -> None:
-    error = meaning_of(code, details, {}, ADDRESS)
+    error = error_from_status(code, details, {}, ADDRESS)
     assert (type(error), str(error)) == (Unavailable, f"coordinator 10.0.0.5:7070 cannot be reached: {words}")
 
 
@@ -75,23 +77,23 @@ def test_a_failed_tls_handshake_keeps_the_cause() -> None:
         "failed to connect to all addresses; last error: UNKNOWN: ipv4:10.0.0.5:7070: Tls handshake failed "
         "(TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: error:1000007d:SSL routines:OPENSSL_internal:CERTIFICATE_VERIFY_FAILED"
     )
-    error = str(meaning_of("UNAVAILABLE", details, {}, ADDRESS))
+    error = str(error_from_status("UNAVAILABLE", details, {}, ADDRESS))
     assert error.startswith("coordinator 10.0.0.5:7070 cannot be reached: TLS handshake failed (")
     assert error.endswith("CERTIFICATE_VERIFY_FAILED)")
 
 
 @pytest.mark.parametrize("code", ["UNIMPLEMENTED", "UNKNOWN", "INTERNAL"])
 def test_a_proxy_that_breaks_off_is_silence_too(code: str) -> None:
-    assert type(meaning_of(code, "Received http2 header with status: 404", {}, ADDRESS)) is Unavailable
+    assert type(error_from_status(code, "Received http2 header with status: 404", {}, ADDRESS)) is Unavailable
 
 
 def test_a_server_that_is_no_coordinator_is_not_tried_again() -> None:
-    assert type(meaning_of("UNIMPLEMENTED", "Method not found!", {}, ADDRESS)) is ProtocolTooOld
+    assert type(error_from_status("UNIMPLEMENTED", "Method not found!", {}, ADDRESS)) is ProtocolTooOld
 
 
 def test_other_statuses_keep_their_name() -> None:
-    assert type(meaning_of("RESOURCE_EXHAUSTED", "too many streams", {}, ADDRESS)) is TooBusy
-    error = meaning_of("UNKNOWN", "Unexpected <class 'KeyError'>", {}, ADDRESS)
+    assert type(error_from_status("RESOURCE_EXHAUSTED", "too many streams", {}, ADDRESS)) is TooBusy
+    error = error_from_status("UNKNOWN", "Unexpected <class 'KeyError'>", {}, ADDRESS)
     assert (type(error), str(error)) == (
         RafloraError,
         "coordinator 10.0.0.5:7070 answered UNKNOWN: Unexpected <class 'KeyError'>",

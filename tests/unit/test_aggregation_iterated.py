@@ -29,9 +29,9 @@ from raflora.coordinator.aggregation.round import (
     aggregate_adapters,
 )
 from raflora.coordinator.aggregation.svd import subspace
-from raflora.coordinator.aggregation.svd.stack import BLOCK_ROWS, Stack, Weighted
+from raflora.coordinator.aggregation.svd.stack import BLOCK_ROWS, Stack, WeightedPart
 from raflora.coordinator.aggregation.svd.subspace import leading_triplets
-from raflora.coordinator.aggregation.updates import HeldPart
+from raflora.coordinator.aggregation.updates import InMemoryPart
 
 few = settings(max_examples=4, deadline=None)
 PROMISED = 1e-6  # of the error over that of the optimal truncation: docs/method.md
@@ -89,7 +89,8 @@ def stack_of(c: Cohort, *, kept_bytes: int = 1 << 30, weights_of: Sequence[Clien
     total = sum(x.num_examples for x in c.clients)
     shares = [x.num_examples / total for x in (weights_of or c.clients)]
     entries = [
-        Weighted(HeldPart(factors_of(x)), np.full(x.rank, share)) for x, share in zip(c.clients, shares, strict=True)
+        WeightedPart(InMemoryPart(factors_of(x)), np.full(x.rank, share))
+        for x, share in zip(c.clients, shares, strict=True)
     ]
     return Stack(entries, RANK, kept_bytes=kept_bytes)
 
@@ -157,7 +158,9 @@ def test_a_direction_that_the_start_hardly_knows_overtakes_the_last_one(seed: in
     # The last triplet has settled, but on the value behind the cut: the one that is a little larger still grows.
     updates = agreeing(seed, directions)
     W = sum(update.lora_B.astype(float) @ update.lora_A for update in updates)
-    stack = Stack([Weighted(HeldPart(update), np.ones(update.rank)) for update in updates], RANK, kept_bytes=1 << 30)
+    stack = Stack(
+        [WeightedPart(InMemoryPart(update), np.ones(update.rank)) for update in updates], RANK, kept_bytes=1 << 30
+    )
     assert excess(triplets(stack, stack), W) <= PROMISED
 
 

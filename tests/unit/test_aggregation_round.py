@@ -28,13 +28,13 @@ from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, enco
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.aggregation.round import (
-    Aggregated,
     AggregationInput,
     AggregationJob,
+    AggregationResult,
     EffectiveUpdate,
     aggregate,
     aggregate_adapters,
-    initialise_pool,
+    initialize_pool,
 )
 
 SPEC = AdapterSpec(
@@ -95,7 +95,7 @@ def digest(adapter: Adapter) -> str:
     return digest_of(encode(adapter))
 
 
-def changes_of(aggregated: Aggregated) -> dict[str, tuple[bytes, bytes]]:
+def changes_of(aggregated: AggregationResult) -> dict[str, tuple[bytes, bytes]]:
     return {name: (f.lora_A.tobytes(), f.lora_B.tobytes()) for name, f in aggregated.base_changes.items()}
 
 
@@ -142,7 +142,7 @@ def test_threads_and_spawned_processes_are_the_same_bytes(tmp_path: Path) -> Non
     with ThreadPoolExecutor(3) as threads:
         assert digest(aggregate(job, threads.map).adapter) == digest(alone.adapter)
     spawn = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(2, mp_context=spawn, initializer=initialise_pool) as pool:
+    with ProcessPoolExecutor(2, mp_context=spawn, initializer=initialize_pool) as pool:
         assert list(pool.map(blas_threads, range(2))) == [1, 1]
         in_pool = aggregate(job, pool.map)
     assert digest(in_pool.adapter) == digest(alone.adapter)

@@ -18,9 +18,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
-from raflora.worker.trainer.measuring.evaluation import Pace, TestData, evaluate_by
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.model.merge import MergeOrder, merge, named_answer_ends
+from raflora.worker.trainer.model.merge import MergeRequest, merge, named_answer_ends
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
 from raflora.worker.trainer.training import train
@@ -63,7 +63,7 @@ def taught(tmp_path_factory: pytest.TempPathFactory) -> Taught:
 
 def test_the_federated_evaluation_sees_where_the_answer_ends(taught: Taught) -> None:
     heard: list[tuple[int, int, float]] = []
-    pace = Pace(memory_batch=4, report=lambda *how_far: heard.append(how_far))
+    pace = EvaluationOptions(memory_batch=4, report=lambda *how_far: heard.append(how_far))
     _, metrics = evaluate_by(EvaluationPlan(GENERATION, 50, EXACT), taught.model, taught.tests, pace)
     assert metrics["exact_match"] == 1.0
     assert len(heard) < 20, "it stops there, and does not only cut there"
@@ -94,7 +94,7 @@ def merged(taught: Taught, around: Path) -> Path:
     write_peft_folder(
         adapter, read_adapter(taught.model), scaling=1.0, base_model="b", task="causal-lm", modules_to_save=[]
     )
-    order = MergeOrder(
+    order = MergeRequest(
         model=ModelConfig(path=str(taught.model.folder), device="cpu"),
         adapter=adapter,
         base_model_digest=taught.model.base_model_digest,

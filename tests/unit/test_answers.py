@@ -9,7 +9,7 @@ import pytest
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.language.answers import Choices, answered_number, choices_of, substance
+from raflora.worker.trainer.tasks.language.answers import Choices, answered_number, choices_of, normalize_answer
 from raflora.worker.trainer_protocol import EXACT, LAST_NUMBER
 
 CONFIG = DataConfig(test="test.jsonl")
@@ -57,7 +57,7 @@ def test_an_answer_without_a_number_has_none(text: str) -> None:
     ],
 )
 def test_answers_are_compared_by_what_counts(match: str, answer: str, response: str, is_right: bool) -> None:
-    assert (substance(match, answer) == substance(match, response)) is is_right
+    assert (normalize_answer(match, answer) == normalize_answer(match, response)) is is_right
 
 
 def row(choices: Any, answer: Any) -> Row:

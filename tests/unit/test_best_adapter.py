@@ -16,13 +16,13 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import Join, Outcome, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Evaluation, Kind, RoundRecord
-from raflora.coordinator.federation.state import Profile, Stopping
+from raflora.coordinator.federation.state import Profile, StoppingRules
 from raflora.coordinator.manifest import Manifest, check_unchanged
 from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers.status_view import status_of
 from raflora.coordinator.stores.journal import MemoryJournal
-from raflora.coordinator.watching.warnings import evaluation_signs, warnings_of
+from raflora.coordinator.watching.warnings import evaluation_warnings, warnings_of
 
 PAPER = MethodOptions("raflora")
 SCORES = (0.9, 0.5, 0.5)
@@ -163,8 +163,8 @@ def test_what_counts_is_among_the_rules_but_not_frozen(tmp_path: Path) -> None:
     manifest, other = (Manifest.of(c, SPEC, "b" * 64) for c in (before, after_restart))
     assert manifest.digest == other.digest
     check_unchanged(Manifest.from_content(manifest.content), after_restart)
-    assert manifest.rules.stopping == Stopping("accuracy", tie_metric="eval_loss")
-    assert other.rules.stopping == Stopping("eval_loss", False, True, 0.1, 3)
+    assert manifest.rules.stopping == StoppingRules("accuracy", tie_metric="eval_loss")
+    assert other.rules.stopping == StoppingRules("eval_loss", False, True, 0.1, 3)
 
 
 @pytest.mark.parametrize(
@@ -193,16 +193,16 @@ def evaluated(*evaluations: tuple[str, int, Evaluation]) -> RoundRecord:
 
 
 def test_an_evaluation_that_does_not_count_is_a_warning_as_long_as_it_is_the_newest() -> None:
-    rules = {"evaluate_every": 1, "stopping": Stopping("f1")}
+    rules = {"evaluate_every": 1, "stopping": StoppingRules("f1")}
     state = started(num_rounds=9, **rules)
-    assert evaluation_signs(state) == ()
+    assert evaluation_warnings(state) == ()
     record = evaluated(("ada", 2, Evaluation(10, {"accuracy": 0.5})))
-    (sign,) = evaluation_signs(replace(state, round=1, history=(record,)))
+    (sign,) = evaluation_warnings(replace(state, round=1, history=(record,)))
     assert sign.about == "evaluation.metric 'f1' was not among accuracy"
     assert sign.sentence.startswith(f"{sign.about}: round 1 does not count for the best adapter")
     mended = replace(record, number=2, evaluations=(("ada", 2, Evaluation(10, {"f1": 0.5})),))
-    assert evaluation_signs(replace(state, round=2, history=(record, mended))) == ()
-    assert evaluation_signs(replace(started(), round=1, history=(record,))) == ()
+    assert evaluation_warnings(replace(state, round=2, history=(record, mended))) == ()
+    assert evaluation_warnings(replace(started(), round=1, history=(record,))) == ()
 
 
 def test_an_evaluator_that_is_gone_is_not_what_keeps_a_round_from_opening() -> None:

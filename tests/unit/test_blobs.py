@@ -9,7 +9,7 @@ import pytest
 from raflora.common.errors import CorruptStore, InvalidRequest, UnknownBlob
 from raflora.common.lora.codec import digest_of
 from raflora.common.system import failpoints
-from raflora.coordinator.stores.blobs import BlobStore, FileBlobs, trace_of
+from raflora.coordinator.stores.blobs import BlobStore, FileBlobs, fingerprint_of
 
 ADA = b"factors of ada"
 BOB = b"factors of bob"
@@ -202,17 +202,17 @@ def reached(blobs: FileBlobs) -> list[str]:
 def test_a_change_of_status_alone_changes_the_trace_and_reading_does_not(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(ADA)
-    before, times = trace_of(path), (path.stat().st_atime_ns, path.stat().st_mtime_ns)
+    before, times = fingerprint_of(path), (path.stat().st_atime_ns, path.stat().st_mtime_ns)
 
     def put_back() -> bool:
         """As one who hides a change does; older kernels count these times in ticks of milliseconds."""
         os.utime(path, ns=times)
-        return trace_of(path) != before
+        return fingerprint_of(path) != before
 
     assert path.read_bytes() == ADA
-    assert trace_of(path) == before
+    assert fingerprint_of(path) == before
     assert any(put_back() for _ in range(100_000))
-    assert trace_of(tmp_path / "nothing") == trace_of(None) == ()
+    assert fingerprint_of(tmp_path / "nothing") == fingerprint_of(None) == ()
 
 
 def test_what_a_dead_writer_of_pieces_left_is_swept(tmp_path: Path) -> None:

@@ -6,12 +6,12 @@ from collections.abc import Awaitable
 import pytest
 from rounds import ADA, BOB
 
-from raflora.coordinator.changes import Changes
+from raflora.coordinator.changes import ChangeNotifier
 
 LONG_SECONDS = 30.0
 
 
-def waiter(changes: Changes, client_id: str) -> asyncio.Task[None]:
+def waiter(changes: ChangeNotifier, client_id: str) -> asyncio.Task[None]:
     return asyncio.create_task(changes.wait_for_news(client_id, changes.version, LONG_SECONDS))
 
 
@@ -22,7 +22,7 @@ async def settled() -> None:
 
 
 async def test_news_of_one_client_wake_its_polls_and_the_observers_and_nobody_else() -> None:
-    changes = Changes()
+    changes = ChangeNotifier()
     ada, ada_again, bob = waiter(changes, ADA), waiter(changes, ADA), waiter(changes, BOB)
     observer = asyncio.create_task(changes.wait(changes.version, LONG_SECONDS))
     await settled()
@@ -36,7 +36,7 @@ async def test_news_of_one_client_wake_its_polls_and_the_observers_and_nobody_el
 
 @pytest.mark.parametrize("is_for_all", [True, False])
 async def test_clients_hear_of_news_before_observers_do(is_for_all: bool) -> None:
-    changes, heard = Changes(), list[str]()
+    changes, heard = ChangeNotifier(), list[str]()
 
     async def listen(name: str, wait: Awaitable[None]) -> None:
         await wait
@@ -52,7 +52,7 @@ async def test_clients_hear_of_news_before_observers_do(is_for_all: bool) -> Non
 
 
 async def test_news_that_came_before_the_wait_are_not_missed() -> None:
-    changes = Changes()
+    changes = ChangeNotifier()
     seen = changes.version
     changes.announce([ADA], is_for_all=False)
     changes.announce([BOB], is_for_all=False)
@@ -63,7 +63,7 @@ async def test_news_that_came_before_the_wait_are_not_missed() -> None:
 
 
 async def test_a_wait_ends_with_its_time_and_leaves_nothing_behind() -> None:
-    changes = Changes()
+    changes = ChangeNotifier()
     await changes.wait_for_news(ADA, changes.version, 0.0)
     given_up = waiter(changes, ADA)
     await settled()
@@ -73,7 +73,7 @@ async def test_a_wait_ends_with_its_time_and_leaves_nothing_behind() -> None:
 
 
 async def test_the_end_ends_every_wait_and_those_to_come() -> None:
-    changes = Changes()
+    changes = ChangeNotifier()
     ada = waiter(changes, ADA)
     await settled()
     changes.end()

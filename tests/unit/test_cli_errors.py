@@ -3,7 +3,7 @@
 import pytest
 
 from raflora.cli.support.connection import Connection
-from raflora.cli.support.errors import ExitCode, Failed, Refused, exit_code_of, sentence_of
+from raflora.cli.support.errors import ExitCode, Failed, Refused, error_message, exit_code_of
 from raflora.common.errors import (
     ConfigError,
     CorruptTransfer,
@@ -35,10 +35,10 @@ def test_exit_codes_are_stable(error: RafloraError, code: ExitCode) -> None:
 
 
 def test_a_sentence_says_what_to_do_next() -> None:
-    assert sentence_of(NothingPublished("no round is done")) == (
+    assert error_message(NothingPublished("no round is done")) == (
         "no round is done; `raflora status` says what the federation waits for"
     )
-    assert sentence_of(Failed("no")) == "no"
+    assert error_message(Failed("no")) == "no"
 
 
 def test_the_address_comes_from_the_flag_then_the_environment_then_this_machine(

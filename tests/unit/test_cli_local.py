@@ -12,8 +12,8 @@ from coordinators import config_of, settings_of, to_toml
 from rich.console import Console
 
 from raflora.cli.main import main
-from raflora.cli.one_machine.federation import Export, Story, exported
-from raflora.cli.one_machine.local import Places, as_json, lacks_evaluations, metrics_table, trains_on_at_home
+from raflora.cli.one_machine.federation import Export, RunRecord, run_export
+from raflora.cli.one_machine.local import OutputPaths, as_json, lacks_evaluations, metrics_table, personalizes
 from raflora.cli.one_machine.screen import LocalScreen
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.v1 import status_pb2
@@ -112,8 +112,8 @@ def test_metrics_are_written_as_on_every_screen() -> None:
 
 
 def test_a_script_gets_the_last_round_s_metrics_and_energies() -> None:
-    story = Story("raflora", rounds=[summary(2), told()], total_seconds=12.34)
-    found = json.loads(json.dumps(as_json("moods", story, Places(Path("logs"), Path("made"))), allow_nan=False))
+    story = RunRecord("raflora", rounds=[summary(2), told()], total_seconds=12.34)
+    found = json.loads(json.dumps(as_json("moods", story, OutputPaths(Path("logs"), Path("made"))), allow_nan=False))
     assert (found["federation"], found["rounds"], found["last_round"], found["seconds"]) == ("moods", 2, 3, 12.3)
     assert [(site["site"], site["rank"]) for site in found["sites"]] == [("ada", 2), ("bob", 8)]
     assert found["sites"][0]["metrics"]["eval_loss"] == 1.25
@@ -122,16 +122,18 @@ def test_a_script_gets_the_last_round_s_metrics_and_energies() -> None:
 
 
 def test_of_a_federation_that_was_over_already_the_last_round_is_told() -> None:
-    story = Story("raflora", was_over=True, ending=status_pb2.FederationStatus(last_round=told()))
-    found = as_json("moods", story, Places(Path("logs"), None))
+    story = RunRecord("raflora", was_over=True, ending=status_pb2.FederationStatus(last_round=told()))
+    found = as_json("moods", story, OutputPaths(Path("logs"), None))
     assert (found["rounds"], found["last_round"], found["adapter"]) == (0, 3, None)
     assert [site["site"] for site in found["sites"]] == ["ada", "bob"]
 
 
 def test_a_metric_that_is_no_number_is_null() -> None:
-    story = Story("raflora", rounds=[told()])
+    story = RunRecord("raflora", rounds=[told()])
     story.rounds[0].evaluations[0].metrics["eval_loss"] = float("nan")
-    sites = {site["site"]: site["metrics"] for site in as_json("moods", story, Places(Path("logs"), None))["sites"]}
+    sites = {
+        site["site"]: site["metrics"] for site in as_json("moods", story, OutputPaths(Path("logs"), None))["sites"]
+    }
     assert (sites["bob"]["eval_loss"], sites["ada"]["eval_loss"]) == (None, 1.25)
 
 
@@ -150,7 +152,7 @@ def test_it_is_said_if_evaluations_were_due_and_none_succeeded(
     every: int, rounds: list[int], evaluated: list[int], lacks: bool, tmp_path: Path
 ) -> None:
     config = config_of(tmp_path, rounds__num_rounds=3, rounds__evaluate_every=every)
-    story = Story("raflora", rounds=[status_pb2.RoundSummary(round=number) for number in rounds])
+    story = RunRecord("raflora", rounds=[status_pb2.RoundSummary(round=number) for number in rounds])
     for one in story.rounds:
         if one.round in evaluated:
             one.evaluations.add(client_id="ada")
@@ -169,7 +171,7 @@ def test_it_is_said_if_evaluations_were_due_and_none_succeeded(
 )
 def test_nobody_waits_for_a_site_that_does_not_train_on_at_home(settings: dict[str, Any], expected: bool) -> None:
     site = WorkerConfig.model_validate({"model": {"path": "m"}, "data": {"train": "t.csv"}, **settings})
-    assert trains_on_at_home(site) is expected
+    assert personalizes(site) is expected
 
 
 def test_a_task_that_failed_is_shown_with_the_log_that_says_more(tmp_path: Path) -> None:
@@ -194,4 +196,4 @@ def test_an_update_that_was_clipped_is_told_below_its_round() -> None:
 async def test_an_export_that_fails_after_the_training_says_that_nothing_is_lost(tmp_path: Path) -> None:
     (tmp_path / "adapter").write_text("a file, where the folder should be")
     with pytest.raises(Failed, match=r"(?s)raflora export .*The adapter is trained and kept; the same command again"):
-        await exported(Export(tmp_path / "adapter"), "127.0.0.1:1", tmp_path / "export.log")
+        await run_export(Export(tmp_path / "adapter"), "127.0.0.1:1", tmp_path / "export.log")

@@ -6,7 +6,7 @@ import pytest
 
 from raflora.cli.main import main
 from raflora.cli.support.errors import ExitCode
-from raflora.cli.support.roles import folder_there, site_settings_of
+from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 
 WORKER = 'rank = 2\n[model]\npath = "m"\n[data]\ntrain = "t.csv"\n'
@@ -42,7 +42,7 @@ def test_a_state_folder_that_is_not_there_is_no_empty_one(tmp_path: Path, monkey
     monkeypatch.chdir(elsewhere)
 
     def asked() -> Path:
-        return folder_there("state_dir", site_settings_of(site / "worker.toml").state_dir, site / "worker.toml")
+        return existing_folder("state_dir", site_settings_of(site / "worker.toml").state_dir, site / "worker.toml")
 
     with pytest.raises(ConfigError, match=r"elsewhere/worker-state: there is no such folder; nothing has run here yet"):
         asked()

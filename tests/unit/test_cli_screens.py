@@ -15,7 +15,7 @@ from raflora.cli.watching.screens import (
     phase_name,
     round_line,
     rounds_table,
-    standing_line,
+    state_line,
     status_screen,
 )
 from raflora.v1 import status_pb2
@@ -175,15 +175,15 @@ def test_the_table_of_clients_has_a_row_each() -> None:
 
 
 def test_where_it_stands_is_one_line() -> None:
-    assert str(standing_line(training())) == "round 2/20  training  1 of 2 updates, quorum 2, deadline in 42 s"
+    assert str(state_line(training())) == "round 2/20  training  1 of 2 updates, quorum 2, deadline in 42 s"
 
 
 def test_the_standing_says_its_phase_once() -> None:
     status = training()
     status.phase, status.explanation = status_pb2.PHASE_WAITING_FOR_CLIENTS, "waiting for clients: 1 of 3 are here"
-    assert str(standing_line(status)) == "round 2/20  waiting for clients: 1 of 3 are here"
+    assert str(state_line(status)) == "round 2/20  waiting for clients: 1 of 3 are here"
     status.paused, status.explanation = True, "paused before round 3; `raflora resume` goes on"
-    assert str(standing_line(status)) == f"round 2/20  waiting for clients  {status.explanation}"
+    assert str(state_line(status)) == f"round 2/20  waiting for clients  {status.explanation}"
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])

@@ -13,12 +13,12 @@ from simulated_rows import a_run, an_experiment, key, run_row
 
 from raflora.cli.main import main
 from raflora.cli.studies.chosen import (
-    Wanted,
+    ExperimentOptions,
     built_in_names,
     check_files,
-    choose,
     jobs_for,
     number_of_runs,
+    resolve_experiment,
     rough_seconds,
 )
 from raflora.cli.studies.screen import SimulationScreen
@@ -71,24 +71,24 @@ def printed(*renderables: object, width: int = 160) -> str:
 def test_every_built_in_experiment_can_be_read() -> None:
     assert {"digits", "rank-collapse", "methods"} <= set(built_in_names())
     for name in built_in_names():
-        config = choose(name).config
+        config = resolve_experiment(name).config
         assert config.name == name
         assert config.description
         assert rough_seconds(config) > 0
-    assert rough_seconds(choose("json").config) > 3600, "language models take their time"
+    assert rough_seconds(resolve_experiment("json").config) > 3600, "language models take their time"
 
 
 def test_a_rate_that_no_run_would_have_is_refused() -> None:
     rate = "training.learning_rate=0.1"
     with pytest.raises(ConfigError, match="every arm of texts runs at what its tuning chooses"):
-        choose("texts", Wanted(overrides=(rate,)))
-    untuned = choose("texts", Wanted(overrides=(rate, "tuning.learning_rates=[]"))).config
+        resolve_experiment("texts", ExperimentOptions(overrides=(rate,)))
+    untuned = resolve_experiment("texts", ExperimentOptions(overrides=(rate, "tuning.learning_rates=[]"))).config
     assert {plan.key.learning_rate for plan in first_plans(untuned)} == {0.1}
 
 
 def test_the_command_line_narrows_an_experiment(settings: str, tmp_path: Path) -> None:
-    wanted = Wanted((7,), ("flexlora",), tmp_path, ("rounds.num_rounds=5",))
-    chosen = choose(settings, wanted)
+    wanted = ExperimentOptions((7,), ("flexlora",), tmp_path, ("rounds.num_rounds=5",))
+    chosen = resolve_experiment(settings, wanted)
     assert chosen.config.seeds == (7,)
     assert [arm.name for arm in chosen.config.arms] == ["flexlora"]
     assert chosen.config.rounds.num_rounds == 5
@@ -99,17 +99,17 @@ def test_the_command_line_narrows_an_experiment(settings: str, tmp_path: Path) -
 
 def test_the_environment_overrides_an_experiment(settings: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFLORA__ROUNDS__NUM_ROUNDS", "9")
-    assert choose(settings).config.rounds.num_rounds == 9
+    assert resolve_experiment(settings).config.rounds.num_rounds == 9
 
 
 def test_an_unknown_experiment_is_told_which_there_are() -> None:
     with pytest.raises(ConfigError, match=r"nothing: there is no such file, .*digits.*rank-collapse"):
-        choose("nothing")
+        resolve_experiment("nothing")
 
 
 def test_an_unknown_arm_is_told_which_there_are(settings: str) -> None:
     with pytest.raises(ConfigError, match="--arms flora: the arms of tiny are raflora, flexlora"):
-        choose(settings, Wanted(arms=("flora",)))
+        resolve_experiment(settings, ExperimentOptions(arms=("flora",)))
 
 
 @pytest.mark.parametrize("setting", ["clients.nothing", "nothing.alpha", "clients.count"])
@@ -117,15 +117,15 @@ def test_an_arm_with_an_impossible_setting_is_a_sentence(settings: str, tmp_path
     broken = tmp_path / "broken.toml"
     broken.write_text(SETTINGS + f'set = {{"{setting}" = -1}}\n', encoding="utf-8")
     with pytest.raises(ConfigError, match=setting.partition(".")[0]):
-        choose(str(broken))
+        resolve_experiment(str(broken))
 
 
 def test_a_machine_without_a_gpu_gets_the_variant_unless_the_command_line_decides(tmp_path: Path) -> None:
     path = tmp_path / "big.toml"
     path.write_text(f'without_gpu = {{"rounds.num_rounds" = 2, "clients.count" = 3}}\n{SETTINGS}', encoding="utf-8")
-    assert choose(str(path)).config.rounds.num_rounds == 3
-    assert choose(str(path)).on_cpu.config.rounds.num_rounds == 2
-    decided = choose(str(path), Wanted(overrides=("rounds.num_rounds=7",))).on_cpu.config
+    assert resolve_experiment(str(path)).config.rounds.num_rounds == 3
+    assert resolve_experiment(str(path)).on_cpu.config.rounds.num_rounds == 2
+    decided = resolve_experiment(str(path), ExperimentOptions(overrides=("rounds.num_rounds=7",))).on_cpu.config
     assert (decided.rounds.num_rounds, decided.clients.count) == (7, 3)
 
 
@@ -169,7 +169,7 @@ def test_a_page_goes_into_the_folder_that_out_names(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     (results := tmp_path / "results").mkdir()
     write_results(a_run(key("raflora"), 0.8), results)
-    (results / "experiment.json").write_text(choose("digits").config.model_dump_json(), encoding="utf-8")
+    (results / "experiment.json").write_text(resolve_experiment("digits").config.model_dump_json(), encoding="utf-8")
     (folder := tmp_path / "pages").mkdir()
     assert main(["compare", str(results), "--out", str(folder)]) == 0
     assert (folder / "report.html").is_file()
@@ -189,7 +189,7 @@ def test_a_place_where_nothing_can_be_written_is_refused_before_anything_is_run(
 
 
 def test_without_a_terminal_every_finished_run_is_a_line(settings: str) -> None:
-    plans = first_plans(choose(settings, Wanted((0,))).config)
+    plans = first_plans(resolve_experiment(settings, ExperimentOptions((0,))).config)
     console = Console(file=io.StringIO(), width=100)
     with SimulationScreen(console) as screen:
         screen.planned(plans, already=0)
@@ -210,7 +210,7 @@ def test_without_a_terminal_every_finished_run_is_a_line(settings: str) -> None:
 
 
 def test_without_a_terminal_a_line_a_minute_says_how_far_everything_is(settings: str) -> None:
-    plans = first_plans(choose(settings, Wanted((0,))).config)
+    plans = first_plans(resolve_experiment(settings, ExperimentOptions((0,))).config)
     console = Console(file=io.StringIO(), width=40)
     seconds = 0.0
     with SimulationScreen(console, now=lambda: seconds) as screen:
@@ -231,7 +231,7 @@ def test_without_a_terminal_a_line_a_minute_says_how_far_everything_is(settings:
 
 
 def test_the_time_left_of_a_run_that_goes_on_does_not_count_its_earlier_rounds(settings: str) -> None:
-    (plan,) = first_plans(choose(settings, Wanted((0,), ("raflora",))).config)
+    (plan,) = first_plans(resolve_experiment(settings, ExperimentOptions((0,), ("raflora",))).config)
     console = Console(file=io.StringIO(), width=100)
     seconds = 0.0
     with SimulationScreen(console, now=lambda: seconds) as screen:
@@ -244,7 +244,7 @@ def test_the_time_left_of_a_run_that_goes_on_does_not_count_its_earlier_rounds(s
 
 
 def test_on_a_terminal_a_running_run_shows_how_far_it_is(settings: str) -> None:
-    plans = first_plans(choose(settings, Wanted((0,))).config)
+    plans = first_plans(resolve_experiment(settings, ExperimentOptions((0,))).config)
     console = Console(file=io.StringIO(), width=100, force_terminal=True)
     with SimulationScreen(console) as screen:
         screen.planned(plans, already=0)
@@ -255,7 +255,7 @@ def test_on_a_terminal_a_running_run_shows_how_far_it_is(settings: str) -> None:
 
 
 def test_the_outcome_is_a_table_and_the_same_as_json(settings: str) -> None:
-    experiment: ExperimentConfig = choose(settings).config
+    experiment: ExperimentConfig = resolve_experiment(settings).config
     outcome = ExperimentOutcome(an_experiment(), (), ())
     shown = printed(outcome_screen(experiment, outcome), findings_screen(experiment, outcome))
     assert "86.8 ± 0.4 (3)" in shown
@@ -270,7 +270,7 @@ def test_the_outcome_is_a_table_and_the_same_as_json(settings: str) -> None:
 
 
 def test_at_80_columns_names_and_numbers_stay_whole() -> None:
-    experiment = choose("when-not").config
+    experiment = resolve_experiment("when-not").config
     results = Results()
     for seed in range(3):
         for arm in experiment.arms:
@@ -287,13 +287,15 @@ def test_at_80_columns_names_and_numbers_stay_whole() -> None:
 
 
 def test_a_wide_terminal_shows_everything(settings: str) -> None:
-    shown = printed(outcome_screen(choose(settings).config, ExperimentOutcome(an_experiment(), (), ())), width=200)
+    shown = printed(
+        outcome_screen(resolve_experiment(settings).config, ExperimentOutcome(an_experiment(), (), ())), width=200
+    )
     assert "no room for" not in shown
     assert "KiB" in shown
 
 
 def test_only_tuning_rows_are_no_comparison_yet(settings: str) -> None:
-    experiment = choose(settings).config
+    experiment = resolve_experiment(settings).config
     outcome = ExperimentOutcome(a_run(key("raflora", stage="tuning"), 0.5), (), ())
     assert "Only tuning runs are finished" in printed(outcome_screen(experiment, outcome))
     assert not printed(findings_screen(experiment, outcome)).strip()
@@ -301,7 +303,7 @@ def test_only_tuning_rows_are_no_comparison_yet(settings: str) -> None:
 
 
 def test_a_screen_shows_a_dozen_findings_at_most() -> None:
-    experiment = choose("methods").config
+    experiment = resolve_experiment("methods").config
     results = Results()
     for seed in range(3):
         for index, arm in enumerate(experiment.arms):
@@ -323,7 +325,9 @@ def test_a_screen_shows_a_dozen_findings_at_most() -> None:
 )
 def test_what_could_only_fail_later_is_refused_at_once(settings: str, changes: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        choose(settings, Wanted(overrides=tuple(f"{name}={value}" for name, value in changes.items())))
+        resolve_experiment(
+            settings, ExperimentOptions(overrides=tuple(f"{name}={value}" for name, value in changes.items()))
+        )
 
 
 @pytest.mark.parametrize("line", ['method = "nothing"', "kappa = 2.0"])
@@ -331,13 +335,13 @@ def test_an_arm_whose_method_cannot_be_made_is_refused_at_once(tmp_path: Path, l
     path = tmp_path / "broken.toml"
     path.write_text(f'{SETTINGS}[[arms]]\nname = "third"\n{line}\n', encoding="utf-8")
     with pytest.raises(ConfigError, match="arm 'third': "):
-        choose(str(path))
+        resolve_experiment(str(path))
 
 
 def test_data_that_is_not_there_is_said_before_anything_runs(settings: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"--data .*nowhere: there is no such folder"):
-        choose(settings, Wanted(data=tmp_path / "nowhere"))
-    chosen = choose("rank-collapse", Wanted(data=tmp_path))
+        resolve_experiment(settings, ExperimentOptions(data=tmp_path / "nowhere"))
+    chosen = resolve_experiment("rank-collapse", ExperimentOptions(data=tmp_path))
     with pytest.raises(ConfigError, match=r"train\.jsonl.* name the folder with --data"):
         check_files(chosen)
 
@@ -346,13 +350,13 @@ def test_the_environment_wins_over_the_variant_for_a_cpu(tmp_path: Path, monkeyp
     path = tmp_path / "big.toml"
     path.write_text(f'without_gpu = {{"rounds.num_rounds" = 2}}\n{SETTINGS}', encoding="utf-8")
     monkeypatch.setenv("RAFLORA__ROUNDS__NUM_ROUNDS", "9")
-    assert choose(str(path)).on_cpu.config.rounds.num_rounds == 9
+    assert resolve_experiment(str(path)).on_cpu.config.rounds.num_rounds == 9
 
 
 def test_one_process_a_core_and_none_without_a_run(settings: str) -> None:
     cores = len(os.sched_getaffinity(0))
-    assert jobs_for(choose("methods").config) == cores
-    assert jobs_for(choose(settings, Wanted((0,), ("raflora",))).config) == 1
+    assert jobs_for(resolve_experiment("methods").config) == cores
+    assert jobs_for(resolve_experiment(settings, ExperimentOptions((0,), ("raflora",))).config) == 1
 
 
 def test_a_results_folder_takes_no_options_of_a_simulation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -363,7 +367,7 @@ def test_a_results_folder_takes_no_options_of_a_simulation(tmp_path: Path, capsy
 
 
 def test_json_says_null_for_what_was_not_measured(settings: str) -> None:
-    experiment = choose(settings).config
+    experiment = resolve_experiment(settings).config
     results = an_experiment()
     outcome = ExperimentOutcome(type(results)(runs=(run_row(key("raflora")),)), (), ())
     (stage,) = outcome_json(experiment, outcome)["stages"]

@@ -27,9 +27,9 @@ from raflora.coordinator.aggregation.clipping import ChangeRule, Clipping
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.aggregation.round import (
-    Aggregated,
     AggregationInput,
     AggregationJob,
+    AggregationResult,
     EffectiveUpdate,
     aggregate,
     aggregate_adapters,
@@ -80,7 +80,7 @@ class Site:
 HONEST = (Site("ada"), Site("bob", rank=8), Site("cyd", rank=2, scaling=8.0))
 
 
-def merged(sites: Sequence[Site], rule: ChangeRule | None = RULE) -> Aggregated:
+def merged(sites: Sequence[Site], rule: ChangeRule | None = RULE) -> AggregationResult:
     return aggregate_adapters(PREVIOUS, [site.update() for site in sites], RAFLORA, rule=rule)
 
 

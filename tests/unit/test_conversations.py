@@ -11,12 +11,12 @@ import pytest
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.language.conversations import (
+    AmbiguousTemplate,
     Conversation,
-    Indistinct,
     Instruction,
     PlainText,
     check_columns,
-    check_reading,
+    check_language_settings,
     columns_not_read,
     format_of,
     read_record,
@@ -260,7 +260,7 @@ def test_tools_are_a_list_or_its_json() -> None:
 @pytest.mark.parametrize("settings", [{"prompt_template": "Q:"}, {"prompt_template": "Q: {prompt}", "chat": True}])
 def test_settings_that_contradict_each_other_are_refused(settings: dict[str, Any]) -> None:
     with pytest.raises(DataError, match=r"data\.prompt_template"):
-        check_reading(config(**settings))
+        check_language_settings(config(**settings))
 
 
 # ---------------------------------------------------------------- where the assistant's turns stand
@@ -309,7 +309,7 @@ def test_thoughts_that_a_template_puts_before_the_only_answer_are_learnt_too() -
 
 
 def test_a_template_that_changes_its_mind_about_earlier_turns_is_refused() -> None:
-    with pytest.raises(Indistinct, match=r"line 7: the chat template renders message 2 .*generation"):
+    with pytest.raises(AmbiguousTemplate, match=r"line 7: the chat template renders message 2 .*generation"):
         render(Conversation((ASKED, TOLD, ASKED, TOLD)), forgetful, "line 7")
 
 
@@ -317,7 +317,7 @@ def test_a_template_that_shows_the_question_anew_is_refused() -> None:
     def sorted_(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
         return chatml(sorted(messages, key=lambda m: m.role), add_generation_prompt=add_generation_prompt)
 
-    with pytest.raises(Indistinct):
+    with pytest.raises(AmbiguousTemplate):
         render(Conversation((ASKED, TOLD)), sorted_, "line 7")
 
 

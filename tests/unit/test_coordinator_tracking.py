@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.federation.rounds import Best, Contribution, RoundRecord, Update
-from raflora.coordinator.watching.narrator import _tell_of_rounds
+from raflora.coordinator.watching.narrator import _log_rounds
 from raflora.coordinator.watching.tracking import values_of_round
 
 REPORT = RoundReport((RankPartition(0, 2, 1.0, 2, 2.0),), 0.5, 1.5, 2, 2.0, 0.01, 1.4)
@@ -40,7 +40,7 @@ def test_the_log_names_the_best_adapter_whatever_its_metric_is_called(metric: st
     before = after(*one_round(), start=started())
     state = replace(before, best=Best(1, "adapter-1", 0.87654, metric=metric))
     with capture_logs() as lines:
-        _tell_of_rounds(cast(Any, None), before, state)
+        _log_rounds(cast(Any, None), before, state)
     assert lines == [
         {"event": "best adapter", "log_level": "info", "round": 1, "metric": metric, "value": 0.8765},
     ]

@@ -16,7 +16,12 @@ from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.federation.requests import Leave, Request, Revoke, SetRank
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord, Update
 from raflora.coordinator.federation.state import REVOKED, Phase, State
-from raflora.coordinator.watching.warnings import founding_warnings, signs_of, uncovered_rounds, warnings_of
+from raflora.coordinator.watching.warnings import (
+    initialization_warnings,
+    training_warnings,
+    uncovered_rounds,
+    warnings_of,
+)
 
 PAPER = MethodOptions("raflora")
 EVERYBODY = (ADA, BOB, CEM)
@@ -47,7 +52,7 @@ def geometric(first: float, per_ten_rounds: float, rounds: int) -> list[float]:
 
 
 def about(history: Sequence[RoundRecord], options: MethodOptions = PAPER) -> list[str]:
-    return [sign.about for sign in signs_of(history, options)]
+    return [sign.about for sign in training_warnings(history, options)]
 
 
 def federation(*rounds: RoundRecord) -> State:
@@ -66,7 +71,7 @@ def diverging(rounds: int = 40) -> list[RoundRecord]:
 
 def test_a_norm_that_doubles_while_the_loss_rises_is_told_from_the_twentieth_round_on() -> None:
     assert [DIVERGES in about(diverging(rounds)) for rounds in (19, 20, 30, 40)] == [False, True, True, True]
-    (sign,) = signs_of(diverging(20), PAPER)
+    (sign,) = training_warnings(diverging(20), PAPER)
     assert sign.sentence == (
         "the global adapter seems to diverge: rounds 10 to 20 took its norm from 29.3 to 96.6, the training loss from "
         "1.14 to 1.32; found a new federation with a lower training.learning_rate that decays, or with method raflora "
@@ -76,7 +81,7 @@ def test_a_norm_that_doubles_while_the_loss_rises_is_told_from_the_twentieth_rou
 
 @pytest.mark.parametrize("method", ["flexlora", "fedit"])
 def test_the_advice_is_one_that_the_method_can_take(method: str) -> None:
-    (sign,) = signs_of(diverging(), MethodOptions(method))
+    (sign,) = training_warnings(diverging(), MethodOptions(method))
     assert sign.sentence.endswith("found a new federation with a lower training.learning_rate that decays")
 
 
@@ -126,7 +131,7 @@ def clipping(number: int, **times: float) -> RoundRecord:
 
 def test_a_clipped_site_is_named_for_ten_rounds() -> None:
     history = [clipping(1, bob=900.0), clipping(2, bob=1234.5), *(clipping(number) for number in range(3, 12))]
-    (sign,) = signs_of(history[:2], PAPER)
+    (sign,) = training_warnings(history[:2], PAPER)
     assert sign.sentence == (
         "an update of bob was clipped in round 2: it changed ranks 1-4 1,200 times as much as is usual; look at "
         "that site's data, optimizer and machine, or take it out"
@@ -149,13 +154,13 @@ def test_of_many_clipped_sites_three_are_named() -> None:
 def test_a_lone_owner_is_told_after_three_rounds_with_what_can_be_done() -> None:
     history = [record(number) for number in range(1, 4)]
     assert (about(history[:2]), about(history)) == ([], [ALONE])
-    (sign,) = signs_of(history, PAPER)
+    (sign,) = training_warnings(history, PAPER)
     assert sign.sentence == (
         "ranks 5-8 had at most one client in each of the last 3 rounds, whose noise goes into the adapter whole: let "
         "more clients of rank 8 take part, or found the next federation with method raflora and an "
         "aggregation.weight_floor (0.3, say)"
     )
-    assert signs_of([*history, record(4)], PAPER) == (sign,), "it says the same as long as it lasts"
+    assert training_warnings([*history, record(4)], PAPER) == (sign,), "it says the same as long as it lasts"
 
 
 def test_partitions_of_the_same_lone_owner_are_one_warning() -> None:
@@ -217,12 +222,12 @@ def test_a_federation_that_paused_itself_is_worth_a_warning() -> None:
 
 
 def test_a_federation_that_has_no_rounds_yet_has_no_signs() -> None:
-    assert signs_of([], PAPER) == ()
+    assert training_warnings([], PAPER) == ()
     assert uncovered_rounds([]) == {}
 
 
 def test_a_sign_keeps_its_name_while_its_numbers_change() -> None:
-    (one,), (other,) = signs_of(diverging(21), PAPER), signs_of(diverging(22), PAPER)
+    (one,), (other,) = training_warnings(diverging(21), PAPER), training_warnings(diverging(22), PAPER)
     assert one.about == other.about
     assert one.sentence != other.sentence
 
@@ -233,11 +238,11 @@ def test_a_sign_keeps_its_name_while_its_numbers_change() -> None:
 def test_a_federation_that_knows_its_callers_is_not_left_to_the_first_one(tmp_path: Path) -> None:
     config = config_of(tmp_path, server__identity={"folder": str(tmp_path)})
     open_to_all = config.model_copy(update={"adapter": config.adapter.model_copy(update={"spec": None})})
-    (sentence,) = founding_warnings(open_to_all, is_founded=False)
+    (sentence,) = initialization_warnings(open_to_all, is_founded=False)
     assert "model.base_model_digest" in sentence
-    assert founding_warnings(open_to_all, is_founded=True) == ()
+    assert initialization_warnings(open_to_all, is_founded=True) == ()
     model = config.model.model_copy(update={"base_model_digest": "0" * 64})
-    assert founding_warnings(open_to_all.model_copy(update={"model": model}), is_founded=False) == ()
+    assert initialization_warnings(open_to_all.model_copy(update={"model": model}), is_founded=False) == ()
     adapter = config.adapter.model_copy(update={"spec": tmp_path / "spec.json"})
-    assert founding_warnings(config.model_copy(update={"adapter": adapter}), is_founded=False) == ()
-    assert founding_warnings(config_of(tmp_path), is_founded=False) == ()
+    assert initialization_warnings(config.model_copy(update={"adapter": adapter}), is_founded=False) == ()
+    assert initialization_warnings(config_of(tmp_path), is_founded=False) == ()

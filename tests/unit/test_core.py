@@ -20,7 +20,7 @@ from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.config import BaseModelConfig
 from raflora.simulation.clients.torch_work import Examples, TorchWork
-from raflora.simulation.engine.run import Material, play_on
+from raflora.simulation.engine.run import RunResources, execute_run
 from raflora.simulation.results import read_results
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
@@ -114,13 +114,13 @@ def test_a_simulated_federation_trains_cores_alone(
     work = TorchWork(model, Examples(examples, examples[:40], preparation.collator))
     labels = [int(example["labels"]) for example in examples]
     described = BaseModelConfig(base_model="vit", task="image-classification", labels=SIDES)
-    material = Material(described, ("q_proj", "v_proj"), (), labels, None, CONTENTS, lambda _: work)
+    material = RunResources(described, ("q_proj", "v_proj"), (), labels, None, CONTENTS, lambda _: work)
     plan = run_plan(method={"method": "core", "rank": RANK}, clients__ranks=[RANK], training__learning_rate=0.02)
     plan = replace(
         plan,
         experiment=plan.experiment.model_copy(update={"privacy": plan.experiment.privacy.model_copy(update=privacy)}),
     )
-    play_on(plan, material, tmp_path)
+    execute_run(plan, material, tmp_path)
     results = read_results(tmp_path)
     assert results.runs[0].status == "finished"
     names = read_adapter(model).tensors

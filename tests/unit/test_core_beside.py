@@ -26,7 +26,14 @@ from raflora.common.lora.adapter import (
     slice_adapter,
 )
 from raflora.common.lora.codec import Layout, WireDtype, encode
-from raflora.common.lora.core_matrix import CORE_STEP, balanced, directions, directions_of, started_from, taught_spec
+from raflora.common.lora.core_matrix import (
+    CORE_STEP,
+    balanced,
+    directions,
+    directions_of,
+    prepare_for_core_training,
+    slice_and_core_spec,
+)
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import (
@@ -40,7 +47,7 @@ from raflora.coordinator.config import BaseModelConfig
 from raflora.coordinator.worker_requirements import check_core
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import Examples, TorchWork
-from raflora.simulation.engine.run import Material, play_on
+from raflora.simulation.engine.run import RunResources, execute_run
 from raflora.simulation.results import read_results
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
@@ -128,7 +135,7 @@ def test_files_and_memory_give_the_same_bytes_and_clip_alike(tmp_path: Path) -> 
     spec = AdapterSpec((ModuleShape("q", 30, 20), ModuleShape("v", 12, 20)), (TensorShape("head", (3, 4)),))
     previous, rule = initial_adapter(spec, RANK, seed=1), ChangeRule(times=3.0, learning_rate=0.01)
     reaches = {"ada": 0.01, "bob": 0.012, "cyd": 0.011, "mad": 5.0}
-    started, updates, inputs = started_from(previous), [], []
+    started, updates, inputs = prepare_for_core_training(previous), [], []
     for number, (client_id, reach) in enumerate(reaches.items()):
         adapter, path = trained_from(started, 1 + number, reach, number), tmp_path / client_id
         path.write_bytes(encode(adapter))
@@ -136,7 +143,7 @@ def test_files_and_memory_give_the_same_bytes_and_clip_alike(tmp_path: Path) -> 
         inputs.append(AggregationInput(client_id, path, adapter.rank, 1.0, 10 + number))
     (tmp_path / "previous").write_bytes(encode(previous))
     job = AggregationJob(
-        spec=taught_spec(spec, RANK),
+        spec=slice_and_core_spec(spec, RANK),
         wire_dtype=WireDtype.FLOAT32,
         global_rank=RANK,
         previous=tmp_path / "previous",
@@ -198,7 +205,7 @@ def test_a_layer_computes_the_whole_adapter_and_its_core(model: AdaptedModel) ->
         modules[name] = Factors(units.lora_A, (units.lora_B @ (np.diag(strengths) + core)).astype(np.float32))
     found = logits(model)
     update = read_adapter(model)
-    assert update.spec == taught_spec(model.spec, RANK)
+    assert update.spec == slice_and_core_spec(model.spec, RANK)
     write_adapter(model, Adapter(modules, adapter.tensors), scaling=1.0)
     torch.testing.assert_close(found, logits(model), rtol=1e-4, atol=1e-5)
     assert (found - without).abs().max() > 1e-3
@@ -263,16 +270,16 @@ def test_a_simulated_federation_trains_it(model: AdaptedModel, privacy: dict[str
     work = Observed(model, Examples(examples, examples[:40], preparation.collator))
     labels = [int(example["labels"]) for example in examples]
     described = BaseModelConfig(base_model="vit", task="image-classification", labels=SIDES)
-    material = Material(described, ("q_proj", "v_proj"), (), labels, None, CONTENTS, lambda _: work)
+    material = RunResources(described, ("q_proj", "v_proj"), (), labels, None, CONTENTS, lambda _: work)
     method = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole", "core": True, "global_rank": RANK}
     plan = run_plan(method=method, clients__ranks=[1, OWN], training__learning_rate=0.01)
     changed = {"privacy": plan.experiment.privacy.model_copy(update=privacy)}
-    play_on(replace(plan, experiment=plan.experiment.model_copy(update=changed)), material, tmp_path)
+    execute_run(replace(plan, experiment=plan.experiment.model_copy(update=changed)), material, tmp_path)
     results = read_results(tmp_path)
     assert results.runs[0].status == "finished"
     assert results.runs[0].global_rank == RANK
     updates = len(results.rounds) * plan.experiment.clients.per_round
-    assert results.runs[0].upload_bytes >= updates * Layout(taught_spec(model.spec, RANK), 1).size_bytes
+    assert results.runs[0].upload_bytes >= updates * Layout(slice_and_core_spec(model.spec, RANK), 1).size_bytes
     # Noise would leave nothing of a core: with a budget slices are trained alone.
     cores = [tensor for name, tensor in work.sent.tensors.items() if name.endswith(CORE)]
     assert len(cores) == len(model.spec.modules)

@@ -9,7 +9,7 @@ import pytest
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.data import Prepared, load_data, read_source
+from raflora.worker.trainer.tasks.data import PreparedExamples, load_data, read_source
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
@@ -108,8 +108,8 @@ def test_one_endless_line_is_no_csv(tmp_path: Path) -> None:
 class AsTheyAre:
     """Prepares nothing."""
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:  # noqa: ARG002
-        return Prepared([row.values for row in rows], len(rows))
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
+        return PreparedExamples([row.values for row in rows], len(rows))
 
 
 def test_a_rejected_record_is_not_learnt_and_an_answer_of_a_data_set_is(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 from raflora.common.errors import CorruptTransfer, TooBusy
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.disk import KEPT_SECONDS, MEASURE_SECONDS, Disk, DiskLimits, Room, refusal_of
+from raflora.coordinator.stores.disk import KEPT_SECONDS, MEASURE_SECONDS, Disk, DiskLimits, DiskUsage, refusal_of
 from raflora.coordinator.stores.uploads import UploadSpool
 
 CONTENT = bytes(range(100)) * 10
@@ -21,22 +21,22 @@ OTHER = CONTENT[::-1]
 @pytest.mark.parametrize(
     ("room", "size_bytes", "expected"),
     [
-        (Room(used_bytes=60, free_bytes=1000), 40, ""),
-        (Room(used_bytes=61, free_bytes=1000), 40, "limits.disk_bytes is 100 bytes"),
-        (Room(used_bytes=30, free_bytes=1000, awaited_bytes=31), 40, "open uploads will bring 31 bytes"),
-        (Room(used_bytes=0, free_bytes=90), 40, ""),
-        (Room(used_bytes=0, free_bytes=89), 40, "limits.min_free_bytes keeps 50 bytes free"),
-        (Room(used_bytes=0, free_bytes=100, awaited_bytes=11), 40, "the disk has 100 bytes left"),
+        (DiskUsage(used_bytes=60, free_bytes=1000), 40, ""),
+        (DiskUsage(used_bytes=61, free_bytes=1000), 40, "limits.disk_bytes is 100 bytes"),
+        (DiskUsage(used_bytes=30, free_bytes=1000, awaited_bytes=31), 40, "open uploads will bring 31 bytes"),
+        (DiskUsage(used_bytes=0, free_bytes=90), 40, ""),
+        (DiskUsage(used_bytes=0, free_bytes=89), 40, "limits.min_free_bytes keeps 50 bytes free"),
+        (DiskUsage(used_bytes=0, free_bytes=100, awaited_bytes=11), 40, "the disk has 100 bytes left"),
     ],
 )
-def test_what_was_promised_to_others_counts_as_used(room: Room, size_bytes: int, expected: str) -> None:
+def test_what_was_promised_to_others_counts_as_used(room: DiskUsage, size_bytes: int, expected: str) -> None:
     refusal = refusal_of(DiskLimits(disk_bytes=100, min_free_bytes=50), room, size_bytes)
     assert expected in refusal
     assert bool(refusal) == bool(expected)
 
 
 def test_without_a_limit_everything_may_come() -> None:
-    assert refusal_of(DiskLimits(), Room(10**15, 10**9), 10**9) == ""
+    assert refusal_of(DiskLimits(), DiskUsage(10**15, 10**9), 10**9) == ""
 
 
 class Clock:

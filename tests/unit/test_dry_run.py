@@ -11,7 +11,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.measuring import dry_run
-from raflora.worker.trainer.measuring.dry_run import Bench, load_bench, longest_example, measure
+from raflora.worker.trainer.measuring.dry_run import DryRunSetup, load_dry_run_setup, longest_example, measure
 from raflora.worker.trainer.model.adapter import read_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 from raflora.worker.trainer_protocol import (
@@ -49,13 +49,13 @@ def save_wide_features(folder: Path, *, layers: int = 0) -> Path:
     return folder
 
 
-def bench_of(folder: Path, order: ModelOrder, max_length: int = 12, policy: SitePolicy = SitePolicy()) -> Bench:
+def bench_of(folder: Path, order: ModelOrder, max_length: int = 12, policy: SitePolicy = SitePolicy()) -> DryRunSetup:
     config = WorkerConfig(
         policy=policy,
         model=ModelConfig(path=str(folder), device="cpu", offline=True),
         data=DataConfig(train="there is no such file.jsonl", max_length=max_length),
     )
-    return load_bench(config, order)
+    return load_dry_run_setup(config, order)
 
 
 def run(order: ModelOrder, rank: int, *, micro_batch: int = 2, steps: int = 4) -> DryRun:
@@ -67,7 +67,7 @@ def ignore(step: int, total_steps: int, train_loss: float) -> None:
 
 
 @pytest.fixture(scope="module")
-def wide(tmp_path_factory: pytest.TempPathFactory) -> Bench:
+def wide(tmp_path_factory: pytest.TempPathFactory) -> DryRunSetup:
     return bench_of(save_wide_features(tmp_path_factory.mktemp("wide")), FEATURES_ORDER)
 
 
@@ -90,7 +90,7 @@ def test_an_image_has_the_model_s_channels_and_size(tmp_path: Path) -> None:
     assert measure(bench, run(VIT_ORDER, 2), ignore).seconds > 0
 
 
-def test_features_are_pooled_or_as_many_as_tokens(wide: Bench, tmp_path: Path) -> None:
+def test_features_are_pooled_or_as_many_as_tokens(wide: DryRunSetup, tmp_path: Path) -> None:
     assert wide.example["features"].shape == (WIDTH,)
     order = replace(FEATURES_ORDER, target_modules=("all-linear",))
     bench = bench_of(save_wide_features(tmp_path, layers=1), order, max_length=12)
@@ -98,7 +98,7 @@ def test_features_are_pooled_or_as_many_as_tokens(wide: Bench, tmp_path: Path) -
     assert measure(bench, run(order, 8), ignore).seconds > 0
 
 
-def test_memory_follows_the_rank_by_what_factors_gradients_and_optimizer_take(wide: Bench) -> None:
+def test_memory_follows_the_rank_by_what_factors_gradients_and_optimizer_take(wide: DryRunSetup) -> None:
     small, large, small_again = (measure(wide, run(FEATURES_ORDER, rank), ignore).peak_bytes for rank in (8, 512, 8))
     # Two factors of 1024 numbers a rank; each is there as weight, gradient and two moments of the optimizer.
     at_least = (512 - 8) * 2 * WIDTH * 4 * 4
@@ -108,7 +108,7 @@ def test_memory_follows_the_rank_by_what_factors_gradients_and_optimizer_take(wi
     assert large - small_again > at_least / 2, "what a larger rank took counts for a smaller one after it"
 
 
-def test_nothing_is_learnt_and_every_step_is_told(wide: Bench) -> None:
+def test_nothing_is_learnt_and_every_step_is_told(wide: DryRunSetup) -> None:
     steps: list[tuple[int, int]] = []
     measure(wide, run(FEATURES_ORDER, 4, steps=3), lambda step, total, _: steps.append((step, total)))
     assert steps == [(1, 3), (2, 3), (3, 3)]
@@ -117,7 +117,7 @@ def test_nothing_is_learnt_and_every_step_is_told(wide: Bench) -> None:
     assert not trained.modules["body.projection"].lora_B.any()
 
 
-def test_the_time_of_a_step_is_the_median_after_the_warm_up(wide: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_time_of_a_step_is_the_median_after_the_warm_up(wide: DryRunSetup, monkeypatch: pytest.MonkeyPatch) -> None:
     ends = iter((7.0, 107.0, 108.0, 110.0, 113.0))  # the second step takes 100 s, then 1, 2 and 3
     monkeypatch.setattr(dry_run, "time", SimpleNamespace(perf_counter=lambda: next(ends)))
     assert measure(wide, run(FEATURES_ORDER, 4, steps=5), ignore).seconds == 2.0
@@ -133,12 +133,12 @@ def test_under_a_privacy_budget_the_steps_are_private_ones(tmp_path: Path) -> No
         bench_of(tmp_path, order, policy=policy)
 
 
-def test_steps_that_are_all_warm_up_are_refused(wide: Bench) -> None:
+def test_steps_that_are_all_warm_up_are_refused(wide: DryRunSetup) -> None:
     with pytest.raises(InvalidRequest, match="more than the 2 of warm-up"):
         measure(wide, run(FEATURES_ORDER, 4, steps=2), ignore)
 
 
-def test_what_a_report_raises_ends_the_measurement_and_the_model_lives_on(wide: Bench) -> None:
+def test_what_a_report_raises_ends_the_measurement_and_the_model_lives_on(wide: DryRunSetup) -> None:
     def stop(step: int, total_steps: int, train_loss: float) -> None:
         raise KeyError("nobody wants it")
 
@@ -148,7 +148,7 @@ def test_what_a_report_raises_ends_the_measurement_and_the_model_lives_on(wide: 
     assert measure(wide, run(FEATURES_ORDER, 4), ignore).seconds > 0
 
 
-def test_an_input_of_another_kind_is_refused_by_name(wide: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_input_of_another_kind_is_refused_by_name(wide: DryRunSetup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wide.model.base, "main_input_name", "input_values", raising=False)
     with pytest.raises(InvalidRequest, match="FeatureClassifier takes 'input_values'"):
         longest_example(wide.model, 8)

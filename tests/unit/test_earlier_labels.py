@@ -9,20 +9,22 @@ import pytest
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.classes import check_classes
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.guard.egress import REPORT, Departure, record
+from raflora.worker.guard.egress import REPORT, EgressEntry, record
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.earlier_labels import read_as_before
+from raflora.worker.trainer.tasks.earlier_labels import read_with_legacy_labels
 from raflora.worker.trainer.tasks.labels import LabelColumn
 
 
 def classes_of(cells: Sequence[object], labels: Sequence[str], state_dir: Path) -> tuple[list[int], str]:
     rows = [Row("a.csv", Path(), {"label": cell}) for cell in cells]
-    return read_as_before(lambda names: [LabelColumn("label", names).number(row) for row in rows], labels, state_dir)
+    return read_with_legacy_labels(
+        lambda names: [LabelColumn("label", names).number(row) for row in rows], labels, state_dir
+    )
 
 
 @pytest.fixture
 def veteran(tmp_path: Path) -> Path:
-    record(tmp_path, Departure("update", round=1), time="2026-11-23T10:00:00+00:00")
+    record(tmp_path, EgressEntry("update", round=1), time="2026-11-23T10:00:00+00:00")
     return tmp_path
 
 
@@ -34,7 +36,7 @@ def test_who_took_part_goes_on_and_is_told_what_its_numbers_mean(veteran: Path) 
 
 
 def test_who_comes_now_is_refused(tmp_path: Path) -> None:
-    record(tmp_path, Departure("join"), time="2026-11-23T10:00:00+00:00")
+    record(tmp_path, EgressEntry("join"), time="2026-11-23T10:00:00+00:00")
     with pytest.raises(DataError, match="holds '0', which is none of the federation's 2 labels"):
         classes_of(["0", "1"], ("3", "7"), tmp_path)
 
@@ -62,7 +64,7 @@ def test_where_there_are_no_classes_records_are_read_once(veteran: Path) -> None
         raise DataError("line 3")
 
     with pytest.raises(DataError, match="line 3"):
-        read_as_before(read, (), veteran)
+        read_with_legacy_labels(read, (), veteran)
     assert reads == [()]
 
 

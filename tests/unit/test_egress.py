@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raflora.worker.guard.egress import REPORT, Departure, record
+from raflora.worker.guard.egress import REPORT, EgressEntry, record
 
-UPDATE = Departure(
+UPDATE = EgressEntry(
     kind="update",
     round=2,
     attempt=1,

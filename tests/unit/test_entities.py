@@ -21,7 +21,7 @@ from raflora.coordinator.config import BaseModelConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer import process
-from raflora.worker.trainer.measuring.dry_run import load_bench, measure
+from raflora.worker.trainer.measuring.dry_run import load_dry_run_setup, measure
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.entities.recognition import TokenClassification, _Entities, as_iob2
@@ -268,5 +268,7 @@ def test_a_federation_s_labels_say_where_entities_begin() -> None:
 
 def test_a_dry_step_is_measured_before_there_are_data(model: AdaptedModel) -> None:
     config = WorkerConfig(model=ModelConfig(path=str(model.folder), device="cpu"), data=DataConfig(train="none.conll"))
-    step = measure(load_bench(config, ORDER), DryRun("{}", ORDER, lora_rank=2, micro_batch=2, steps=3), lambda *_: None)
+    step = measure(
+        load_dry_run_setup(config, ORDER), DryRun("{}", ORDER, lora_rank=2, micro_batch=2, steps=3), lambda *_: None
+    )
     assert step.peak_bytes > 0

@@ -19,8 +19,8 @@ from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer import process as trainer
-from raflora.worker.trainer.measuring.evaluation import Pace, TestData, WrongMethod, evaluate_by
-from raflora.worker.trainer.measuring.generation import Prompted, Writer, generate, log_likelihoods
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, WrongMethod, evaluate_by
+from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, set_dropout, write_adapter
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.training import train
@@ -43,7 +43,7 @@ from raflora.worker.trainer_protocol import (
 
 pytestmark = pytest.mark.torch
 
-PACE = Pace(memory_batch=4, report=lambda *_: None)
+PACE = EvaluationOptions(memory_batch=4, report=lambda *_: None)
 CITIES = ["Rome", "Paris or Lyon", "Oslo"]
 
 
@@ -69,7 +69,7 @@ class Site:
         """What the model itself says to the prompts."""
         asked: Any = tests.preparation
         prompts = [asked.prompt(row) for row in tests.data.test_rows]
-        writer = Writer(asked.tokenizer, tokens, asked.ends)
+        writer = DecodingOptions(asked.tokenizer, tokens, asked.ends)
         return generate(self.model, prompts, writer=writer, batch=1, report=lambda *_: None)
 
 
@@ -201,7 +201,7 @@ def test_choice_takes_the_likeliest_answer_whole_and_by_its_characters(site: Sit
     asked: Any = tests.preparation
     picked: dict[str, list[int]] = {"accuracy": [], "accuracy_norm": []}
     for row in tests.data.test_rows:
-        given = [Prompted(asked.prompt(row), asked.answer(row, text)) for text in CITIES]
+        given = [PromptedAnswer(asked.prompt(row), asked.answer(row, text)) for text in CITIES]
         found = np.array(log_likelihoods(site.model, given, batch=1, report=lambda *_: None))
         picked["accuracy"].append(int(np.argmax(found)))
         picked["accuracy_norm"].append(int(np.argmax(found / np.array([4, 13, 4]))))
@@ -273,7 +273,9 @@ def test_dropout_of_the_training_before_it_counts_for_nothing(site: Site) -> Non
     adapter = random_adapter(site.model.spec, 4)
     tests = site.tests([row | {"response": CITIES[row["answer"]]} for row in questions(*[0, 1, 2] * 4)])
     asked: Any = tests.preparation
-    given = [Prompted(asked.prompt(row), asked.answer(row, city)) for row in tests.data.test_rows for city in CITIES]
+    given = [
+        PromptedAnswer(asked.prompt(row), asked.answer(row, city)) for row in tests.data.test_rows for city in CITIES
+    ]
 
     def measured() -> tuple[Any, list[float]]:
         likelihoods = log_likelihoods(site.model, given, batch=4, report=lambda *_: None)

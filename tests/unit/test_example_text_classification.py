@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from tiny_models import save_bert
 
-from raflora.common.settings import load_settings, trainers_nursery
-from raflora.common.system.fork_server import through
+from raflora.common.settings import load_settings, trainer_fork_server
+from raflora.common.system.fork_server import via_fork_server
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
 from raflora.worker.supervision.process import DEFAULT_COMMAND
@@ -50,7 +50,7 @@ def test_a_worker_loads_what_the_two_files_say(tmp_path: Path) -> None:
         lora_rank=min(site.rank, federation.adapter.global_rank),
         seed=federation.rounds.seed,
     )
-    command = through(trainers_nursery(), DEFAULT_COMMAND)
+    command = via_fork_server(trainer_fork_server(), DEFAULT_COMMAND)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as trainer:
         assert trainer.stdin
         assert trainer.stdout

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from origins import ORIGIN
 
-from raflora.cli.results.export import asked_by
-from raflora.cli.results.loading import Place, loading_lines
-from raflora.cli.results.origin import Asked, Origin, read_origin, write_origin
+from raflora.cli.results.export import read_prompt_format
+from raflora.cli.results.loading import ModelLocation, loading_lines
+from raflora.cli.results.origin import Origin, PromptFormat, read_origin, write_origin
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
     Server,
@@ -39,7 +39,7 @@ LLAMA = replace(
     ORIGIN, task="causal-lm", labels=(), modules=("model.layers.0.self_attn.q_proj",), modules_to_save=()
 )  # fmt: skip
 Q = "What is 2 + 3?"
-HERE = Place("folder", "org/base", merged=False)
+HERE = ModelLocation("folder", "org/base", merged=False)
 
 
 def scaling_of(alpha: float, rank: int, *, rslora: bool) -> float:
@@ -123,15 +123,15 @@ def test_the_commands_survive_a_shell() -> None:
     ("asked", "path", "question"),
     [
         (
-            Asked(chat=True, prompt_template="{prompt}"),
+            PromptFormat(chat=True, prompt_template="{prompt}"),
             "chat/completions",
             {"messages": [{"role": "user", "content": Q}]},
         ),
-        (Asked(chat=False, prompt_template="Q: {prompt}\nA: "), "completions", {"prompt": f"Q: {Q}\nA: "}),
+        (PromptFormat(chat=False, prompt_template="Q: {prompt}\nA: "), "completions", {"prompt": f"Q: {Q}\nA: "}),
         (None, "completions", {"prompt": Q}),
     ],
 )
-def test_a_request_asks_as_the_training_did(asked: Asked | None, path: str, question: dict[str, object]) -> None:
+def test_a_request_asks_as_the_training_did(asked: PromptFormat | None, path: str, question: dict[str, object]) -> None:
     _, beside = serve_lines("sums", "/tmp/sums", Server("org/base", 16, asked=asked))
     _, merged = serve_merged_lines("/tmp/sums", replace(LLAMA, asked=asked))
     for line, model in ((beside, "sums"), (merged, "/tmp/sums")):
@@ -144,30 +144,30 @@ def test_a_request_asks_as_the_training_did(asked: Asked | None, path: str, ques
 @pytest.mark.parametrize(
     ("data", "record", "asked"),
     [
-        ("", {"messages": []}, Asked(chat=True, prompt_template="{prompt}")),
-        ("chat = true", {}, Asked(chat=True, prompt_template="{prompt}")),
+        ("", {"messages": []}, PromptFormat(chat=True, prompt_template="{prompt}")),
+        ("chat = true", {}, PromptFormat(chat=True, prompt_template="{prompt}")),
         (
             'prompt_template = "Q: {prompt}"',
             {"prompt": "", "response": ""},
-            Asked(chat=False, prompt_template="Q: {prompt}"),
+            PromptFormat(chat=False, prompt_template="Q: {prompt}"),
         ),
-        ('format = "text"', {}, Asked(chat=False, prompt_template="{prompt}")),
+        ('format = "text"', {}, PromptFormat(chat=False, prompt_template="{prompt}")),
     ],
 )
 def test_a_site_s_settings_and_data_tell_how_it_asked(
-    data: str, record: dict[str, object], asked: Asked, tmp_path: Path
+    data: str, record: dict[str, object], asked: PromptFormat, tmp_path: Path
 ) -> None:
     train, worker = tmp_path / "train.jsonl", tmp_path / "worker.toml"
     train.write_text(json.dumps(record))
     worker.write_text(f'[model]\npath = "m"\n[data]\ntrain = "{train}"\n{data}\n')
-    assert asked_by(worker) == asked
+    assert read_prompt_format(worker) == asked
 
 
 def test_data_that_is_elsewhere_leaves_the_format_to_be_named(tmp_path: Path) -> None:
     worker = tmp_path / "worker.toml"
     worker.write_text(f'[model]\npath = "m"\n[data]\ntrain = "{tmp_path}/none.csv"\n')
     with pytest.raises(ConfigError, match=r"worker\.toml: data\.format is not set there, and its data: .*none\.csv"):
-        asked_by(worker)
+        read_prompt_format(worker)
 
 
 @pytest.mark.parametrize(("name", "served"), [("gsm8k", "gsm8k"), ("../x", "x"), ("$(rm)", "rm"), ("...", "adapter")])

@@ -32,7 +32,7 @@ from raflora.coordinator.federation.events import FederationStopped
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.requests import ChangeRules, Join, Leave, Outcome, Pause, Resume
 from raflora.coordinator.federation.rounds import Evaluation, Kind
-from raflora.coordinator.federation.state import Phase, Profile, RankPolicy, State, Stopping
+from raflora.coordinator.federation.state import Phase, Profile, RankPolicy, State, StoppingRules
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
 
@@ -160,7 +160,7 @@ def test_another_profile_of_the_same_part_is_welcome_in_the_middle_of_a_round() 
 
 # ---------------------------------------------------------------- the best and the end
 
-STOPPING = Stopping("accuracy", patience=2)
+STOPPING = StoppingRules("accuracy", patience=2)
 
 
 def scored(state: State, accuracy: float, *, central: float | None = None) -> State:
@@ -202,7 +202,7 @@ def test_evaluators_decide_where_the_central_metric_counts() -> None:
 
 
 def test_a_metric_that_nobody_tells_stops_nothing() -> None:
-    state = started(num_rounds=4, evaluate_every=1, stopping=Stopping("f1", patience=1))
+    state = started(num_rounds=4, evaluate_every=1, stopping=StoppingRules("f1", patience=1))
     for _ in range(4):
         state = scored(state, 0.5)
     assert (state.phase, state.best, state.stopped_early) == (Phase.FINISHED, None, "")
@@ -229,7 +229,7 @@ def test_a_paused_federation_ends_when_it_is_resumed() -> None:
 
 
 def test_patience_that_is_lowered_with_a_restart_ends_a_federation_that_has_waited_long_enough() -> None:
-    state = started(num_rounds=9, evaluate_every=1, stopping=Stopping("accuracy"))
+    state = started(num_rounds=9, evaluate_every=1, stopping=StoppingRules("accuracy"))
     for accuracy in (0.9, 0.5, 0.5):
         state = scored(state, accuracy)
     changed = ChangeRules(replace(state.known_rules, stopping=STOPPING))

@@ -25,10 +25,10 @@ from raflora.coordinator.federation.events import RulesChanged, evolve
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import ChangeRules, Outcome, Pause, Resume
 from raflora.coordinator.federation.rounds import Kind
-from raflora.coordinator.federation.state import Phase, State, Stopping
+from raflora.coordinator.federation.state import Phase, State, StoppingRules
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
-PATIENT = Stopping("accuracy", patience=1)
+PATIENT = StoppingRules("accuracy", patience=1)
 
 
 def with_rules(**rules: object) -> Act:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.result_cache import stamp_of
+from raflora.worker.result_cache import compute_data_stamp
 
 AS_BEFORE = "26ecfabbaccbc9ceecc247c714d54b331a195e41faffc96a2439b3fd77d564db"  # by an earlier release
 
@@ -17,6 +17,6 @@ def test_an_upgrade_has_nothing_trained_anew(tmp_path: Path, monkeypatch: pytest
     Path("records.jsonl").write_text("{}\n")
     os.utime("records.jsonl", ns=(1, 1))
     config = WorkerConfig(model=ModelConfig(path="base"), data=DataConfig(train="records.jsonl"))
-    assert stamp_of(config, "sequence-classification") == AS_BEFORE
+    assert compute_data_stamp(config, "sequence-classification") == AS_BEFORE
     other = config.model_copy(update={"model": ModelConfig(path="base", keep_frozen=True)})
-    assert stamp_of(other, "sequence-classification") != AS_BEFORE
+    assert compute_data_stamp(other, "sequence-classification") != AS_BEFORE

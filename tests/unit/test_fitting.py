@@ -19,7 +19,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.fitting import MicroBatch, OutOfMemory, largest_divisor, loaded
+from raflora.worker.trainer.fitting import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.process import _Session, _Trainer
 from raflora.worker.trainer.tasks.data import load_data
@@ -103,10 +103,10 @@ def test_what_filled_the_memory_is_let_go_before_the_next_try() -> None:
 
 def test_a_model_that_does_not_fit_names_the_rank_and_the_remedies(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(OutOfMemory, match=r'rank 64 does not fit into the memory of cpu; .*"4bit".*smaller rank'):
-        loaded(lambda: allocate(1, fits=0), lora_rank=64, device="cpu")
+        load_within_memory(lambda: allocate(1, fits=0), lora_rank=64, device="cpu")
     assert "allocate" in capsys.readouterr().err
     with pytest.raises(ValueError, match="else"):
-        loaded(lambda: int("something else"), lora_rank=64, device="cpu")
+        load_within_memory(lambda: int("something else"), lora_rank=64, device="cpu")
 
 
 def test_a_gpu_too_full_for_cuda_itself_is_told_as_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +116,7 @@ def test_a_gpu_too_full_for_cuda_itself_is_told_as_any_other(monkeypatch: pytest
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "mem_get_info", fails)  # it would begin there too
     with pytest.raises(OutOfMemory, match="does not fit into the memory of cuda:0; set"):
-        loaded(fails, lora_rank=64, device="cuda:0")
+        load_within_memory(fails, lora_rank=64, device="cuda:0")
 
 
 @pytest.mark.parametrize(("number", "at_most", "divisor"), [(12, 5, 4), (12, 100, 12), (7, 6, 1)])

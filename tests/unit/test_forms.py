@@ -20,19 +20,19 @@ from raflora.worker.guard.forms import (
     MAX_RANK,
     MAX_RANK_LEVELS,
     MAX_WARMUP_STEPS,
-    check_place,
+    check_handshake,
+    check_join_result,
     check_task,
-    check_welcome,
 )
 from raflora.worker.messages import (
     MAX_TEXT_CHARACTERS,
     Blob,
+    HandshakeResult,
+    JoinResult,
     ModelRequest,
-    Place,
-    Polled,
+    PollResult,
     Task,
     TaskKind,
-    Welcome,
     printable,
 )
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LAST_NUMBER, LOSS, MATCHES, METHODS, EvaluationPlan
@@ -47,8 +47,10 @@ MODEL = ModelRequest(
     global_rank=8,
     seed=(1 << 64) - 1,
 )
-WELCOME = Welcome(protocol=1, federation="hospitals-2026.a", model=MODEL)
-PLACE = Place(lora_rank=4, manifest_digest="a" * 64, heartbeat_seconds=0.3, wire_dtype="bfloat16", status_sentence="")
+WELCOME = HandshakeResult(protocol=1, federation="hospitals-2026.a", model=MODEL)
+PLACE = JoinResult(
+    lora_rank=4, manifest_digest="a" * 64, heartbeat_seconds=0.3, wire_dtype="bfloat16", status_sentence=""
+)
 
 ANSWERS = EvaluationPlan(GENERATION, max_new_tokens=256, match=LAST_NUMBER)
 
@@ -69,11 +71,11 @@ def evaluation(plan: EvaluationPlan, kind: TaskKind = TaskKind.EVALUATE) -> Task
 
 
 def test_what_real_federations_say_is_taken() -> None:
-    check_welcome(WELCOME)
-    check_welcome(replace(WELCOME, model=replace(MODEL, labels=tuple(map(str, range(21_841))))))
-    check_welcome(replace(WELCOME, model=replace(MODEL, labels=())))
-    check_place(PLACE)
-    check_place(replace(PLACE, heartbeat_seconds=MAX_HEARTBEAT_SECONDS))
+    check_handshake(WELCOME)
+    check_handshake(replace(WELCOME, model=replace(MODEL, labels=tuple(map(str, range(21_841))))))
+    check_handshake(replace(WELCOME, model=replace(MODEL, labels=())))
+    check_join_result(PLACE)
+    check_join_result(replace(PLACE, heartbeat_seconds=MAX_HEARTBEAT_SECONDS))
 
 
 def test_the_tasks_are_the_coordinators() -> None:
@@ -91,37 +93,37 @@ def test_the_tasks_are_the_coordinators() -> None:
 )
 def test_one_more_than_a_bound_is_too_many(model: ModelRequest) -> None:
     with pytest.raises(InvalidRequest):
-        check_welcome(replace(WELCOME, model=model))
+        check_handshake(replace(WELCOME, model=model))
 
 
 def test_what_rounds_will_ask_for_is_within_bounds() -> None:
-    check_welcome(replace(WELCOME, batch_size=MAX_BATCH_SIZE, lora_dropout=0.99))
+    check_handshake(replace(WELCOME, batch_size=MAX_BATCH_SIZE, lora_dropout=0.99))
     with pytest.raises(InvalidRequest, match="handshake: batch_size 65537; expected: up to 65536"):
-        check_welcome(replace(WELCOME, batch_size=MAX_BATCH_SIZE + 1))
+        check_handshake(replace(WELCOME, batch_size=MAX_BATCH_SIZE + 1))
     for dropout in (-0.1, 1.0, float("nan")):
         with pytest.raises(InvalidRequest, match="handshake: lora_dropout"):
-            check_welcome(replace(WELCOME, lora_dropout=dropout))
+            check_handshake(replace(WELCOME, lora_dropout=dropout))
 
 
 def test_the_operator_s_levels_and_share_are_within_bounds() -> None:
     most = tuple(range(1, MAX_RANK_LEVELS + 1))
-    check_welcome(replace(WELCOME, rank_levels=most, memory_share=1.0))
-    check_welcome(replace(WELCOME, rank_levels=(1, MAX_RANK), memory_share=0.0))
+    check_handshake(replace(WELCOME, rank_levels=most, memory_share=1.0))
+    check_handshake(replace(WELCOME, rank_levels=(1, MAX_RANK), memory_share=0.0))
     with pytest.raises(InvalidRequest, match="handshake: 65 rank levels; at most 64 are taken"):
-        check_welcome(replace(WELCOME, rank_levels=(*most, 65)))
+        check_handshake(replace(WELCOME, rank_levels=(*most, 65)))
     for level in (0, MAX_RANK + 1):
         with pytest.raises(InvalidRequest, match=f"handshake: rank level {level}; expected: 1 to 4096"):
-            check_welcome(replace(WELCOME, rank_levels=(level,)))
+            check_handshake(replace(WELCOME, rank_levels=(level,)))
     for share in (-0.1, 1.1, float("nan"), float("inf")):
         with pytest.raises(InvalidRequest, match="handshake: memory_share"):
-            check_welcome(replace(WELCOME, memory_share=share))
+            check_handshake(replace(WELCOME, memory_share=share))
 
 
 def test_a_core_is_bounded_before_anything_is_loaded() -> None:
     large = replace(WELCOME, model=replace(WELCOME.model, global_rank=MAX_RANK + 1))
-    check_welcome(large)  # of LoRA factors each site trains no more than it offers
+    check_handshake(large)  # of LoRA factors each site trains no more than it offers
     with pytest.raises(InvalidRequest, match=f"a core of rank {MAX_RANK + 1}"):
-        check_welcome(replace(large, trains_core=True))
+        check_handshake(replace(large, trains_core=True))
 
 
 @pytest.mark.parametrize(
@@ -135,16 +137,16 @@ def test_a_core_is_bounded_before_anything_is_loaded() -> None:
 )
 def test_text_is_cleaned_and_cut(text: str, clean: str) -> None:
     assert printable(text) == clean
-    assert Polled((), is_finished=False, status_sentence=text).status_sentence == clean
+    assert PollResult((), is_finished=False, status_sentence=text).status_sentence == clean
     assert replace(PLACE, status_sentence=text).status_sentence == clean
     assert replace(MODEL, base_model=text).base_model == clean
 
 
 def test_patterns_are_fewer_than_layers() -> None:
     most = tuple(f"layers.{number}.*_proj" for number in range(MAX_LAYER_PATTERNS))
-    check_welcome(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "query", "value"))))
+    check_handshake(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "query", "value"))))
     with pytest.raises(InvalidRequest, match="handshake: 65 patterns; at most 64 are taken"):
-        check_welcome(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "*.q_proj"))))
+        check_handshake(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "*.q_proj"))))
 
 
 # --- training

@@ -31,13 +31,13 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.keeping import keep_frozen
-from raflora.worker.trainer.measuring.generation import Writer, generate
+from raflora.worker.trainer.measuring.generation import DecodingOptions, generate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model
 from raflora.worker.trainer.model.frozen_part import (
     RECORD,
-    Recalling,
-    check_recall,
-    equally_long,
+    CachedActivationCollator,
+    batches_by_length,
+    check_cached_forward,
     layers_of,
     run_frozen,
     top_layers,
@@ -97,14 +97,14 @@ PICTURES = side_images(6)
 TASKS = [pictures, texts, entities, language]
 
 
-def recalling(given: Loaded) -> tuple[Recalling, list[Example]]:
+def recalling(given: Loaded) -> tuple[CachedActivationCollator, list[Example]]:
     """The collator, and the same examples numbered."""
     kept: dict[int, Any] = {}
-    for numbers in equally_long(given.examples):
+    for numbers in batches_by_length(given.examples):
         states = run_frozen(given.model, given.collator([given.examples[number] for number in numbers]))
         kept.update(zip(numbers, states, strict=True))
     numbered = [{**example, RECORD: number} for number, example in enumerate(given.examples)]
-    return Recalling(given.model, given.collator, kept), numbered
+    return CachedActivationCollator(given.model, given.collator, kept), numbered
 
 
 def loss_and_gradients(model: AdaptedModel, batch: Mapping[str, Any]) -> tuple[float, list[torch.Tensor]]:
@@ -160,7 +160,7 @@ def test_a_site_with_a_privacy_budget_trains_on_what_was_kept(tmp_path: Path, ta
 def test_a_model_that_recalls_still_writes_answers(tmp_path: Path) -> None:
     given = language(tmp_path)
     prompts = [list(example["input_ids"][:5]) for example in given.examples]
-    writer = Writer(given.collator.tokenizer, 6, ())  # type: ignore[attr-defined]
+    writer = DecodingOptions(given.collator.tokenizer, 6, ())  # type: ignore[attr-defined]
     before = generate(given.model, prompts, writer=writer, batch=2, report=lambda *_: None)
     recalling(given)
     assert generate(given.model, prompts, writer=writer, batch=2, report=lambda *_: None) == before
@@ -189,12 +189,12 @@ def test_a_model_whose_layers_need_more_than_the_last_one_gave_is_refused(tmp_pa
     for parameter in first.parameters():
         torch.nn.init.normal_(parameter)  # so that what it gives is far from what it is given
     recalling(given)
-    check_recall(given.model, given.collator, given.examples[0])
+    check_cached_forward(given.model, given.collator, given.examples[0])
     seen: list[torch.Tensor] = []
     first.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0]))
     top.register_forward_hook(lambda _, __, hidden: hidden + 10 * seen[-1])  # as if it looked further back
     with pytest.raises(ModelError, match="on what was kept it computes something else"):
-        check_recall(given.model, given.collator, given.examples[0])
+        check_cached_forward(given.model, given.collator, given.examples[0])
 
 
 def test_a_record_s_states_do_not_depend_on_its_company(tmp_path: Path) -> None:

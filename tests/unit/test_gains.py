@@ -9,7 +9,7 @@ from rounds import ADA, BOB, after, joins, started, transition
 
 from raflora.cli.watching.gains import gain_of, gains_line
 from raflora.cli.watching.screens import clients_table, status_screen
-from raflora.cli.web.glance import glance_at
+from raflora.cli.web.glance import build_overview
 from raflora.common.errors import InvalidRequest, UnknownClient
 from raflora.coordinator.federation.gains import Gain, Gains, gains_of
 from raflora.coordinator.federation.requests import ReportGain
@@ -69,8 +69,8 @@ def test_screens_and_metrics_tell_it() -> None:
     readings = {reading.name: reading for reading in readings_of(status)}
     assert readings["raflora_gain_clients"].values == {("better",): 1, ("worse",): 1, ("unclear",): 1}
 
-    assert glance_at(status, ())["gains"] == {"sites": 3, "better": 1, "worse": 1, "silent": 5, "mean": 0.0167}
-    assert glance_at(pb.FederationStatus(), ())["gains"] is None
+    assert build_overview(status, ())["gains"] == {"sites": 3, "better": 1, "worse": 1, "silent": 5, "mean": 0.0167}
+    assert build_overview(pb.FederationStatus(), ())["gains"] is None
 
     told, silent = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN))), pb.ClientSummary(client_id="bob")
     assert (gain_of(told), gain_of(silent)) == ("+10.0 ± 5.0", "-")

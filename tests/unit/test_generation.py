@@ -12,7 +12,7 @@ from tiny_models import LLAMA_ORDER, LLAMA_VOCABULARY, random_adapter, save_bpe,
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from raflora.worker.config import ModelConfig
-from raflora.worker.trainer.measuring.generation import Prompted, Writer, generate, log_likelihoods
+from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.tasks.task import longest_input, tokenizer_in
 
@@ -67,7 +67,7 @@ def greedy(model: AdaptedModel, prompt: Sequence[int], count: int, end: int = 1)
 def said(
     model: AdaptedModel, tokenizer: Any, *, batch: int = 2, count: int = 6, ends: Sequence[int] = (1,)
 ) -> list[str]:
-    writer = Writer(tokenizer, count, ends)
+    writer = DecodingOptions(tokenizer, count, ends)
     return generate(model, PROMPTS, writer=writer, batch=batch, report=lambda *_: None)
 
 
@@ -105,7 +105,7 @@ def test_what_the_checkpoint_says_of_sampling_and_penalties_counts_for_nothing(
 def test_of_a_prompt_that_leaves_no_room_the_end_counts(model: AdaptedModel, tokenizer: Any) -> None:
     long = [0, *range(60, 160)]
     assert longest_input(model.base) == 64
-    (text,) = generate(model, [long], writer=Writer(tokenizer, 4, (1,)), batch=1, report=lambda *_: None)
+    (text,) = generate(model, [long], writer=DecodingOptions(tokenizer, 4, (1,)), batch=1, report=lambda *_: None)
     assert text == tokenizer.decode(greedy(model, long[-60:], 4), skip_special_tokens=True)
 
 
@@ -123,7 +123,7 @@ def test_every_token_is_heard_and_what_is_raised_ends_it(model: AdaptedModel, to
     model.live.train()
     settings = model.base.generation_config
     with pytest.raises(Enough):
-        generate(model, PROMPTS, writer=Writer(tokenizer, 6, (1,)), batch=4, report=report)
+        generate(model, PROMPTS, writer=DecodingOptions(tokenizer, 6, (1,)), batch=4, report=report)
     assert heard == [(0, 1)] * 3, "in the midst of the first batch"
     assert model.base.generation_config is settings
     assert all(module.training for module in model.live.modules())
@@ -135,7 +135,7 @@ def test_a_batch_is_reported_when_it_is_done(model: AdaptedModel, tokenizer: Any
     generate(
         model,
         PROMPTS,
-        writer=Writer(tokenizer, 2, (1,)),
+        writer=DecodingOptions(tokenizer, 2, (1,)),
         batch=3,
         report=lambda done, total, _: heard.append((done, total)),
     )
@@ -148,7 +148,7 @@ def test_modes_that_differ_by_layer_are_all_as_they_were(model: AdaptedModel, to
     odd.eval()
     before = [module.training for module in model.live.modules()]
     said(model, tokenizer, count=1)
-    log_likelihoods(model, [Prompted([0], [5])], batch=1, report=lambda *_: None)
+    log_likelihoods(model, [PromptedAnswer([0], [5])], batch=1, report=lambda *_: None)
     assert [module.training for module in model.live.modules()] == before
     assert not all(before)
 
@@ -156,7 +156,8 @@ def test_modes_that_differ_by_layer_are_all_as_they_were(model: AdaptedModel, to
 @pytest.mark.parametrize("batch", [1, 3])
 def test_the_likelihood_of_an_answer_is_that_of_its_tokens_one_by_one(model: AdaptedModel, batch: int) -> None:
     given = [
-        Prompted(prompt, answer) for prompt, answer in zip(PROMPTS, ([7], [8, 9, 10], [7, 7], [50] * 9), strict=True)
+        PromptedAnswer(prompt, answer)
+        for prompt, answer in zip(PROMPTS, ([7], [8, 9, 10], [7, 7], [50] * 9), strict=True)
     ]
     expected = []
     for one in given:
@@ -169,6 +170,6 @@ def test_the_likelihood_of_an_answer_is_that_of_its_tokens_one_by_one(model: Ada
 
 def test_of_a_text_that_is_too_long_the_answer_is_kept(model: AdaptedModel) -> None:
     prompt, answer = [0, *range(60, 160)], [7, 8]
-    (found,) = log_likelihoods(model, [Prompted(prompt, answer)], batch=1, report=lambda *_: None)
+    (found,) = log_likelihoods(model, [PromptedAnswer(prompt, answer)], batch=1, report=lambda *_: None)
     scores = next_scores(model, [*prompt, *answer][-64:])
     assert found == pytest.approx(float(scores[-3, 7] + scores[-2, 8]), rel=1e-4)

@@ -8,16 +8,16 @@ from coordinators import config_of
 from pydantic import ValidationError
 
 from raflora.coordinator.config import MAX_RANK_LEVELS, RanksConfig
-from raflora.coordinator.servicers.handshake import greeting
+from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.worker.guard import forms
-from raflora.worker.messages import Welcome
-from raflora.worker.transport.wire_messages import welcome_of
+from raflora.worker.messages import HandshakeResult
+from raflora.worker.transport.wire_messages import handshake_result_of
 
 
-def welcomed(folder: Path, **changes: Any) -> Welcome:
+def welcomed(folder: Path, **changes: Any) -> HandshakeResult:
     """What a worker reads, checked as it checks it."""
-    welcome = welcome_of(greeting(config_of(folder, **changes), "ab" * 32))
-    forms.check_welcome(welcome)
+    welcome = handshake_result_of(handshake_response(config_of(folder, **changes), "ab" * 32))
+    forms.check_handshake(welcome)
     return welcome
 
 

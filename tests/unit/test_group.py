@@ -6,7 +6,7 @@ import pytest
 from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError
-from raflora.common.settings import environment_alone, take_launch
+from raflora.common.settings import environment_without_launcher, take_launch
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.distributed.launch import check_launch, group_command, group_environment
 
@@ -53,7 +53,7 @@ def test_a_lone_trainer_does_not_take_itself_for_one_of_a_group(monkeypatch: pyt
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "TORCHELASTIC_RUN_ID", "ACCELERATE_USE_FSDP"):
         monkeypatch.setenv(name, "1")
     monkeypatch.setenv("RANKED", "1")
-    alone = environment_alone()
+    alone = environment_without_launcher()
     assert "RANKED" in alone
     assert not {"RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "TORCHELASTIC_RUN_ID", "ACCELERATE_USE_FSDP"} & {
         *alone

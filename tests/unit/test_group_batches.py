@@ -7,20 +7,20 @@ import pytest
 import torch
 
 from raflora.worker.trainer.distributed.group import Group
-from raflora.worker.trainer.distributed.group_training import UnevenBatch, for_group, own_batch
+from raflora.worker.trainer.distributed.group_training import UnevenBatch, for_group, per_process_batch
 
 pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("batch_size", "processes", "own"), [(8, 1, 8), (8, 2, 4), (8, 8, 1)])
 def test_a_batch_is_shared_evenly(batch_size: int, processes: int, own: int) -> None:
-    assert own_batch(batch_size, processes) == own
+    assert per_process_batch(batch_size, processes) == own
 
 
 @pytest.mark.parametrize(("batch_size", "processes", "sizes"), [(8, 3, "6 or 9"), (2, 4, "4")])
 def test_sizes_that_could_be_shared_are_named(batch_size: int, processes: int, sizes: str) -> None:
     with pytest.raises(UnevenBatch, match=rf"batch of {batch_size} .* {processes} processes .*batch_size {sizes}, or"):
-        own_batch(batch_size, processes)
+        per_process_batch(batch_size, processes)
 
 
 def test_the_group_sums_once_before_activations_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:

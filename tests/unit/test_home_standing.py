@@ -7,20 +7,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raflora.cli.one_machine.federation import Story, gains_in
-from raflora.cli.one_machine.local import why_untold
+from raflora.cli.one_machine.federation import RunRecord, gains_in
+from raflora.cli.one_machine.local import missing_gain_reasons
 from raflora.cli.run.personalize import _Screen
 from raflora.cli.support.output import print_screen
 from raflora.cli.watching.gains import gains_table
 from raflora.common.lora.adapter import Adapter as Adapter_
 from raflora.common.lora.adapter import Factors
 from raflora.worker.config import WorkerConfig
-from raflora.worker.messages import Blob, Result
-from raflora.worker.personalization.export import Made, _card
-from raflora.worker.personalization.history import WORK, Federation, Past, begin, hand
+from raflora.worker.messages import Blob, FinalAdapter
+from raflora.worker.personalization.export import ExportContents, _card
+from raflora.worker.personalization.history import WORK, Federation, TrainingHistory, begin, record_result
 from raflora.worker.personalization.messages import gain_sentence
 from raflora.worker.personalization.pipeline import Gain
-from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter, standing_in
+from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter, read_progress
 from raflora.worker.personalization.selection import Adapter, Outcomes
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
@@ -28,14 +28,14 @@ from raflora.worker.trainer_protocol import Load, ModelOrder
 def test_the_steps_of_a_part_are_counted_over_its_legs(tmp_path: Path) -> None:
     (tmp_path / WORK).mkdir()
     course = ProgressReporter(tmp_path, seconds_per_step=2.0)
-    assert standing_in(tmp_path) == PersonalizationProgress()
+    assert read_progress(tmp_path) == PersonalizationProgress()
     course.begin("training alone", [10, 10, 5], leg=1)
-    assert standing_in(tmp_path) == PersonalizationProgress("training alone", 10, 25, seconds_left=30.0)
+    assert read_progress(tmp_path) == PersonalizationProgress("training alone", 10, 25, seconds_left=30.0)
     course.answer("Provisional")
     course.at(3, 0)
-    assert standing_in(tmp_path) == PersonalizationProgress("training alone", 25, 25, 0.0, ("Provisional",))
+    assert read_progress(tmp_path) == PersonalizationProgress("training alone", 25, 25, 0.0, ("Provisional",))
     course.end()
-    assert standing_in(tmp_path) == PersonalizationProgress()
+    assert read_progress(tmp_path) == PersonalizationProgress()
 
 
 def test_without_a_terminal_each_part_and_each_answer_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -57,7 +57,7 @@ def test_a_gain_is_told_of_the_newest_adapter_alone_and_not_of_an_earlier_run_s(
     (tmp_path / "home/gain.json").write_text(json.dumps({"of": "a" * 12, **asdict(gain)}))
     assert gains_in({"ada": tmp_path}) == {}  # nothing was trained for this federation yet
     for digest, told in (("b", {}), ("a", {"ada": gain})):
-        hand(tmp_path, Result(Blob(digest * 64, 1), None, 4, 1.0))
+        record_result(tmp_path, FinalAdapter(Blob(digest * 64, 1), None, 4, 1.0))
         assert gains_in({"ada": tmp_path, "bob": tmp_path / "bob"}) == told
 
 
@@ -68,25 +68,27 @@ def test_of_a_site_that_does_not_say_what_it_gained_there_is_a_reason(tmp_path: 
 
     order = ModelOrder("sequence-classification", (), (), (), 4, 7)
     begin(tmp_path / "bob", Federation(Load("{}", order), "f" * 64, "float32", 4))
-    hand(tmp_path / "bob", Result(Blob("a" * 64, 1), None, 4, 1.0))
+    record_result(tmp_path / "bob", FinalAdapter(Blob("a" * 64, 1), None, 4, 1.0))
     few = Gain(gain_sentence(Outcomes((1.0,) * 4, (1.0,) * 4, (1.0,) * 4)), Adapter.HOME)
     (tmp_path / "bob/home").mkdir()
     (tmp_path / "bob/home/gain.json").write_text(json.dumps({"of": "a" * 12, **asdict(few)}))
-    story = Story("raflora", gains={"ada": replace(few, num_records=100)})
+    story = RunRecord("raflora", gains={"ada": replace(few, num_records=100)})
     off = site("cem", home="off")
-    assert why_untold([site("ada"), site("bob"), off, site("dan")], story, Path("logs")) == {
+    assert missing_gain_reasons([site("ada"), site("bob"), off, site("dan")], story, Path("logs")) == {
         "bob": "your 4 held-out records are too few.",
         "cem": "not asked for it (home in its settings)",
         "dan": "logs/dan.log says why not",
     }
-    assert why_untold([off], Story("raflora"), Path("logs")) == {}, "nobody was asked"
+    assert missing_gain_reasons([off], RunRecord("raflora"), Path("logs")) == {}, "nobody was asked"
 
 
 @pytest.mark.parametrize("base_model", ["", "org/base"])
 def test_the_card_names_a_base_model_only_if_it_is_known(tmp_path: Path, base_model: str) -> None:
     order = ModelOrder("custom", (), (), (), 4, 7)
-    made = Made(Adapter_({"q": Factors(np.ones((2, 3)), np.ones((3, 2)))}, {}), 1.0, Adapter.HOME, base_model, "", "")
-    card = _card(tmp_path, made, Past(Federation(Load("{}", order), "f" * 64, "float32", 4)))
+    made = ExportContents(
+        Adapter_({"q": Factors(np.ones((2, 3)), np.ones((3, 2)))}, {}), 1.0, Adapter.HOME, base_model, "", ""
+    )
+    card = _card(tmp_path, made, TrainingHistory(Federation(Load("{}", order), "f" * 64, "float32", 4)))
     assert (card.count("base model"), card.count("--model")) == ((1, 1) if base_model else (0, 0))
     assert "''" not in card
 

@@ -14,7 +14,7 @@ from raflora.common.text.timestamps import DAY_SECONDS
 from raflora.common.transport.channel import Tls
 from raflora.coordinator.config import ServerConfig
 from raflora.coordinator.identity.access import authorise
-from raflora.coordinator.identity.caller import Caller, own_client_id, own_enrol_key, present_caller, set_present_caller
+from raflora.coordinator.identity.caller import Caller, current_caller, own_client_id, own_enrol_key, set_current_caller
 from raflora.coordinator.identity.gate import Gate
 from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.identity.server_certificates import IssuedCertificates, WatchedCertificates
@@ -130,17 +130,17 @@ def test_organisations_come_from_the_registry_or_from_the_certificate(tmp_path: 
 
 
 async def test_the_certificate_decides_in_whose_name_a_worker_speaks(tmp_path: Path) -> None:
-    assert present_caller() is None
+    assert current_caller() is None
     assert (own_client_id("bob"), own_enrol_key("k")) == ("bob", "k")  # in the clear
     pem = Identities(tmp_path / "authority").unregistered(ADA).certificate
     assert pem is not None
     certificate = read_certificate(pem)
-    set_present_caller(Caller(certificate, is_registered=True))
+    set_current_caller(Caller(certificate, is_registered=True))
     assert own_client_id("") == own_client_id("clinic-a.gpu1") == "clinic-a.gpu1"
     assert own_enrol_key("whatever") == f"certificate:{certificate.key_digest}"
     with pytest.raises(NotAllowed, match=r"worker clinic-a.gpu1 may not speak for client 'clinic-a.gpu2'"):
         own_client_id("clinic-a.gpu2")
-    set_present_caller(Caller(certificate, is_registered=False))
+    set_current_caller(Caller(certificate, is_registered=False))
     assert own_enrol_key("k") == "k"  # of two certificates of one name, the enrolment key tells them apart
 
 

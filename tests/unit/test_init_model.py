@@ -19,7 +19,7 @@ pytest.importorskip("torch")
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, save_bert, save_distilbert, save_vit, tiny_llama
 
 from raflora.cli.main import main
-from raflora.cli.setup.init_model import UNKNOWN_HEAD, Subject, model_settings, narrowest_layer_of
+from raflora.cli.setup.init_model import UNKNOWN_HEAD, ModelOptions, model_settings, narrowest_layer_of
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import AdapterConfig
 from raflora.worker.config import ModelConfig
@@ -60,20 +60,20 @@ class _Quiet(SimpleHTTPRequestHandler):
 
 def test_the_head_is_what_stands_on_the_base(tmp_path: Path) -> None:
     model = save_distilbert(tmp_path / "tiny")
-    written = tomllib.loads(model_settings(Subject(str(model), labels=("no, yes",))))
+    written = tomllib.loads(model_settings(ModelOptions(str(model), labels=("no, yes",))))
     assert written["model"] == {"base_model": "tiny", "task": "sequence-classification", "labels": ["no", "yes"]}
     assert written["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
 def test_a_machine_without_torch_finds_the_same(tmp_path: Path, without_torch: None) -> None:
     model = save_distilbert(tmp_path / "tiny")
-    written = tomllib.loads(model_settings(Subject(str(model), labels=("no, yes",))))
+    written = tomllib.loads(model_settings(ModelOptions(str(model), labels=("no, yes",))))
     assert written["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
 def test_the_hub_is_asked_for_the_files_that_describe_a_model(hub: Path, without_torch: None) -> None:
     save_bert(hub, with_pooler=False)
-    written = tomllib.loads(model_settings(Subject("ada/moods", labels=("no", "yes"))))
+    written = tomllib.loads(model_settings(ModelOptions("ada/moods", labels=("no", "yes"))))
     assert written["model"]["base_model"] == "ada/moods"
     assert written["adapter"]["modules_to_save"] == ["pooler", "classifier"]
 
@@ -81,7 +81,7 @@ def test_the_hub_is_asked_for_the_files_that_describe_a_model(hub: Path, without
 @pytest.mark.parametrize("with_pooler", [True, False])
 def test_a_pooler_that_the_checkpoint_lacks_is_trained_with_the_head(tmp_path: Path, with_pooler: bool) -> None:
     model = save_bert(tmp_path / "tiny", with_pooler=with_pooler)
-    adapter = tomllib.loads(model_settings(Subject(str(model), labels=MOODS)))["adapter"]
+    adapter = tomllib.loads(model_settings(ModelOptions(str(model), labels=MOODS)))["adapter"]
     assert adapter["modules_to_save"] == ([] if with_pooler else ["pooler"]) + ["classifier"]
     order = replace(BERT_ORDER, modules_to_save=tuple(adapter["modules_to_save"]))
     load_model(ModelConfig(path=str(model), device="cpu"), order)  # a worker takes it as it is
@@ -100,11 +100,11 @@ def test_no_rank_is_higher_than_the_narrowest_layer_is_wide(tmp_path: Path, save
 
 
 def test_a_head_that_nobody_knows_is_asked_for_in_the_file(without_torch: None) -> None:
-    text = model_settings(Subject("ada/moods", labels=("no", "yes")))
+    text = model_settings(ModelOptions("ada/moods", labels=("no", "yes")))
     assert UNKNOWN_HEAD in text
     with pytest.raises(ValueError, match="a layer's name, or the end of one, is expected"):
         AdapterConfig(**tomllib.loads(text)["adapter"], global_rank=8)
-    told = model_settings(Subject("ada/moods", labels=("no", "yes"), head=("pre_classifier, classifier",)))
+    told = model_settings(ModelOptions("ada/moods", labels=("no", "yes"), head=("pre_classifier, classifier",)))
     assert tomllib.loads(told)["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
@@ -113,49 +113,51 @@ def test_what_a_model_cannot_learn_is_not_written(tmp_path: Path) -> None:
         with pytest.raises(
             ConfigError, match=r"--model .*writes no text, so it needs the names of the classes.*--labels"
         ):
-            model_settings(Subject(str(model)))
-    written = tomllib.loads(model_settings(Subject(str(tmp_path / "vit"), labels=("no", "yes"))))
+            model_settings(ModelOptions(str(model)))
+    written = tomllib.loads(model_settings(ModelOptions(str(tmp_path / "vit"), labels=("no", "yes"))))
     assert written["model"]["task"] == "image-classification"
 
 
 def test_a_checkpoint_whose_head_has_these_labels_is_told_apart(tmp_path: Path) -> None:
     model = save_vit(tmp_path / "vit", labels=("left", "right"))
-    assert "without this line the checkpoint's own stays" in model_settings(Subject(str(model), labels=("left,right",)))
-    assert "without this line" not in model_settings(Subject(str(model), labels=("right,left",)))
+    assert "without this line the checkpoint's own stays" in model_settings(
+        ModelOptions(str(model), labels=("left,right",))
+    )
+    assert "without this line" not in model_settings(ModelOptions(str(model), labels=("right,left",)))
 
 
 def test_a_language_model_has_neither_classes_nor_a_new_head(tmp_path: Path) -> None:
-    written = tomllib.loads(model_settings(Subject(str(tiny_llama(tmp_path)))))
+    written = tomllib.loads(model_settings(ModelOptions(str(tiny_llama(tmp_path)))))
     assert written["model"]["task"] == "causal-lm"
     assert written["adapter"] == {"target_modules": ["all-linear"]}
 
 
 def test_sites_with_code_of_their_own_need_no_classes() -> None:
-    written = tomllib.loads(model_settings(Subject("any", "custom")))
+    written = tomllib.loads(model_settings(ModelOptions("any", "custom")))
     assert written == {"model": {"base_model": "any", "task": "custom"}, "adapter": {"target_modules": ["all-linear"]}}
 
 
 @pytest.mark.parametrize(
     ("subject", "sentence"),
     [
-        (Subject("any", "causal-lm", ("no", "yes")), "--labels: task 'causal-lm' has no classes"),
-        (Subject("any", "image-classification"), "--labels: task 'image-classification' needs the names"),
-        (Subject("any", labels=("yes",)), "at least two classes"),
-        (Subject("any", labels=("no", "yes", "no")), "--labels: 'no' stands there twice"),
-        (Subject("any", "regression"), "there is no such task; they are sequence-classification"),
-        (Subject(task="causal-lm"), "name it with --model"),
-        (Subject(labels=("no", "yes")), "name it with --model"),
-        (Subject(head=("classifier",)), "name it with --model"),
-        (Subject("/no/such/folder", labels=("no", "yes")), "--model /no/such/folder"),
+        (ModelOptions("any", "causal-lm", ("no", "yes")), "--labels: task 'causal-lm' has no classes"),
+        (ModelOptions("any", "image-classification"), "--labels: task 'image-classification' needs the names"),
+        (ModelOptions("any", labels=("yes",)), "at least two classes"),
+        (ModelOptions("any", labels=("no", "yes", "no")), "--labels: 'no' stands there twice"),
+        (ModelOptions("any", "regression"), "there is no such task; they are sequence-classification"),
+        (ModelOptions(task="causal-lm"), "name it with --model"),
+        (ModelOptions(labels=("no", "yes")), "name it with --model"),
+        (ModelOptions(head=("classifier",)), "name it with --model"),
+        (ModelOptions("/no/such/folder", labels=("no", "yes")), "--model /no/such/folder"),
     ],
 )
-def test_what_does_not_fit_together_is_told(subject: Subject, sentence: str) -> None:
+def test_what_does_not_fit_together_is_told(subject: ModelOptions, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         model_settings(subject)
 
 
 def test_without_a_model_an_example_is_written() -> None:
-    assert tomllib.loads(model_settings(Subject()))["adapter"]["target_modules"] == ["q_lin", "v_lin"]
+    assert tomllib.loads(model_settings(ModelOptions()))["adapter"]["target_modules"] == ["q_lin", "v_lin"]
 
 
 def init_at_a_terminal(folder: Path, *flags: str) -> "subprocess.CompletedProcess[bytes]":

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from raflora.common.errors import AdapterMismatch, InspectionFailed, NotFinite, OutOfBounds, WrongSize
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, initial_adapter
 from raflora.common.lora.codec import Layout, WireDtype, encode
-from raflora.coordinator.incoming.inspection import Inspection, inspect_file, is_plainly_right
-from raflora.coordinator.incoming.inspectors import Allowance, Inspectors
+from raflora.coordinator.incoming.inspection import Inspection, inspect_file, passes_quick_check
+from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 
 SPEC = AdapterSpec((ModuleShape("a", 7, 5), ModuleShape("b", 4, 9)), (TensorShape("bias", (3,)),))
 PLANTED = Path(__file__).parent.parent / "faults" / "planted_inspection.py"
-PLENTY = Allowance(seconds=60.0, memory_bytes=1 << 30)
+PLENTY = InspectionLimits(seconds=60.0, memory_bytes=1 << 30)
 
 
 def filled(rank: int, seed: int = 0) -> Adapter:
@@ -37,7 +37,7 @@ def inspection_of(folder: Path, content: bytes, layout: Layout) -> Inspection:
     return Inspection(path, layout, "client 'ada', round 1")
 
 
-def planted(name: str, allowance: Allowance = PLENTY) -> Inspectors:
+def planted(name: str, allowance: InspectionLimits = PLENTY) -> Inspectors:
     return Inspectors(allowance, (sys.executable, str(PLANTED), name))
 
 
@@ -73,10 +73,10 @@ async def test_what_is_wrong_comes_back_with_its_type(good: Inspection, change, 
 
 
 def test_a_file_is_plainly_right_or_somebody_else_has_to_look(good: Inspection) -> None:
-    assert is_plainly_right(good)
-    assert not is_plainly_right(replace(good, bounds=(1, 3)))
-    assert not is_plainly_right(replace(good, handed_out=good.path))
-    assert not is_plainly_right(replace(good, layout=Layout(SPEC, 2)))
+    assert passes_quick_check(good)
+    assert not passes_quick_check(replace(good, bounds=(1, 3)))
+    assert not passes_quick_check(replace(good, handed_out=good.path))
+    assert not passes_quick_check(replace(good, layout=Layout(SPEC, 2)))
     content = good.path.read_bytes()
     header = len(good.layout.header)
     for wrong in (
@@ -87,9 +87,9 @@ def test_a_file_is_plainly_right_or_somebody_else_has_to_look(good: Inspection) 
         content[: header - 1] + b"!" + content[header:],
     ):
         good.path.write_bytes(wrong)
-        assert not is_plainly_right(good)
+        assert not passes_quick_check(good)
     good.path.unlink()
-    assert not is_plainly_right(good)
+    assert not passes_quick_check(good)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ async def test_a_process_that_dies_costs_its_upload_alone(good: Inspection, name
 
 @pytest.mark.parametrize("name", ["loop", "stop"])
 async def test_a_process_that_takes_too_long_is_ended(good: Inspection, name: str) -> None:
-    inspectors = planted(name, Allowance(seconds=0.5, memory_bytes=1 << 30))
+    inspectors = planted(name, InspectionLimits(seconds=0.5, memory_bytes=1 << 30))
     with pytest.raises(InspectionFailed, match=r"took longer than 0.5 s"):
         await inspectors.inspect(good)
     inspectors.close()
@@ -150,7 +150,7 @@ async def test_the_smallest_allowance_is_enough_for_a_file_that_is_larger(tmp_pa
         file.write(layout.header)
         file.truncate(layout.size_bytes)  # zeros, and no space on disk
     assert layout.size_bytes > 256 << 20
-    inspectors = Inspectors(Allowance(60.0, 256 << 20))
+    inspectors = Inspectors(InspectionLimits(60.0, 256 << 20))
     assert await inspectors.inspect(Inspection(path, layout, "ada", bounds=(4, 16))) == (0.0, 0.0)
     inspectors.close()
 

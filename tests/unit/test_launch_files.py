@@ -10,9 +10,9 @@ import yaml
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import LaunchConfig, WorkerConfig
-from raflora.worker.distributed.accelerate_file import asked_of, settled
+from raflora.worker.distributed.accelerate_file import apply_launch_options, read_launch_options
 from raflora.worker.distributed.launch import check_launch, group_command
-from raflora.worker.distributed.sharing import Asked, FullyShard, Wrap, Zero3
+from raflora.worker.distributed.sharing import FullyShard, LaunchOptions, WrapPolicy, Zero3
 from raflora.worker.run import work
 
 SHARDED = {"distributed_type": "FSDP"}
@@ -29,8 +29,8 @@ def launched(path: Path, content: dict[str, Any], **more: Any) -> LaunchConfig:
     return LaunchConfig(accelerate_config=path, **more)
 
 
-def asked(path: Path, content: dict[str, Any], **more: Any) -> Asked:
-    return asked_of(launched(path, content, **more))
+def asked(path: Path, content: dict[str, Any], **more: Any) -> LaunchOptions:
+    return read_launch_options(launched(path, content, **more))
 
 
 def fsdp(**said: Any) -> dict[str, Any]:
@@ -57,13 +57,16 @@ def deepspeed(path: Path, own: dict[str, Any], **block: Any) -> dict[str, Any]:
         ({"offload_params": "yes"}, FullyShard(offloads=True)),
         ({"offload_params": 0, "activation_checkpointing_offload": False}, FullyShard()),
         ({"ignored_modules": "model.norm"}, FullyShard(kept_whole="model.norm")),
-        ({"auto_wrap_policy": "NO_WRAP"}, FullyShard(Wrap("whole"))),
-        ({"auto_wrap_policy": "SIZE_BASED_WRAP", "min_num_params": 9}, FullyShard(Wrap("size", min_num_params=9))),
-        ({"auto_wrap_policy": "SIZE_BASED_WRAP", "min_num_params": "1e3"}, FullyShard(Wrap("size", (), 1000))),
-        ({"auto_wrap_policy": "TRANSFORMER_BASED_WRAP"}, FullyShard(Wrap("classes"))),
+        ({"auto_wrap_policy": "NO_WRAP"}, FullyShard(WrapPolicy("whole"))),
+        (
+            {"auto_wrap_policy": "SIZE_BASED_WRAP", "min_num_params": 9},
+            FullyShard(WrapPolicy("size", min_num_params=9)),
+        ),
+        ({"auto_wrap_policy": "SIZE_BASED_WRAP", "min_num_params": "1e3"}, FullyShard(WrapPolicy("size", (), 1000))),
+        ({"auto_wrap_policy": "TRANSFORMER_BASED_WRAP"}, FullyShard(WrapPolicy("classes"))),
         (
             {"auto_wrap_policy": "TRANSFORMER_BASED_WRAP", "transformer_layer_cls_to_wrap": "A, B"},
-            FullyShard(Wrap("classes", classes=("A", "B"))),
+            FullyShard(WrapPolicy("classes", classes=("A", "B"))),
         ),
     ],
 )
@@ -85,16 +88,16 @@ def test_keys_without_an_effect_and_unknown_ones_are_told_apart(path: Path) -> N
 
 def test_null_says_nothing(path: Path) -> None:
     null = {"fsdp_offload_params": None, "fsdp_state_dict_type": None}
-    assert asked(path, {**SHARDED, "num_machines": None, "fsdp_config": null}) == Asked(FullyShard())
+    assert asked(path, {**SHARDED, "num_machines": None, "fsdp_config": null}) == LaunchOptions(FullyShard())
     own = {"bf16": None, "bfloat16": {"enabled": True}, "gradient_clipping": None, "zero_optimization": {"stage": None}}
-    assert asked(path, deepspeed(path, own)) == Asked(dtype="bfloat16")
+    assert asked(path, deepspeed(path, own)) == LaunchOptions(dtype="bfloat16")
 
 
 def test_of_accelerates_newer_sections_what_changes_nothing_is_taken(path: Path) -> None:
     sizes = {"parallelism_config_tp_size": 1, "parallelism_config_dp_shard_size": 8, "parallelism_config_cp_size": 1}
     found = asked(path, {**SHARDED, "parallelism_config": sizes, "dynamo_config": {"dynamo_backend": "INDUCTOR"}})
-    assert found == Asked(FullyShard(), unused=("dynamo_config",))
-    assert asked(path, {**SHARDED, "parallelism_config": {}, "dynamo_config": {}}) == Asked(FullyShard())
+    assert found == LaunchOptions(FullyShard(), unused=("dynamo_config",))
+    assert asked(path, {**SHARDED, "parallelism_config": {}, "dynamo_config": {}}) == LaunchOptions(FullyShard())
 
 
 @pytest.mark.parametrize(
@@ -143,7 +146,7 @@ def test_what_cannot_be_meant_says_what_to_do(path: Path, content: Any, said: st
 
 def test_a_file_that_is_missing_or_broken(path: Path) -> None:
     with pytest.raises(ConfigError, match="there is no such file; `accelerate config --config_file"):
-        asked_of(LaunchConfig(accelerate_config=path))
+        read_launch_options(LaunchConfig(accelerate_config=path))
     path.write_text("a: [")
     with pytest.raises(ConfigError, match="cannot be read"):
         check_launch(LaunchConfig(accelerate_config=path))
@@ -248,10 +251,10 @@ def test_what_deepspeed_would_do_otherwise_is_refused(path: Path, own: dict[str,
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_both_files_are_read_as_windows_saves_them(path: Path, encoding: str) -> None:
     launch = launched(path, deepspeed(path, {"zero_optimization": {"stage": 2}}))
-    before = asked_of(launch)
+    before = read_launch_options(launch)
     for file in (path, path.with_suffix(".json")):
         file.write_text(file.read_text(), encoding=encoding)
-    assert asked_of(launch) == before
+    assert read_launch_options(launch) == before
 
 
 def test_a_file_of_deepspeed_is_not_told_twice(path: Path) -> None:
@@ -267,29 +270,29 @@ def worker(path: Path, content: dict[str, Any], *, batch_size: int | None = None
 
 def test_a_launch_file_fills_what_worker_toml_leaves_open(path: Path) -> None:
     content = {**fsdp(activation_checkpointing=True), "mixed_precision": "bf16"}
-    config, _ = settled(worker(path, content))
+    config, _ = apply_launch_options(worker(path, content))
     assert (config.model.dtype, config.model.gradient_checkpointing) == ("bfloat16", True)
     content = deepspeed(path, {"fp16": {"enabled": True}, "train_micro_batch_size_per_gpu": 2})
-    config, _ = settled(worker(path, content, dtype="float16"))
+    config, _ = apply_launch_options(worker(path, content, dtype="float16"))
     assert (config.model.dtype, config.batch_size) == ("float16", 2)
-    config, _ = settled(worker(path, {**SHARDED, "mixed_precision": "fp16"}, gradient_checkpointing=True))
+    config, _ = apply_launch_options(worker(path, {**SHARDED, "mixed_precision": "fp16"}, gradient_checkpointing=True))
     assert (config.model.dtype, config.model.gradient_checkpointing) == ("float16", True)
 
 
 def test_what_nobody_says_stays_open_for_the_probe(path: Path) -> None:
-    config, found = settled(worker(path, {"distributed_type": "MULTI_GPU", "num_processes": 4}))
+    config, found = apply_launch_options(worker(path, {"distributed_type": "MULTI_GPU", "num_processes": 4}))
     assert (config.model.model_fields_set, found.processes) == ({"path"}, 4)
 
 
 def test_a_contradiction_names_both_values(path: Path) -> None:
     with pytest.raises(ConfigError, match=r'model.dtype is "float32", but .* asks for bfloat16'):
-        settled(worker(path, {**SHARDED, "mixed_precision": "bf16"}, dtype="float32"))
+        apply_launch_options(worker(path, {**SHARDED, "mixed_precision": "bf16"}, dtype="float32"))
     with pytest.raises(ConfigError, match=r"batch_size is 3, but .* has train_micro_batch_size_per_gpu 2"):
-        settled(worker(path, deepspeed(path, {"train_micro_batch_size_per_gpu": 2}), batch_size=3))
+        apply_launch_options(worker(path, deepspeed(path, {"train_micro_batch_size_per_gpu": 2}), batch_size=3))
     with pytest.raises(ConfigError, match='quantization = "4bit": quantised weights cannot be sharded'):
-        settled(worker(path, SHARDED, quantization="4bit"))
+        apply_launch_options(worker(path, SHARDED, quantization="4bit"))
     with pytest.raises(ConfigError, match="mixed_precision is fp16, but its DeepSpeed settings ask for bfloat16"):
-        settled(worker(path, {**deepspeed(path, {"bf16": {"enabled": True}}), "mixed_precision": "fp16"}))
+        apply_launch_options(worker(path, {**deepspeed(path, {"bf16": {"enabled": True}}), "mixed_precision": "fp16"}))
 
 
 @pytest.mark.timeout(60)  # one that does not refuse waits for a coordinator

@@ -9,7 +9,7 @@ from raflora.worker.config import SitePolicy
 from raflora.worker.guard import forms, policy
 from raflora.worker.guard.forms import MAX_LAYER_CHARACTERS, MAX_LAYER_PATTERNS
 from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.messages import ModelRequest, Welcome
+from raflora.worker.messages import HandshakeResult, ModelRequest
 
 MODEL = ModelRequest(
     base_model="a model",
@@ -23,16 +23,16 @@ MODEL = ModelRequest(
 )
 
 
-def welcome(*target_modules: str, modules_to_save: tuple[str, ...] = ()) -> Welcome:
+def welcome(*target_modules: str, modules_to_save: tuple[str, ...] = ()) -> HandshakeResult:
     model = replace(MODEL, target_modules=target_modules, modules_to_save=modules_to_save)
-    return Welcome(protocol=1, federation="hospitals", model=model)
+    return HandshakeResult(protocol=1, federation="hospitals", model=model)
 
 
 @pytest.mark.parametrize(
     "pattern", ["*_proj", "model.layers.1?.self_attn.q_proj", "*", "?", "layers.*.mlp.*", "a" * MAX_LAYER_CHARACTERS]
 )
 def test_stars_and_question_marks_can_be_meant(pattern: str) -> None:
-    forms.check_welcome(welcome(pattern))
+    forms.check_handshake(welcome(pattern))
 
 
 @pytest.mark.parametrize(
@@ -41,19 +41,19 @@ def test_stars_and_question_marks_can_be_meant(pattern: str) -> None:
 )
 def test_no_other_pattern_can_be_meant(pattern: str) -> None:
     with pytest.raises(InvalidRequest, match=r"target_modules .*a layer's name or its end; \* and \? are allowed"):
-        forms.check_welcome(welcome(pattern))
+        forms.check_handshake(welcome(pattern))
 
 
 @pytest.mark.parametrize("name", ["classif*", "?", "classifie?"])
 def test_what_is_trained_whole_is_named_in_full(name: str) -> None:
     with pytest.raises(InvalidRequest, match=r"modules_to_save .*no pattern"):
-        forms.check_welcome(welcome("q_proj", modules_to_save=(name,)))
+        forms.check_handshake(welcome("q_proj", modules_to_save=(name,)))
 
 
 def test_patterns_are_few() -> None:
-    forms.check_welcome(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS)), "q_proj", "v_proj"))
+    forms.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS)), "q_proj", "v_proj"))
     with pytest.raises(InvalidRequest, match=f"{MAX_LAYER_PATTERNS + 1} patterns; at most {MAX_LAYER_PATTERNS}"):
-        forms.check_welcome(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS + 1))))
+        forms.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS + 1))))
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_patterns_are_few() -> None:
     ],
 )
 def test_a_pattern_is_allowed_if_all_that_it_stands_for_is(pattern: str, allowed: str) -> None:
-    policy.check_welcome(SitePolicy(allowed_target_modules=(allowed,)), welcome(pattern))
+    policy.check_handshake(SitePolicy(allowed_target_modules=(allowed,)), welcome(pattern))
 
 
 @pytest.mark.parametrize(
@@ -87,4 +87,4 @@ def test_a_pattern_is_allowed_if_all_that_it_stands_for_is(pattern: str, allowed
 )
 def test_a_pattern_is_refused_if_it_could_stand_for_more(pattern: str, allowed: str) -> None:
     with pytest.raises(PolicyRefused, match=r"policy\.allowed_target_modules allows"):
-        policy.check_welcome(SitePolicy(allowed_target_modules=(allowed,)), welcome(pattern))
+        policy.check_handshake(SitePolicy(allowed_target_modules=(allowed,)), welcome(pattern))

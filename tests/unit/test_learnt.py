@@ -5,7 +5,7 @@ import pytest
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.measuring.learnt import tell_if_nothing
+from raflora.worker.trainer.measuring.learnt import warn_if_unchanged
 
 
 def adapter(lora_B: float) -> Adapter:
@@ -27,5 +27,5 @@ def plan(learning_rate: float) -> TrainingPlan:
 def test_only_a_round_that_changed_no_number_is_told(
     caplog: pytest.LogCaptureFixture, after: float, learning_rate: float, is_told: bool
 ) -> None:
-    tell_if_nothing(adapter(1.0), adapter(after), plan(learning_rate), round_number=3, advice="do this")
+    warn_if_unchanged(adapter(1.0), adapter(after), plan(learning_rate), round_number=3, advice="do this")
     assert ["round 3 changed no number" in message for message in caplog.messages] == [True] * is_told

@@ -21,7 +21,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.images.levels import Range, range_of
-from raflora.worker.trainer.tasks.images.reading import levels_in, read_picture
+from raflora.worker.trainer.tasks.images.reading import levels_in, read_image
 from raflora.worker.trainer.tasks.kinds import ImageClassification
 
 Levels = NDArray[Any]
@@ -48,7 +48,7 @@ def tiff(levels: Levels, **how: Any) -> bytes:
 
 
 def seen(picture: bytes, scale: Range = Range(), mode: str = "L") -> Levels:
-    return np.asarray(read_picture(picture, "here", Path, mode=mode, scale=scale))
+    return np.asarray(read_image(picture, "here", Path, mode=mode, scale=scale))
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from raflora.coordinator.incoming.limits import (
     OrganisationBounds,
     UploadLedger,
     bounds_of,
-    check_founding_size,
+    check_adapter_size,
     partition_bounds,
 )
 
@@ -154,7 +154,7 @@ def test_streams_are_counted_by_client_while_they_are_open() -> None:
 
 def test_a_spec_cannot_found_a_larger_adapter_than_allowed() -> None:
     spec = AdapterSpec((ModuleShape("a", 60, 40),))
-    check_founding_size(limits(adapter_bytes=800), spec, 2, "client 'ada'")
+    check_adapter_size(limits(adapter_bytes=800), spec, 2, "client 'ada'")
     with capture_logs() as lines, pytest.raises(InvalidRequest, match=r"client 'ada'.* 800 bytes at rank 2"):
-        check_founding_size(limits(adapter_bytes=799), spec, 2, "client 'ada'")
+        check_adapter_size(limits(adapter_bytes=799), spec, 2, "client 'ada'")
     assert (lines[0]["found"], lines[0]["allowed"]) == (800, 799)

@@ -7,7 +7,7 @@ import pytest
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
-from raflora.coordinator.config import WHY_REFUSED, CoordinatorConfig
+from raflora.coordinator.config import UNSUPPORTED_LORA_OPTIONS, CoordinatorConfig
 
 FEDERATION = """
 [model]
@@ -48,7 +48,7 @@ def settings(folder: Path, option: str = "", *overrides: str) -> CoordinatorConf
     ],
 )
 def test_an_option_of_peft_is_refused_with_its_reason(tmp_path: Path, option: str, reason: str) -> None:
-    assert next(iter(tomllib.loads(option))) in WHY_REFUSED
+    assert next(iter(tomllib.loads(option))) in UNSUPPORTED_LORA_OPTIONS
     with pytest.raises(ConfigError, match=reason) as raised:
         settings(tmp_path, option)
     assert str(tmp_path / "federation.toml") in str(raised.value)
@@ -88,4 +88,4 @@ def test_a_section_that_is_none_is_told_as_one() -> None:
 
 def test_the_page_on_models_names_every_refused_option() -> None:
     page = (Path(__file__).parents[2] / "docs" / "how-to" / "data-and-models.md").read_text(encoding="utf-8")
-    assert [option for option in WHY_REFUSED if f"`{option}`" not in page] == []
+    assert [option for option in UNSUPPORTED_LORA_OPTIONS if f"`{option}`" not in page] == []

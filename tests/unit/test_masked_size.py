@@ -11,10 +11,10 @@ from raflora.common.secure_aggregation.crypto import SEAL_BYTES
 from raflora.common.secure_aggregation.messages import Offer, Shares
 from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, largest_roster, room_for_keys
 from raflora.common.secure_aggregation.shamir import SHARE_BYTES
-from raflora.common.secure_aggregation.signatures import vouched
+from raflora.common.secure_aggregation.signatures import sign_offer
 from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.federation.ranks import select_cohort
-from raflora.coordinator.secure_aggregation.relay import Letter, MaskedTask
+from raflora.coordinator.secure_aggregation.relay import MaskedTask, RelayedMessage
 from raflora.coordinator.servicers.federation import message_of
 from raflora.v1 import federation_pb2 as pb
 
@@ -26,11 +26,11 @@ def test_what_the_largest_sum_tells_its_members_fits_a_message(tmp_path: Path, n
     assert papers.certificate is not None
     assert papers.key is not None
     offer = Offer(bytes(32), bytes(32), 10**9, 1 / 3, "f" * 64)
-    keys = vouched(offer, Attempt("f" * 64, 1, 1), name, papers.certificate, papers.key).to_bytes()
+    keys = sign_offer(offer, Attempt("f" * 64, 1, 1), name, papers.certificate, papers.key).to_bytes()
     assert len(keys) < room_for_keys(members, num_ranks)
 
     sealed = bytes((1 + num_ranks) * SHARE_BYTES + SEAL_BYTES)
-    letter = Letter(name, 4096, bytes(room_for_keys(members, num_ranks)), sealed, has_arrived=True)
+    letter = RelayedMessage(name, 4096, bytes(room_for_keys(members, num_ranks)), sealed, has_arrived=True)
     task = pb.Task(masked=message_of(MaskedTask(MaskedStep.OPEN, 3, (letter,) * members)))
     assert 0.7 * MAX_MESSAGE_BYTES < task.ByteSize() < MAX_MESSAGE_BYTES - 10_000, (
         "beside it stands the rest of the task"

@@ -16,16 +16,23 @@ from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, effective
 from raflora.common.lora.codec import decode, encode, name_of_lora_A, name_of_lora_B
 from raflora.common.secure_aggregation import crypto
-from raflora.common.secure_aggregation.messages import Offer, Opening, Shares, read_offer, read_opening, read_shares
+from raflora.common.secure_aggregation.messages import (
+    Offer,
+    RevealedShares,
+    Shares,
+    read_offer,
+    read_revealed_shares,
+    read_shares,
+)
 from raflora.common.secure_aggregation.quantization import from_words, limit_of, to_words
 from raflora.common.secure_aggregation.roster import Attempt, Roster, threshold_of
-from raflora.common.secure_aggregation.shamir import PRIME, divide, recover
+from raflora.common.secure_aggregation.shamir import PRIME, recover, split_secret
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words, vector_bytes
 from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggregate_masked, mean_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, open_sum, share
+from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
 from raflora.worker.secure_aggregation.vector import KeptTraining
 
 SPEC = AdapterSpec((ModuleShape("a", 12, 9), ModuleShape("b", 10, 14)), (TensorShape("head", (3, 5)),))
@@ -36,7 +43,7 @@ FEW, FEW_KEPT = roster_of(sites_of((2, 2, 4)))
 MESSAGES = (
     Offer(bytes(32), bytes(32), 40, 1.0, "plan").to_bytes(),
     share(FEW_KEPT["site-00"], FEW).shares,
-    Opening(dict.fromkeys(FEW_KEPT, (bytes(33),))).to_bytes(),
+    RevealedShares(dict.fromkeys(FEW_KEPT, (bytes(33),))).to_bytes(),
 )
 few = settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
@@ -48,7 +55,7 @@ few = settings(max_examples=25, deadline=None, suppress_health_check=[HealthChec
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 12), st.data())
 def test_as_many_shares_as_the_threshold_give_the_secret(secret: bytes, threshold: int, data: st.DataObject) -> None:
     holders = data.draw(st.integers(threshold, 15))
-    shares = dict(enumerate(divide(secret, threshold, holders), 1))
+    shares = dict(enumerate(split_secret(secret, threshold, holders), 1))
     chosen = data.draw(st.permutations(sorted(shares)))
     assert recover({holder: shares[holder] for holder in chosen[:threshold]}) == secret
     if threshold > 1:
@@ -220,7 +227,7 @@ def test_of_nobody_both_secrets_are_handed_out(tmp_path: Path, ranks: list[int],
     for name in arrived:
         ready = agree_on_sharers(sharing[name], roster, names)
         sealed = {m.client_id: read_shares(sharing[m.client_id].shares, roster, m).sealed[name] for m in roster.members}
-        _, opening = open_sum(ready, roster, sealed, arrived)
+        _, opening = reveal_shares(ready, roster, sealed, arrived)
         for peer, shares in opening.shares.items():
             places = [parts_of(sharing, roster, peer, name).index(part) for part in shares]
             assert (0 in places) == (peer in lost)
@@ -231,7 +238,7 @@ def parts_of(sharing: dict[str, Secrets], roster: Roster, sender: str, receiver:
     """What a member has sealed for another, as the other reads it: the mask key's share first."""
     message = read_shares(sharing[sender].shares, roster, roster.member(sender))
     purpose = b"from " + sender.encode() + b" " + roster.digest
-    key = crypto.agreed(sharing[receiver].channel_key, roster.member(sender).channel_key, purpose)
+    key = crypto.derive_shared_key(sharing[receiver].channel_key, roster.member(sender).channel_key, purpose)
     content = crypto.unseal(key, message.sealed[receiver], receiver, sender)
     return [content[at : at + 33] for at in range(0, len(content), 33)]
 
@@ -268,16 +275,16 @@ def test_a_second_list_is_never_answered(tmp_path: Path) -> None:
     one = after["site-00"]
     everybody = sorted(inputs.vectors)
     sealed = {m.client_id: read_shares(after[m.client_id].shares, roster, m).sealed["site-00"] for m in roster.members}
-    again, opening = open_sum(one, roster, sealed, everybody)
+    again, opening = reveal_shares(one, roster, sealed, everybody)
     assert (again, opening) == (one, inputs.openings["site-00"])
     with pytest.raises(PolicyRefused, match="another list of who has arrived than before"):
-        open_sum(one, roster, sealed, everybody[:-1])
+        reveal_shares(one, roster, sealed, everybody[:-1])
     with pytest.raises(PolicyRefused, match="another list of who shares"):
         agree_on_sharers(one, roster, everybody[:-1])
     with pytest.raises(PolicyRefused, match="another roster"):
         share(one, without(roster, "site-09"))
     with pytest.raises(PolicyRefused, match="another roster"):
-        open_sum(one, without(roster, "site-09"), sealed, everybody)
+        reveal_shares(one, without(roster, "site-09"), sealed, everybody)
 
 
 def test_a_list_that_is_too_short_or_foreign_is_refused() -> None:
@@ -310,7 +317,7 @@ def test_a_false_share_is_noticed(tmp_path: Path) -> None:
         liar = next(iter(inputs.openings))
         for about in ("site-02", "site-03"):
             shares = {**inputs.openings[liar].shares, about: (b"\1" * 33,) * len(inputs.openings[liar].shares[about])}
-            openings = {**inputs.openings, liar: Opening(shares)}
+            openings = {**inputs.openings, liar: RevealedShares(shares)}
             with pytest.raises(CorruptTransfer, match=f"the shares of {about}'s secret"):
                 mean_change(MaskedInputs(roster, inputs.seed_digests, inputs.vectors, openings), SPEC, GLOBAL_RANK)
 
@@ -333,10 +340,10 @@ def test_messages_that_do_not_fit_are_refused() -> None:
     for bad in (
         b"{}",
         b'{"site-00": [1], "site-01": [], "site-02": []}',
-        Opening(dict.fromkeys(names, (b"",))).to_bytes(),
+        RevealedShares(dict.fromkeys(names, (b"",))).to_bytes(),
     ):
         with pytest.raises(InvalidRequest):
-            read_opening(bad, roster, names, names, "site-00")
+            read_revealed_shares(bad, roster, names, names, "site-00")
     for bad in (b"{}", b"x" * 20_000, b"null"):
         with pytest.raises(InvalidRequest):
             read_offer(bad, "site-00")
@@ -355,7 +362,7 @@ def test_whatever_a_message_says_it_is_read_or_refused(data: st.DataObject) -> N
     for read in (
         lambda: read_offer(content, "site-00"),
         lambda: read_shares(content, FEW, FEW.members[0]),
-        lambda: read_opening(content, FEW, names, names, "site-00"),
+        lambda: read_revealed_shares(content, FEW, names, names, "site-00"),
     ):
         with suppress(InvalidRequest):
             read()
@@ -363,7 +370,7 @@ def test_whatever_a_message_says_it_is_read_or_refused(data: st.DataObject) -> N
 
 def test_a_key_with_which_nothing_is_secret_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="none that a secret can be agreed on"):
-        crypto.agreed(crypto.new_key(), bytes(32), b"mask")
+        crypto.derive_shared_key(crypto.new_key(), bytes(32), b"mask")
 
 
 def test_a_vector_is_as_long_as_its_segments() -> None:

@@ -10,18 +10,18 @@ from structlog.testing import capture_logs
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.messages import MemoryMeasurement, ModelRequest, Welcome
+from raflora.worker.messages import HandshakeResult, MemoryMeasurement, ModelRequest
 from raflora.worker.profiling.measurement import (
     FILE_NAME,
-    Line,
     Measurement,
+    MemoryFit,
     Probe,
     Proposal,
-    Settled,
+    ResolvedConfig,
+    apply_probe,
     check_rank,
-    line_through,
+    fit_memory,
     read_probe,
-    settle,
     write_probe,
 )
 from raflora.worker.trainer_protocol import Loaded
@@ -35,7 +35,7 @@ def taken(rank: int, peak_bytes: int, *, micro_batch: int = 4, seconds: float = 
 
 
 MEASURED = (taken(8, 108 * MIB, seconds=0.5), taken(16, 116 * MIB, seconds=1.0), taken(32, 132 * MIB, seconds=2.0))
-PROPOSAL = Proposal(lora_rank=32, micro_batch=4, examples_per_second=2.0, line=line_through(MEASURED))
+PROPOSAL = Proposal(lora_rank=32, micro_batch=4, examples_per_second=2.0, line=fit_memory(MEASURED))
 PROBE = Probe(
     base_model_digest=DIGEST,
     task="causal-lm",
@@ -53,7 +53,7 @@ PROBE = Probe(
     proposal=PROPOSAL,
 )
 MODEL = ModelRequest("tiny", DIGEST, "causal-lm", (), ("q_proj",), (), global_rank=64, seed=1)
-WELCOME = Welcome(1, "federation", MODEL, batch_size=16)
+WELCOME = HandshakeResult(1, "federation", MODEL, batch_size=16)
 
 
 def worker(folder: Path, **changes: Any) -> WorkerConfig:
@@ -72,25 +72,25 @@ def probed(folder: Path, **changes: Any) -> Path:
 
 
 def test_two_ranks_give_the_line_and_a_third_says_how_far_off_it_is() -> None:
-    assert line_through(MEASURED) == Line(base_bytes=100 * MIB, bytes_per_rank=MIB, deviation=0.0)
+    assert fit_memory(MEASURED) == MemoryFit(base_bytes=100 * MIB, bytes_per_rank=MIB, deviation=0.0)
     bent = (MEASURED[0], taken(16, 120 * MIB), MEASURED[2])
-    line = line_through(bent)
+    line = fit_memory(bent)
     assert (line.base_bytes, line.bytes_per_rank, line.peak_bytes(64)) == (100 * MIB, MIB, 164 * MIB)
     assert line.deviation == pytest.approx(4 / 120)
 
 
 def test_where_noise_says_that_memory_falls_the_line_is_flat_at_the_larger() -> None:
-    assert line_through([taken(8, 110), taken(16, 100)]) == Line(base_bytes=110, bytes_per_rank=0, deviation=0.0)
+    assert fit_memory([taken(8, 110), taken(16, 100)]) == MemoryFit(base_bytes=110, bytes_per_rank=0, deviation=0.0)
 
 
 def test_a_flat_line_lies_above_both_ends() -> None:
     # 3/8 of a byte a rank are none.
-    assert line_through([taken(8, 100), taken(16, 103)]) == Line(base_bytes=103, bytes_per_rank=0, deviation=0.0)
+    assert fit_memory([taken(8, 100), taken(16, 103)]) == MemoryFit(base_bytes=103, bytes_per_rank=0, deviation=0.0)
 
 
 def test_one_rank_gives_no_line() -> None:
     with pytest.raises(ValueError, match="two ranks"):
-        line_through([taken(8, 100), taken(8, 110)])
+        fit_memory([taken(8, 100), taken(8, 110)])
 
 
 def test_what_was_written_is_read(tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ def test_measurements_of_another_setting_say_nothing_about_the_proposal_s_speed(
 
 
 def test_a_rank_of_0_is_the_probe_s_and_so_is_an_open_micro_batch(tmp_path: Path) -> None:
-    settled = settle(worker(probed(tmp_path)), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path)), WELCOME)
     assert (settled.config.rank, settled.config.batch_size) == (32, 4)
     assert settled.measured == MemoryMeasurement(100 * MIB, MIB, 4, "none")
     assert settled.examples_per_second == 2.0
@@ -136,49 +136,49 @@ def test_a_rank_of_0_is_the_probe_s_and_so_is_an_open_micro_batch(tmp_path: Path
 
 def test_a_core_s_rank_is_the_federation_s_and_a_probe_of_cores_says_what_fits(tmp_path: Path) -> None:
     cores = replace(WELCOME, trains_core=True)
-    without = settle(worker(tmp_path), cores)
+    without = apply_probe(worker(tmp_path), cores)
     assert (without.config.rank, without.config.batch_size, without.measured) == (64, None, None)
-    assert settle(worker(probed(tmp_path)), cores).measured is None, "LoRA factors were measured"
-    found = settle(worker(probed(tmp_path, trains_core=True)), cores)
+    assert apply_probe(worker(probed(tmp_path)), cores).measured is None, "LoRA factors were measured"
+    found = apply_probe(worker(probed(tmp_path, trains_core=True)), cores)
     assert (found.config.rank, found.config.batch_size) == (64, 4)
     with pytest.raises(ConfigError, match="trains_core = True, and the federation says False"):
-        settle(worker(tmp_path), WELCOME)
+        apply_probe(worker(tmp_path), WELCOME)
 
 
 def test_a_rank_of_one_s_own_stays_and_what_was_measured_goes_with_it(tmp_path: Path) -> None:
-    settled = settle(worker(probed(tmp_path), rank=8, batch_size=4), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path), rank=8, batch_size=4), WELCOME)
     assert (settled.config.rank, settled.config.batch_size) == (8, 4)
     assert settled.measured is not None
     assert settled.examples_per_second == 8.0
 
 
 def test_no_more_is_held_at_one_time_than_the_probe_proposed(tmp_path: Path) -> None:
-    settled = settle(worker(probed(tmp_path, memory_batch=6), batch_size=6), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path, memory_batch=6), batch_size=6), WELCOME)
     assert settled.config.batch_size == 4
 
 
 def test_the_site_s_largest_rank_has_the_last_word(tmp_path: Path) -> None:
-    assert settle(worker(probed(tmp_path), policy=SitePolicy(max_rank=4)), WELCOME).config.rank == 4
+    assert apply_probe(worker(probed(tmp_path), policy=SitePolicy(max_rank=4)), WELCOME).config.rank == 4
 
 
 def test_without_a_probe_a_rank_is_needed(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"no .*probe\.json; run `raflora probe --config \.\.\.` or set rank"):
         check_rank(worker(tmp_path))
     config = worker(tmp_path, rank=8)
-    assert settle(config, WELCOME) == Settled(config, None)
+    assert apply_probe(config, WELCOME) == ResolvedConfig(config, None)
 
 
 @pytest.mark.parametrize(("is_private", "warnings"), [(True, 0), (False, 1)])
 def test_a_site_with_a_budget_is_told_that_its_probe_had_none(tmp_path: Path, is_private: bool, warnings: int) -> None:
     config = worker(probed(tmp_path, is_private=is_private), policy=SitePolicy(privacy=PrivacyPolicy(epsilon=8)))
     with capture_logs() as logs:
-        assert settle(config, WELCOME).config.rank == PROPOSAL.lora_rank
+        assert apply_probe(config, WELCOME).config.rank == PROPOSAL.lora_rank
     assert len(logs) == warnings
 
 
 def test_an_evaluator_needs_no_probe_and_tells_none(tmp_path: Path) -> None:
     config = worker(probed(tmp_path), evaluator=True, data=DataConfig(test="test.jsonl"))
-    assert settle(config, WELCOME) == Settled(config, None)
+    assert apply_probe(config, WELCOME) == ResolvedConfig(config, None)
 
 
 _OTHER_SETTINGS: list[tuple[dict[str, Any], str]] = [
@@ -200,7 +200,7 @@ def test_a_probe_of_other_settings_gives_no_rank_and_is_not_sent(
         check_rank(worker(tmp_path, **changes))
     assert complaint in str(caught.value)
     with capture_logs() as logs:
-        settled = settle(worker(tmp_path, rank=8, **changes), WELCOME)
+        settled = apply_probe(worker(tmp_path, rank=8, **changes), WELCOME)
     assert (settled.measured, settled.examples_per_second) == (None, 0.0)
     assert [complaint in entry["why"] for entry in logs] == [True]
 
@@ -219,24 +219,24 @@ def test_a_batch_size_that_was_set_when_the_probe_ran_is_no_other_setting(tmp_pa
     ],
 )
 def test_a_probe_for_another_federation_gives_no_rank(tmp_path: Path, asked: dict[str, Any], complaint: str) -> None:
-    welcome = Welcome(1, "other", ModelRequest(**{**vars(MODEL), **asked}), batch_size=16)
+    welcome = HandshakeResult(1, "other", ModelRequest(**{**vars(MODEL), **asked}), batch_size=16)
     probed(tmp_path)
     with pytest.raises(ConfigError) as caught:
-        settle(worker(tmp_path), welcome)
+        apply_probe(worker(tmp_path), welcome)
     assert complaint in str(caught.value)
-    assert settle(worker(tmp_path, rank=8), welcome).measured is None
+    assert apply_probe(worker(tmp_path, rank=8), welcome).measured is None
 
 
 def test_a_federation_that_drops_out_more_is_another(tmp_path: Path) -> None:
-    welcome = Welcome(1, "other", MODEL, batch_size=16, lora_dropout=0.1)
+    welcome = HandshakeResult(1, "other", MODEL, batch_size=16, lora_dropout=0.1)
     with pytest.raises(ConfigError, match=r"lora_dropout = 0\.0, and the federation says 0\.1"):
-        settle(worker(probed(tmp_path)), welcome)
+        apply_probe(worker(probed(tmp_path)), welcome)
 
 
 def test_a_probe_that_found_nothing_gives_no_rank(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the last probe found nothing that fits"):
         check_rank(worker(probed(tmp_path, proposal=None)))
-    assert settle(worker(tmp_path, rank=8), WELCOME).measured is None
+    assert apply_probe(worker(tmp_path, rank=8), WELCOME).measured is None
 
 
 _OTHER_MACHINES: list[tuple[dict[str, Any], str]] = [
@@ -252,14 +252,14 @@ def test_a_probe_of_another_base_model_or_device_is_not_sent(
 ) -> None:
     probed(tmp_path)
     with pytest.raises(ConfigError) as caught:
-        settle(worker(tmp_path), WELCOME).on(loaded(**changes))
+        apply_probe(worker(tmp_path), WELCOME).on(loaded(**changes))
     assert complaint in str(caught.value)
-    own_rank = settle(worker(tmp_path, rank=8), WELCOME)
+    own_rank = apply_probe(worker(tmp_path, rank=8), WELCOME)
     with capture_logs() as logs:
         assert own_rank.on(loaded(**changes)).measured is None
     assert [complaint in entry["why"] for entry in logs] == [True]
 
 
 def test_a_driver_that_keeps_a_little_more_makes_no_other_device(tmp_path: Path) -> None:
-    settled = settle(worker(probed(tmp_path)), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path)), WELCOME)
     assert settled.on(loaded(device="cuda:1", memory_bytes=995 * MIB)) == settled

@@ -5,7 +5,7 @@ import sys
 
 _PROGRAM = """
 import gc, weakref
-from raflora.common.system.memory import leave_imports_alone
+from raflora.common.system.memory import freeze_imports
 
 class Node:
     pass

@@ -6,16 +6,16 @@ from datetime import date
 import pytest
 from origins import ORIGIN
 
-from raflora.cli.results.card import Edition, card_of, escaped, is_hub_id
-from raflora.cli.results.loading import Place
+from raflora.cli.results.card import ExportDetails, card_of, escaped, is_hub_id
+from raflora.cli.results.loading import ModelLocation
 from raflora.cli.results.origin import Contributor
 
-EDITION = Edition(
+EDITION = ExportDetails(
     rank=16,
     written_rank=16,
     scaling=0.5,
     weights_digest="e" * 64,
-    place=Place("ada/moods", "org/bert", merged=False),
+    place=ModelLocation("ada/moods", "org/bert", merged=False),
     dtype="float32",
     exported_with="0.1.0",
     made=date(2026, 11, 23),
@@ -149,7 +149,7 @@ def test_hostile_names_are_text(hostile: str) -> None:
         software_version=hostile,
         contributors=(Contributor(hostile, 8, 1, 1),),
     )
-    card = card_of(origin, replace(EDITION, place=Place(hostile, hostile, merged=False)))
+    card = card_of(origin, replace(EDITION, place=ModelLocation(hostile, hostile, merged=False)))
     below = card.split("---\n", 2)[2]
     prose = "".join(below.split("```")[::2])  # without the code, where names are quoted as Python quotes them
     assert hostile not in prose

@@ -34,7 +34,7 @@ from raflora.common.lora.adapter import Adapter, effective, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores, name_of_core
 from raflora.common.lora.remainder import NO_REMAINDER
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.trainer.fitting import loaded
+from raflora.worker.trainer.fitting import load_within_memory
 from raflora.worker.trainer.model.adapter import (
     AdaptedModel,
     live_factors,
@@ -202,7 +202,7 @@ def test_what_goes_wrong_while_weights_are_quantised_is_told(
 
     monkeypatch.setattr("bitsandbytes.functional.quantize_4bit", fails)
     with pytest.raises(RafloraError, match=said):
-        loaded(lambda: load(llama, LLAMA_ORDER, quantization="4bit"), lora_rank=4, device="cpu")
+        load_within_memory(lambda: load(llama, LLAMA_ORDER, quantization="4bit"), lora_rank=4, device="cpu")
 
 
 @needs_bitsandbytes

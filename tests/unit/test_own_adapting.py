@@ -11,8 +11,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from raflora.common.lora.adapter import slice_adapter
 from raflora.worker.trainer.custom.adapting import adapt
-from raflora.worker.trainer.custom.in_memory import tell_if_changed
-from raflora.worker.trainer.model.adapter import let_learn, read_adapter, write_adapter
+from raflora.worker.trainer.custom.in_memory import warn_if_modified
+from raflora.worker.trainer.model.adapter import make_trainable, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -79,7 +79,7 @@ def test_a_frozen_adapter_learns(start: Any) -> None:
     joined = adapt(model, ordered(("lm_head",)))
     write_adapter(joined, random_adapter(joined.spec, 4), scaling=1.0)
     before = read_adapter(joined)
-    let_learn(joined)
+    make_trainable(joined)
     trained = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
     assert len(trained) == 2 * len(joined.spec.modules) + 1
     tokens = torch.arange(10).reshape(1, 10)
@@ -89,7 +89,7 @@ def test_a_frozen_adapter_learns(start: Any) -> None:
     for name, factors in before.modules.items():
         assert (factors.lora_A != after.modules[name].lora_A).any()
         assert (factors.lora_B != after.modules[name].lora_B).any()
-    let_learn(joined, freezes_lora_A=True)
+    make_trainable(joined, freezes_lora_A=True)
     assert len([p for p in model.parameters() if p.requires_grad]) == len(joined.spec.modules) + 1
 
 
@@ -120,10 +120,10 @@ def test_a_model_in_memory_that_is_not_the_one_in_its_files_is_told(
     def loaded() -> Any:
         return LlamaForCausalLM.from_pretrained(tmp_path, dtype=dtype).float()
 
-    tell_if_changed(adapt(loaded(), ordered()), tmp_path)
+    warn_if_modified(adapt(loaded(), ordered()), tmp_path)
     assert not caplog.messages
     learnt = with_lora(loaded(), init_lora_weights=False)
-    tell_if_changed(adapt(learnt.merge_and_unload(), ordered()), tmp_path)
+    warn_if_modified(adapt(learnt.merge_and_unload(), ordered()), tmp_path)
     assert "q_proj is not what" in caplog.text
 
 

@@ -15,7 +15,7 @@ from raflora.cli.diagnosis.machine import check_data
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_source
-from raflora.worker.trainer.tasks.images.reading import check_picture, read_picture
+from raflora.worker.trainer.tasks.images.reading import check_image, read_image
 
 RED, WHITE = (255, 0, 0), (255, 255, 255)
 ORIENTATION, RESOLUTION_UNIT, MAKER = 0x0112, 0x0128, 0x927C
@@ -28,8 +28,8 @@ def saved(image: Image.Image, kind: str = "PNG", **how: Any) -> bytes:
 
 
 def seen(value: object, mode: str = "RGB") -> Image.Image:
-    check_picture(value, "here", Path)
-    return read_picture(value, "here", Path, mode=mode)
+    check_image(value, "here", Path)
+    return read_image(value, "here", Path, mode=mode)
 
 
 def half_transparent() -> Image.Image:
@@ -177,7 +177,7 @@ def test_a_class_of_pictures_that_nobody_reads_is_not_passed_over(tmp_path: Path
     Image.new("L", (2, 2)).save(tmp_path / "pear" / "1.webp")
     _, pear = read_source(str(tmp_path), None, "train", offline=True)
     with pytest.raises(DataError, match=r"pear/1\.webp is no PNG, JPEG or TIFF"):
-        check_picture(pear["image"], pear.where, pear.file)
+        check_image(pear["image"], pear.where, pear.file)
 
 
 def classes(folder: Path, part: str) -> list[str]:

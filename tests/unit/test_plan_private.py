@@ -11,9 +11,9 @@ from plans import LLAMA, SMALL, STEP, config_of, site, told_plan
 from benchmarks.private_picture import measured
 from raflora.cli.main import main
 from raflora.cli.manual import pages_folder
-from raflora.cli.planning.budget_costs import TABLE, clarity_for
-from raflora.cli.planning.cost import Question
-from raflora.cli.planning.private import LORA, PrivateForecast, forecast_private, noises_of
+from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
+from raflora.cli.planning.cost import PlanInputs
+from raflora.cli.planning.private import LORA, PrivateForecast, forecast_private, noise_multipliers
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.privacy.accounting import noise_for
 
@@ -23,7 +23,7 @@ SITES = tuple(site(name, 8, 1170) for name in "abcde")
 def forecast(records: list[int], epsilon: float = 8.0, **changes: Any) -> PrivateForecast:
     sites = tuple(site(f"site-{place}", 8, count) for place, count in enumerate(records))
     found = forecast_private(
-        Question(config_of(**changes), SMALL, LLAMA, STEP, sites), PrivacyPolicy(epsilon=epsilon), len(sites)
+        PlanInputs(config_of(**changes), SMALL, LLAMA, STEP, sites), PrivacyPolicy(epsilon=epsilon), len(sites)
     )
     assert found is not None
     return found
@@ -44,7 +44,7 @@ def test_the_estimate_is_near_every_federation_that_was_measured() -> None:
 @pytest.mark.parametrize(("batch", "rounds"), [(8, 3), (64, 30), (512, 1)])
 def test_the_noise_is_the_one_that_a_site_will_add(batch: int, rounds: int, epsilon: float) -> None:
     steps = {records: rounds * -(-records // batch) for records in (90, 130, 170, 260, 511, 513, 700, 6000, 50_000)}
-    for records, found in noises_of(PrivacyPolicy(epsilon=epsilon), batch, steps).items():
+    for records, found in noise_multipliers(PrivacyPolicy(epsilon=epsilon), batch, steps).items():
         rate = min(1.0, batch / records)
         exact = noise_for(epsilon, 1 / (10 * records), spent=(), planned=[(rate, steps[records])])
         assert found == pytest.approx(exact, rel=0.1), records
@@ -81,7 +81,7 @@ def test_no_batch_is_proposed_that_a_masked_sum_would_refuse() -> None:
 
 
 def test_a_budget_that_has_to_last_longer_leaves_less() -> None:
-    question = Question(config_of(), SMALL, LLAMA, STEP, tuple(site(name, 8, 2000) for name in "abc"))
+    question = PlanInputs(config_of(), SMALL, LLAMA, STEP, tuple(site(name, 8, 2000) for name in "abc"))
     usual, longer = (forecast_private(question, PrivacyPolicy(epsilon=8.0, rounds=rounds), 3) for rounds in (None, 100))
     assert usual is not None
     assert longer is not None
@@ -113,7 +113,7 @@ def test_the_figures_of_cores_are_taken_from_the_table_once_it_has_them(tmp_path
     table = tmp_path / "private.csv"
     lines = (pages_folder() / TABLE).read_text().splitlines()
     table.write_text("\n".join(line for line in lines if ",core," not in line) + "\n")
-    of_core = partial(clarity_for, table, trains_core=True, has_core_beside=False)
+    of_core = partial(utility_curve_for, table, trains_core=True, has_core_beside=False)
     clarity, notes = of_core()
     assert clarity == LORA
     assert "measured with LoRA factors, and not with cores" in notes[0]
@@ -122,7 +122,7 @@ def test_the_figures_of_cores_are_taken_from_the_table_once_it_has_them(tmp_path
         file.write("5,core,,0.02,90.2,0.1,3\n5,core,8,0.02,83.2,0.1,3\n5,core,3,0.02,79.0,0.1,3\n")
     clarity, notes = of_core()
     assert notes == ()
-    question = Question(config_of(training__batch_size=256, training__local_steps=10), SMALL, LLAMA, STEP, SITES)
+    question = PlanInputs(config_of(training__batch_size=256, training__local_steps=10), SMALL, LLAMA, STEP, SITES)
     kept = []
     for epsilon in (8.0, 3.0):
         found = forecast_private(question, PrivacyPolicy(epsilon=epsilon, rounds=10), 5, clarity)

@@ -10,8 +10,8 @@ from tiny_models import save_bert
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.custom.federate import _order_from, _tell_who_chooses_examples
-from raflora.worker.trainer.custom.planned import planned, set_aside
+from raflora.worker.trainer.custom.federate import _order_from, _warn_custom_sampling
+from raflora.worker.trainer.custom.planned import applying_plan, overridden_settings
 
 pytestmark = pytest.mark.torch
 
@@ -52,7 +52,7 @@ def rows_of_rounds(trainer: Trainer, seen: Seen, seeds: range) -> list[set[int]]
     rounds = []
     for seed in seeds:
         seen.taken.clear()
-        with planned(trainer, TrainingPlan(**{**vars(PLAN), "seed": seed}), 8):
+        with applying_plan(trainer, TrainingPlan(**{**vars(PLAN), "seed": seed}), 8):
             trainer.train()
         rounds.append(set(seen.taken))
     return rounds
@@ -83,22 +83,22 @@ def test_an_optimizer_of_one_s_own_learns_at_the_plan_s_rate(base: Path, tmp_pat
     rates = Rates()
     own = (torch.optim.SGD, {"lr": 0.5, "momentum": 0.9})
     trainer = trainer_of(base, tmp_path, optimizer_cls_and_kwargs=own, callbacks=[rates])
-    with planned(trainer, PLAN, 4):
+    with applying_plan(trainer, PLAN, 4):
         trainer.train()
     assert set(rates.found) == {0.01}
     assert trainer.optimizer_cls_and_kwargs == own
-    assert "lr=0.5 of optimizer_cls_and_kwargs" in set_aside(trainer, PLAN)
+    assert "lr=0.5 of optimizer_cls_and_kwargs" in overridden_settings(trainer, PLAN)
 
 
 def test_the_model_that_was_joined_is_trained_whatever_model_init_makes(base: Path, tmp_path: Path) -> None:
     trainer = Weighted(model_init=lambda: model_in(base), args=arguments(tmp_path), train_dataset=examples(24, 1))
     joined, before = trainer.model, trainer.model.classifier.weight.detach().clone()
-    with planned(trainer, PLAN, 4):
+    with applying_plan(trainer, PLAN, 4):
         trainer.train()
     assert trainer.model is joined
     assert not torch.equal(trainer.model.classifier.weight, before)
     assert trainer.model_init is not None
-    assert "model_init" in set_aside(trainer, PLAN)
+    assert "model_init" in overridden_settings(trainer, PLAN)
 
 
 def test_what_would_end_a_round_early_is_set_aside_and_named(base: Path, tmp_path: Path) -> None:
@@ -107,14 +107,14 @@ def test_what_would_end_a_round_early_is_set_aside_and_named(base: Path, tmp_pat
     data = {"train_dataset": examples(24, 1), "eval_dataset": examples(10, 2)}
     trainer = Weighted(model=model_in(base), args=args, callbacks=[EarlyStoppingCallback(1)], **data)
     before, callbacks = args.to_dict(), list(trainer.callback_handler.callbacks)
-    assert set_aside(trainer, PLAN) == [
+    assert overridden_settings(trainer, PLAN) == [
         "num_train_epochs=9",
         "save_strategy='epoch'",
         "eval_strategy='epoch'",
         "load_best_model_at_end=True",
         "EarlyStoppingCallback",
     ]
-    with planned(trainer, PLAN, 8):
+    with applying_plan(trainer, PLAN, 8):
         trainer.train()
     assert trainer.state.global_step == 3
     assert not list(tmp_path.glob("checkpoint-*"))
@@ -124,13 +124,13 @@ def test_what_would_end_a_round_early_is_set_aside_and_named(base: Path, tmp_pat
 
 def test_nothing_is_said_of_settings_that_nobody_made(base: Path, tmp_path: Path) -> None:
     trainer = Weighted(model=model_in(base), args=arguments(tmp_path), train_dataset=examples(24, 1))
-    assert set_aside(trainer, PLAN) == []
+    assert overridden_settings(trainer, PLAN) == []
 
 
 def test_a_batch_is_divided_among_the_gpus_of_one_process(base: Path, tmp_path: Path) -> None:
     trainer = trainer_of(base, tmp_path)
     trainer.args._n_gpu = 2  # as where the Trainer copies the model to each
-    with planned(trainer, PLAN, 3):
+    with applying_plan(trainer, PLAN, 3):
         assert trainer.get_total_train_batch_size(trainer.args) == PLAN.batch_size
         assert trainer.args.per_device_train_batch_size == 2
 
@@ -153,7 +153,7 @@ def test_a_batch_in_parts_teaches_what_it_teaches_at_once(base: Path, tmp_path: 
         args = arguments(tmp_path, optim="sgd")
         trainer = kind(model=model, args=args, train_dataset=examples(64, 1)[::2])  # of one class: all weigh the same
         before = model.classifier.weight.detach().clone()
-        with planned(trainer, TrainingPlan(**{**vars(PLAN), "max_grad_norm": 0.0}), at_most):
+        with applying_plan(trainer, TrainingPlan(**{**vars(PLAN), "max_grad_norm": 0.0}), at_most):
             trainer.train()
         learnt.append(model.classifier.weight.detach() - before)
     torch.testing.assert_close(learnt[1], learnt[0], rtol=1e-3, atol=1e-6)
@@ -168,7 +168,7 @@ class Draws(Weighted):
 
 def test_what_a_loss_draws_does_not_make_it_one_of_the_whole_batch(base: Path, tmp_path: Path) -> None:
     trainer = Draws(model=model_in(base), args=arguments(tmp_path), train_dataset=examples(24, 1))
-    with planned(trainer, PLAN, 2):
+    with applying_plan(trainer, PLAN, 2):
         assert trainer.loss_is_scaled_for_ga is False
 
 
@@ -191,6 +191,6 @@ def test_who_chooses_the_examples_of_short_rounds_is_told_of_the_seed(
 ) -> None:
     for kind, count in ((Weighted, 1000), (Chooses, 24), (Chooses, 1000)):
         trainer = kind(model=model_in(base), args=arguments(tmp_path), train_dataset=examples(count, 1))
-        _tell_who_chooses_examples(trainer, PLAN)
+        _warn_custom_sampling(trainer, PLAN)
     [told] = caplog.messages
     assert "a round sees 24 of this trainer's 1000 examples, which Chooses._get_train_sampler chooses" in told

@@ -13,8 +13,8 @@ from raflora.cli.planning.cost import (
     AGGREGATION_FLOPS,
     FederationPlan,
     Links,
+    PlanInputs,
     PlannedSite,
-    Question,
     plan_federation,
     training_seconds,
 )
@@ -23,14 +23,14 @@ from raflora.cli.planning.footprint import (
     MAX_LOGITS_BYTES,
     BaseFacts,
     StepSetting,
+    count_lora_parameters,
+    count_trained_parameters,
     footprint_of,
-    lora_numbers,
-    trained_numbers,
 )
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import taught_spec
+from raflora.common.lora.core_matrix import slice_and_core_spec
 from raflora.coordinator.aggregation.forecast import energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.federation.state import MeasuredMemory
 
@@ -55,7 +55,7 @@ def llama(*targets: str) -> AdapterSpec:
 
 def planned(sites: list[PlannedSite], spec: AdapterSpec = SMALL, **changes: Any) -> FederationPlan:
     links = changes.pop("links", Links())
-    return plan_federation(Question(config_of(**changes), spec, LLAMA, STEP, tuple(sites), links))
+    return plan_federation(PlanInputs(config_of(**changes), spec, LLAMA, STEP, tuple(sites), links))
 
 
 THREE = [site("ada", 2), site("bob", 4), site("cem", 8)]
@@ -86,9 +86,9 @@ def test_the_slices_of_llama_3_2_3b_are_those_of_the_paper_s_setting(
 
 def test_parameters_are_counted_by_hand() -> None:
     # (16 + 12) + (11 + 20) = 59 a rank, and a head of 48.
-    assert (lora_numbers(SMALL, 4), trained_numbers(SMALL, 4)) == (236, 284)
+    assert (count_lora_parameters(SMALL, 4), count_trained_parameters(SMALL, 4)) == (236, 284)
     # With lora_A frozen only 16 + 11 a rank are trained.
-    assert trained_numbers(SMALL, 4, freezes_lora_A=True) == 4 * 27 + 48
+    assert count_trained_parameters(SMALL, 4, freezes_lora_A=True) == 4 * 27 + 48
     level = planned(THREE).levels[1]
     assert (level.lora_parameters, level.trained_parameters) == (236, 284)
 
@@ -117,8 +117,8 @@ def test_a_core_beside_slices_is_counted_by_hand() -> None:
     assert footprint.remainder_bytes == 2 * (8 * 59 + 128)
     sites = tuple(site(name, 4) for name in ("ada", "bob", "cem"))
     settings = config_of(adapter__download="whole", adapter__core=True)
-    plan = plan_federation(Question(settings, SMALL, LLAMA, setting, sites))
-    assert plan.levels[0].update_bytes == Layout(taught_spec(SMALL, 8), 4, WireDtype.FLOAT32).size_bytes
+    plan = plan_federation(PlanInputs(settings, SMALL, LLAMA, setting, sites))
+    assert plan.levels[0].update_bytes == Layout(slice_and_core_spec(SMALL, 8), 4, WireDtype.FLOAT32).size_bytes
     assert plan.levels[0].slice_bytes == Layout(SMALL, 4, WireDtype.FLOAT32).size_bytes
     assert plan.warnings == (), "who trains no slice of the ranks 5 to 8 teaches them all the same"
 
@@ -144,8 +144,8 @@ def test_down_is_one_slice_a_version_of_the_adapter(rounds: int, evaluate_every:
 def test_up_is_an_update_a_round_also_where_it_is_larger_than_what_comes_down() -> None:
     setting = replace(STEP, core_beside=8)  # a core of 8 x 8 goes up beside each layer's slice
     settings = config_of(adapter__core=True, rounds__num_rounds=10)
-    traffic = plan_federation(Question(settings, SMALL, LLAMA, setting, tuple(THREE))).traffic
-    assert traffic.up_round == sum(Layout(taught_spec(SMALL, 8), rank).size_bytes for rank in (2, 4, 8))
+    traffic = plan_federation(PlanInputs(settings, SMALL, LLAMA, setting, tuple(THREE))).traffic
+    assert traffic.up_round == sum(Layout(slice_and_core_spec(SMALL, 8), rank).size_bytes for rank in (2, 4, 8))
     assert traffic.up_round > traffic.down_round
     assert traffic.up_total == 10 * traffic.up_round
 

@@ -11,7 +11,7 @@ import pytest
 from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.guard.egress import Departure, EgressCount, SentSoFar, record
+from raflora.worker.guard.egress import EgressCount, EgressEntry, SentSoFar, record
 from raflora.worker.guard.policy import PolicyRefused, check_base_model, check_budget, check_task, steps_of, stricter
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import Blob, Task, TaskKind
@@ -288,10 +288,10 @@ def test_what_has_left_is_counted_from_the_report_of_this_and_earlier_runs(tmp_p
     ledger = EgressCount(tmp_path)
     assert ledger.spent(now_seconds=0.0) == SentSoFar()
     for kind in ("join", "update", "evaluation", "failure"):
-        record(tmp_path, Departure(kind), time="2001-09-09T01:46:40+00:00")  # at 1e9 seconds
+        record(tmp_path, EgressEntry(kind), time="2001-09-09T01:46:40+00:00")  # at 1e9 seconds
     assert ledger.spent(now_seconds=1e9 + 1) == SentSoFar(updates=1, evaluations=1, last_day=2)
 
-    record(tmp_path, Departure("update"), time="2001-09-10T01:46:40+00:00")
+    record(tmp_path, EgressEntry("update"), time="2001-09-10T01:46:40+00:00")
     assert ledger.spent(now_seconds=1e9 + DAY) == SentSoFar(updates=2, evaluations=1, last_day=1)
     assert EgressCount(tmp_path).spent(now_seconds=1e9 + DAY) == SentSoFar(updates=2, evaluations=1, last_day=1)
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from raflora.common.errors import InvalidRequest
-from raflora.worker.privacy.accounting import LEAST_NOISE, Steps, compute_epsilon, noise_for
+from raflora.worker.privacy.accounting import MIN_NOISE, Steps, compute_epsilon, noise_for
 
 ROUNDS = [Steps(3.0 + 0.1 * number, 32 / (400 + 7 * number), 12 + number) for number in range(5)]
 
@@ -113,7 +113,7 @@ def test_an_epsilon_beyond_what_a_float_can_raise_e_to_is_told_all_the_same() ->
 
 
 def test_a_budget_that_needs_no_noise_gets_the_least() -> None:
-    assert noise_for(90.0, 1e-5, spent=[], planned=[(0.5, 3)]) == LEAST_NOISE
+    assert noise_for(90.0, 1e-5, spent=[], planned=[(0.5, 3)]) == MIN_NOISE
 
 
 def test_where_nothing_is_left_no_noise_is_enough() -> None:

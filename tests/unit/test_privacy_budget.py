@@ -16,7 +16,13 @@ from raflora.worker.guard.policy import PolicyRefused, stricter
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import Blob, Progress, Task, TaskKind
 from raflora.worker.privacy.accounting import compute_epsilon
-from raflora.worker.privacy.disclosure import claim_of, told_examples, told_metrics, told_progress, told_speed
+from raflora.worker.privacy.disclosure import (
+    claim_of,
+    reported_examples,
+    reported_metrics,
+    reported_progress,
+    reported_speed,
+)
 from raflora.worker.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
 from raflora.worker.privacy.report import report_on
 
@@ -92,7 +98,7 @@ def left(folder: Path, *, masked: bool = False, marked: bool = True) -> None:
     """As if the newest training's update had been sent; `marked` as this version writes it."""
     newest = trainings_in(folder)[-1]
     words, digest = egress.MASKED_PRIVATE if masked else egress.PRIVATE, sha256(newest.mark.encode()).hexdigest()
-    update = egress.Departure("update", newest.round, newest.attempt, digest, words=words)
+    update = egress.EgressEntry("update", newest.round, newest.attempt, digest, words=words)
     egress.record(folder, replace(update, training=newest.mark if marked else ""), time=newest.time)
 
 
@@ -154,10 +160,10 @@ def test_numbers_that_the_budget_does_not_cover_are_told_as_the_site_decides() -
         SitePolicy(privacy=PrivacyPolicy(epsilon=8, metrics=how, num_examples="exact" if how == "exact" else "rounded"))
         for how in ("exact", "rounded", "withheld")
     )
-    assert [told_examples(policy, 1387) for policy in (SitePolicy(), exact, rounded)] == [1387, 1387, 1300]
-    assert [told_examples(rounded, few) for few in (0, 7, 42, 109)] == [0, 7, 42, 100]
+    assert [reported_examples(policy, 1387) for policy in (SitePolicy(), exact, rounded)] == [1387, 1387, 1300]
+    assert [reported_examples(rounded, few) for few in (0, 7, 42, 109)] == [0, 7, 42, 100]
     metrics = {"accuracy": 0.8349, "eval_loss": 1.2345}
-    assert [told_metrics(policy, metrics) for policy in (SitePolicy(), exact, rounded, withheld)] == [
+    assert [reported_metrics(policy, metrics) for policy in (SitePolicy(), exact, rounded, withheld)] == [
         metrics,
         metrics,
         {"accuracy": 0.83, "eval_loss": 1.2},
@@ -172,15 +178,15 @@ def test_nothing_that_is_told_depends_on_more_than_the_rounded_number_of_records
     for few, many in ((130, 139), (1300, 1399)):
         assert claim_of(policy, few) == claim_of(policy, many)
         for task in (by_epochs, evaluation):
-            steps = [told_progress(policy, task, Progress("training", 7, total)) for total in (few, many)]
+            steps = [reported_progress(policy, task, Progress("training", 7, total)) for total in (few, many)]
             assert steps == [Progress("training")] * 2
-    assert told_speed(policy, 137.21) == 140.0
-    assert told_progress(policy, FIRST, Progress("training", 7, 10)) == Progress("training", 7, 10), "everybody's"
+    assert reported_speed(policy, 137.21) == 140.0
+    assert reported_progress(policy, FIRST, Progress("training", 7, 10)) == Progress("training", 7, 10), "everybody's"
 
     exact = SitePolicy(privacy=PrivacyPolicy(epsilon=8, num_examples="exact"))
     for open_policy in (exact, SitePolicy()):
-        assert told_progress(open_policy, by_epochs, Progress("training", 7, 137)) == Progress("training", 7, 137)
-        assert told_speed(open_policy, 137.21) == 137.21
+        assert reported_progress(open_policy, by_epochs, Progress("training", 7, 137)) == Progress("training", 7, 137)
+        assert reported_speed(open_policy, 137.21) == 137.21
 
 
 def settings(**more: object) -> WorkerConfig:

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
-from raflora.worker.trainer.custom.private import check_trainer, privately
+from raflora.worker.trainer.custom.private import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
 
@@ -53,7 +53,7 @@ def trained(trainer: Trainer, privacy: Privacy = ALL_WITHOUT_NOISE) -> list[dict
     """What its optimizer saw."""
     seen = Seen()
     trainer.add_callback(seen)
-    with privately(trainer, privacy):
+    with applying_dp_sgd(trainer, privacy):
         trainer.train()
     return seen.steps
 
@@ -105,7 +105,7 @@ def test_afterwards_the_trainer_is_as_it_was(make: Make) -> None:
     trained(trainer)
     assert trainer.args.to_dict() == before
     assert not {"training_step", "get_train_dataloader"} & vars(trainer).keys()
-    with privately(trainer, None):
+    with applying_dp_sgd(trainer, None):
         trainer.train()
     assert trainer.state.global_step == 24  # three epochs of eight batches
 
@@ -194,7 +194,7 @@ def test_more_steps_than_are_written_down_are_refused(make: Make) -> None:
     trainer = make()
 
     def twice() -> None:
-        with privately(trainer, ALL_WITHOUT_NOISE):
+        with applying_dp_sgd(trainer, ALL_WITHOUT_NOISE):
             trainer.train()
             trainer.train()
 

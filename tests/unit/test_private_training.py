@@ -33,7 +33,7 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.trainer.dp.dp_sgd import normal
 from raflora.worker.trainer.dp.per_sample_gradients import ExampleGradient, NotPrivate, example_gradients
-from raflora.worker.trainer.dp.training import Work, train_with_dp_sgd, training_for
+from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import Example, LocalData, load_data
 from raflora.worker.trainer.tasks.task import Collator
@@ -202,7 +202,7 @@ def test_a_frozen_lora_a_comes_back_as_it_was(site: Site) -> None:
 def test_one_record_moves_a_step_by_no_more_than_the_clip(site: Site) -> None:
     write_adapter(site.model, site.start(), scaling=10.0)
     with example_gradients(site.model.live) as collected:
-        work = Work(site.model, site.collator, collected, at_once=3)
+        work = ClippedGradients(site.model, site.collator, collected, at_once=3)
         sums = [{p: torch.zeros_like(p) for p in collected.trained} for _ in range(2)]
         work.add(sums[0], list(site.examples), clip=0.01)
         work.add(sums[1], list(site.examples[1:]), clip=0.01)

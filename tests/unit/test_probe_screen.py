@@ -6,8 +6,8 @@ import pytest
 
 from raflora.cli.planning.probe_screen import ProbeReport, as_json
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.profiling.measurement import Measurement, Probe, Proposal, line_through
-from raflora.worker.profiling.proposal import Answer, Question
+from raflora.worker.profiling.measurement import Measurement, Probe, Proposal, fit_memory
+from raflora.worker.profiling.proposal import SearchResult, SearchSpace
 
 MIB = 1 << 20
 
@@ -18,10 +18,10 @@ def proposed(folder: Path, peaks: dict[int, int]) -> str:
         Measurement(lora_rank=rank, micro_batch=2, peak_bytes=peak * MIB, seconds_per_step=0.5)
         for rank, peak in peaks.items()
     )
-    line, rank = line_through(measured), max(peaks)
+    line, rank = fit_memory(measured), max(peaks)
     proposal = Proposal(lora_rank=rank, micro_batch=2, examples_per_second=4.0, line=line)
     settings = WorkerConfig(state_dir=folder, model=ModelConfig(path="x"), data=DataConfig(train="x.csv"))
-    question = Question(tuple(peaks), 2, None, ("none",), (False,), 0.9)
+    question = SearchSpace(tuple(peaks), 2, None, ("none",), (False,), 0.9)
     probe = Probe(
         base_model_digest="ab" * 32,
         task="causal-lm",
@@ -38,7 +38,7 @@ def proposed(folder: Path, peaks: dict[int, int]) -> str:
         measurements=measured,
         proposal=proposal,
     )
-    advice = as_json(ProbeReport(settings, question, Answer(None, tuple(peaks), measured, (), proposal), probe))[
+    advice = as_json(ProbeReport(settings, question, SearchResult(None, tuple(peaks), measured, (), proposal), probe))[
         "advice"
     ]
     assert isinstance(advice, list)

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.worker.profiling.measurement import Attempt, Line
-from raflora.worker.profiling.proposal import CannotMeasure, Question, default_levels, micro_batches, propose
+from raflora.worker.profiling.measurement import Attempt, MemoryFit
+from raflora.worker.profiling.proposal import CannotMeasure, SearchSpace, default_levels, micro_batches, propose
 from raflora.worker.trainer_protocol import DryRunDone
 
 WEIGHTS = {"none": 1000, "8bit": 500, "4bit": 250}
@@ -37,7 +37,7 @@ class Machine:
         return DryRunDone(peak, 0.5, "digest", self.largest_rank, "cuda:0", self.memory_bytes)
 
 
-def question(**changes: object) -> Question:
+def question(**changes: object) -> SearchSpace:
     settings: dict[str, object] = {
         "levels": (8, 16, 32, 64),
         "batch_size": 8,
@@ -47,7 +47,7 @@ def question(**changes: object) -> Question:
         "memory_share": 1.0,
         **changes,
     }
-    return Question(**settings)  # type: ignore[arg-type]
+    return SearchSpace(**settings)  # type: ignore[arg-type]
 
 
 async def test_where_there_is_room_the_largest_rank_and_the_whole_batch_are_proposed() -> None:
@@ -56,7 +56,7 @@ async def test_where_there_is_room_the_largest_rank_and_the_whole_batch_are_prop
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.micro_batch) == (64, 8)
     assert (answer.proposal.quantization, answer.proposal.gradient_checkpointing) == ("none", False)
-    assert answer.proposal.line == Line(base_bytes=1800, bytes_per_rank=10, deviation=0.0)
+    assert answer.proposal.line == MemoryFit(base_bytes=1800, bytes_per_rank=10, deviation=0.0)
     assert answer.proposal.examples_per_second == 16.0
     # Every level at the proposed micro-batch, and nothing twice or at another setting.
     assert machine.asked == [
@@ -172,13 +172,13 @@ async def test_a_single_level_gets_its_line_from_half_the_rank() -> None:
     answer = await propose(question(levels=(8,), batch_size=1), machine.measure)
     assert [rank for rank, *_ in machine.asked] == [8, 4]
     assert answer.proposal is not None
-    assert answer.proposal.line == Line(base_bytes=1100, bytes_per_rank=10, deviation=0.0)
+    assert answer.proposal.line == MemoryFit(base_bytes=1100, bytes_per_rank=10, deviation=0.0)
 
 
 async def test_rank_1_alone_has_a_flat_line() -> None:
     answer = await propose(question(levels=(1,), batch_size=1), Machine(10_000, largest_rank=1).measure)
     assert answer.proposal is not None
-    assert answer.proposal.line == Line(base_bytes=1110, bytes_per_rank=0, deviation=0.0)
+    assert answer.proposal.line == MemoryFit(base_bytes=1110, bytes_per_rank=0, deviation=0.0)
 
 
 def test_micro_batches_are_powers_of_two_that_divide_the_batch() -> None:

@@ -23,7 +23,7 @@ from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import MemoryJournal
-from raflora.coordinator.stores.uploads import Arrival
+from raflora.coordinator.stores.uploads import ChunkReceiver
 
 
 class SlowBlobs(FileBlobs):
@@ -233,13 +233,13 @@ async def test_a_sender_that_is_gone_keeps_its_place_until_nothing_of_it_is_writ
 ) -> None:
     is_held, may_go_on = threading.Event(), threading.Event()
 
-    class SlowArrival(Arrival):
+    class SlowArrival(ChunkReceiver):
         def take(self, offset: int, data: bytes | memoryview) -> None:
             is_held.set()
             assert may_go_on.wait(timeout=30)
             super().take(offset, data)
 
-    monkeypatch.setattr(raflora.coordinator.stores.uploads, "Arrival", SlowArrival)
+    monkeypatch.setattr(raflora.coordinator.stores.uploads, "ChunkReceiver", SlowArrival)
     config = lonely(tmp_path, limits__max_uploads=1)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
         await ada.fetch()

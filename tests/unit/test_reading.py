@@ -18,15 +18,15 @@ from tiny_models import (
     tiny_llama,
 )
 
-from raflora.coordinator.membership.preprocessing_check import Readings
+from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.reading import reading_of
+from raflora.worker.trainer.tasks.reading import preprocessing_digests
 from raflora.worker.trainer_protocol import ModelOrder
 
 
 def reading(folder: Path, order: ModelOrder) -> Mapping[str, str]:
-    return reading_of(load_model(ModelConfig(path=str(folder), device="cpu", offline=True), order))
+    return preprocessing_digests(load_model(ModelConfig(path=str(folder), device="cpu", offline=True), order))
 
 
 def change(path: Path, **settings: Any) -> None:
@@ -64,12 +64,12 @@ def test_an_image_processor_with_other_numbers_is_another(tmp_path: Path, settin
 def test_pictures_of_another_size_are_read_otherwise(tmp_path: Path) -> None:
     order = replace(VIT_ORDER, modules_to_save=("classifier",))
     model = load_model(ModelConfig(path=str(save_dinov2(tmp_path)), device="cpu", offline=True), order)
-    assert reading_of(model, 28) == reading_of(model, 28) != reading_of(model, 56)
+    assert preprocessing_digests(model, 28) == preprocessing_digests(model, 28) != preprocessing_digests(model, 56)
 
 
-def told(**digests: str) -> Readings:
+def told(**digests: str) -> PreprocessingDigests:
     """Clients with the digests of their tokenizers, in the order in which they joined."""
-    readings = Readings()
+    readings = PreprocessingDigests()
     for client, digest in digests.items():
         readings.note(client, {"tokenizer": digest} if digest else {})
     return readings

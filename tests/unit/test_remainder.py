@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from tiny_models import same
 
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds, RafloraError, WrongSize
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, numbers_of
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, count_parameters
 from raflora.common.lora.codec import digest_of
-from raflora.common.lora.remainder import RemainderLayout, coarsened, decode_remainder
+from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
 
 SPEC = AdapterSpec((ModuleShape("q", 768, 384), ModuleShape("v", 10, 500)), (TensorShape("head", (3, 4)),))
 GLOBAL_RANK = 8
@@ -32,7 +32,7 @@ def layout_of(rank: int, spec: AdapterSpec = SPEC) -> RemainderLayout:
 
 
 def file_of(adapter: Adapter, rank: int) -> bytes:
-    return b"".join(coarsened(adapter).remainder(rank))
+    return b"".join(quantize_adapter(adapter).remainder(rank))
 
 
 def lost(coarse: np.ndarray, exact: np.ndarray) -> float:
@@ -54,7 +54,7 @@ def test_the_directions_above_a_rank_come_back_nearly_as_they_were(scale: float)
 
 
 def test_every_rank_s_remainder_is_a_part_of_the_same_numbers() -> None:
-    coarse = coarsened(adapter_of())
+    coarse = quantize_adapter(adapter_of())
     whole = decode_remainder(b"".join(coarse.remainder(1)), layout_of(1), "ada")
     part = decode_remainder(b"".join(coarse.remainder(5)), layout_of(5), "ada")
     for name, factors in part.items():
@@ -66,7 +66,7 @@ def test_a_number_takes_less_than_three_bits_and_the_length_is_known_before() ->
     spec = AdapterSpec((ModuleShape("q", 3072, 3072),))
     content = file_of(adapter_of(spec), 2)
     assert len(content) == layout_of(2, spec).size_bytes
-    assert 8 * len(content) < 2.75 * numbers_of(spec, GLOBAL_RANK - 2)
+    assert 8 * len(content) < 2.75 * count_parameters(spec, GLOBAL_RANK - 2)
 
 
 def test_what_is_nothing_stays_nothing_and_one_outlier_blurs_its_neighbours_alone() -> None:

@@ -10,7 +10,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.lock import lock_state_folder
-from raflora.coordinator.stores.term_folders import clear_left, enter
+from raflora.coordinator.stores.term_folders import enter, remove_old_terms
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def test_nobody_else_s_folder_is_gone_on_in_with_its_uploads(tmp_path: Path, sta
     folder, lock = enter(tmp_path / "state", "", 2, state, keep_rounds=1)
     with lock:
         assert folder == tmp_path / "state"
-        assert not clear_left(tmp_path / "state", folder, 2)
+        assert not remove_old_terms(tmp_path / "state", folder, 2)
         assert (folder / "uploads").is_dir()
 
 
@@ -45,8 +45,8 @@ def test_beside_one_that_may_still_write_everything_needed_is_out_of_its_reach(t
         new = FileBlobs(folder / "blobs")
         assert new.verify(state.adapter_digest).read_bytes() == b"adapter"
         assert new.digests() == state.required_blobs
-        assert clear_left(root, folder, 2), "its folder stays while it lives"
-    assert not clear_left(root, folder, 2)
+        assert remove_old_terms(root, folder, 2), "its folder stays while it lives"
+    assert not remove_old_terms(root, folder, 2)
     assert not (root / "blobs").exists()
     lock.release()
 
@@ -63,7 +63,7 @@ def test_who_wakes_up_while_tidying_leaves_a_successor_that_died_its_folder(tmp_
         successor, its_lock = enter(root, "term-2", 3, state, keep_rounds=1)
         acknowledged = FileBlobs(successor / "blobs").put(b"an update")
         its_lock.release()
-        assert not clear_left(root, sleeper, 2)
+        assert not remove_old_terms(root, sleeper, 2)
     assert not (root / "blobs").exists(), "what was left before is gone"
     assert FileBlobs(successor / "blobs").verify(acknowledged).read_bytes() == b"an update"
 

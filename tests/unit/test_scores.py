@@ -16,11 +16,11 @@ from raflora.coordinator.federation.scores import (
     reason_to_stop,
     scores_of,
 )
-from raflora.coordinator.federation.state import Stopping
+from raflora.coordinator.federation.state import StoppingRules
 
-ACCURACY = Stopping("accuracy", patience=3)
-LOSS = Stopping("eval_loss", is_larger_better=False)
-CENTRAL = Stopping("accuracy", is_central=True)
+ACCURACY = StoppingRules("accuracy", patience=3)
+LOSS = StoppingRules("eval_loss", is_larger_better=False)
+CENTRAL = StoppingRules("accuracy", is_central=True)
 
 
 def record(*evaluations: tuple[str, int, Evaluation], number: int = 1) -> RoundRecord:
@@ -112,20 +112,20 @@ def test_a_round_reports_the_names_that_most_told_and_of_equals_the_first() -> N
     assert list(scores.federated.metrics) == expected
     assert {name for _, score in scores.by_rank for name in score.metrics} == set(expected)
     assert scores.central.metrics == {"rouge": 0.25}
-    assert counted_value(found, Stopping("b22")) == 1.0, "what counts needs no room in a report"
+    assert counted_value(found, StoppingRules("b22")) == 1.0, "what counts needs no room in a report"
 
 
 # ---------------------------------------------------------------- the best
 
 
-def course(stopping: Stopping, *values: float) -> Best | None:
+def course(stopping: StoppingRules, *values: float) -> Best | None:
     best = None
     for number, value in enumerate(values, start=1):
         best = best_after(best, told(number, value, stopping.metric), stopping)
     return best
 
 
-def best_of(stopping: Stopping, number: int, value: float, since: int) -> Best:
+def best_of(stopping: StoppingRules, number: int, value: float, since: int) -> Best:
     asked = (stopping.metric, stopping.is_larger_better, stopping.is_central)
     return Best(number, f"adapter-{number}", value, since, *asked)
 
@@ -141,12 +141,12 @@ def best_of(stopping: Stopping, number: int, value: float, since: int) -> Best:
         (ACCURACY, (-1.0, 0.0), 2, 0),
         (LOSS, (2.0, 1.0, 1.5), 2, 1),
         (LOSS, (2.0, 2.0), 1, 1),
-        (Stopping("accuracy", min_delta=0.25), (0.25, 0.5, 0.75), 3, 0),  # 0.25 is not more than 0.25, but 0.5 is
-        (Stopping("eval_loss", is_larger_better=False, min_delta=0.25), (1.0, 0.75, 0.5), 3, 0),
+        (StoppingRules("accuracy", min_delta=0.25), (0.25, 0.5, 0.75), 3, 0),  # 0.25 is not more than 0.25, but 0.5 is
+        (StoppingRules("eval_loss", is_larger_better=False, min_delta=0.25), (1.0, 0.75, 0.5), 3, 0),
     ],
 )
 def test_the_best_is_the_first_of_those_that_are_better_than_all_before(
-    stopping: Stopping, values: tuple[float, ...], number: int, since: int
+    stopping: StoppingRules, values: tuple[float, ...], number: int, since: int
 ) -> None:
     assert course(stopping, *values) == best_of(stopping, number, values[number - 1], since)
 
@@ -172,7 +172,7 @@ def test_where_the_metric_ties_the_lower_loss_is_better(
     history = [scored(place, *values) for place, values in enumerate(rounds, start=1)]
     best = None
     for place, now in enumerate(history):
-        best = best_after(best, now, Stopping("accuracy", tie_metric="eval_loss"), history[:place])
+        best = best_after(best, now, StoppingRules("accuracy", tie_metric="eval_loss"), history[:place])
     assert best is not None
     assert (best.round, best.evaluations_since) == (number, since)
 
@@ -183,21 +183,30 @@ def test_by_the_rules_of_an_older_journal_the_earlier_stays() -> None:
 
 
 def test_a_value_rests_on_the_examples_of_those_who_told_it() -> None:
-    assert [counted_examples(MIXED, rule) for rule in (ACCURACY, LOSS, CENTRAL, Stopping("rouge"))] == [80, 50, 4000, 0]
+    assert [counted_examples(MIXED, rule) for rule in (ACCURACY, LOSS, CENTRAL, StoppingRules("rouge"))] == [
+        80,
+        50,
+        4000,
+        0,
+    ]
 
 
 def test_nothing_is_the_best_as_long_as_nothing_counts() -> None:
     assert course(ACCURACY, nan, nan) is None
-    assert best_after(None, told(1, 0.5), Stopping()) is None
+    assert best_after(None, told(1, 0.5), StoppingRules()) is None
     assert best_after(None, told(1, 0.5), CENTRAL) is None
     assert best_after(None, told(1, 0.5, "rouge"), ACCURACY) is None
 
 
 @pytest.mark.parametrize(
     "now",
-    [Stopping("f1"), Stopping("accuracy", is_larger_better=False), Stopping("accuracy", is_central=True)],
+    [
+        StoppingRules("f1"),
+        StoppingRules("accuracy", is_larger_better=False),
+        StoppingRules("accuracy", is_central=True),
+    ],
 )
-def test_when_something_else_counts_the_next_counted_evaluation_is_the_first(now: Stopping) -> None:
+def test_when_something_else_counts_the_next_counted_evaluation_is_the_first(now: StoppingRules) -> None:
     before = course(ACCURACY, 0.75, 0.5)
     worse = record(("eve", 8, Evaluation(10, {now.metric: 0.1}, is_central=now.is_central)), number=3)
     assert before is not None
@@ -207,7 +216,7 @@ def test_when_something_else_counts_the_next_counted_evaluation_is_the_first(now
 
 def test_other_patience_or_another_least_difference_is_no_other_question() -> None:
     before = course(ACCURACY, 0.75, 0.5)
-    after = best_after(before, told(3, 0.8), Stopping("accuracy", min_delta=0.1, patience=9))
+    after = best_after(before, told(3, 0.8), StoppingRules("accuracy", min_delta=0.1, patience=9))
     assert after == best_of(ACCURACY, 1, 0.75, 2)
 
 
@@ -220,7 +229,7 @@ def test_patience_runs_out_after_so_many_counted_evaluations() -> None:
     assert reason_to_stop(course(ACCURACY, 0.87, 0.5, 0.5, 0.5), ACCURACY) == (
         "no improvement of accuracy for 3 evaluations; best 0.87 in round 1"
     )
-    once = Stopping("eval_loss", is_larger_better=False, patience=1)
+    once = StoppingRules("eval_loss", is_larger_better=False, patience=1)
     assert reason_to_stop(course(once, 1.23456789, 2.0), once) == (
         "no improvement of eval_loss for 1 evaluation; best 1.235 in round 1"
     )
@@ -231,7 +240,7 @@ def test_without_patience_it_never_ends_early() -> None:
 
 
 def test_patience_with_another_metric_starts_anew() -> None:
-    assert reason_to_stop(course(ACCURACY, 0.8, 0.1, 0.1, 0.1), Stopping("f1", patience=1)) == ""
+    assert reason_to_stop(course(ACCURACY, 0.8, 0.1, 0.1, 0.1), StoppingRules("f1", patience=1)) == ""
 
 
 # ---------------------------------------------------------------- what does not count
@@ -242,9 +251,9 @@ def test_patience_with_another_metric_starts_anew() -> None:
     [
         (told(1, 0.5), ACCURACY, ""),
         (record(), ACCURACY, ""),
-        (told(1, 0.5), Stopping(), ""),
-        (MIXED, Stopping("f1"), "evaluation.metric 'f1' was not among accuracy, eval_loss"),
-        (MIXED, Stopping("f1", is_central=True), "evaluation.metric 'f1' was not among accuracy, rouge"),
+        (told(1, 0.5), StoppingRules(), ""),
+        (MIXED, StoppingRules("f1"), "evaluation.metric 'f1' was not among accuracy, eval_loss"),
+        (MIXED, StoppingRules("f1", is_central=True), "evaluation.metric 'f1' was not among accuracy, rouge"),
         (told(1, 0.5), CENTRAL, "evaluation.source is central, but no evaluator took part"),
         (
             record(("eve", 8, Evaluation(9, {"accuracy": 0.5}, is_central=True))),
@@ -254,7 +263,7 @@ def test_patience_with_another_metric_starts_anew() -> None:
         (record(("ada", 2, Evaluation(9))), ACCURACY, "evaluation.metric 'accuracy' was not among (no metric at all)"),
     ],
 )
-def test_an_evaluation_that_does_not_count_says_why(found: RoundRecord, stopping: Stopping, why: str) -> None:
+def test_an_evaluation_that_does_not_count_says_why(found: RoundRecord, stopping: StoppingRules, why: str) -> None:
     assert reason_not_counted(found, stopping) == why
 
 

@@ -13,8 +13,8 @@ from torch.distributed.tensor import DTensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.distributed.sharing import Asked, FullyShard, Wrap
-from raflora.worker.trainer.distributed.fsdp import Division
+from raflora.worker.distributed.sharing import FullyShard, LaunchOptions, WrapPolicy
+from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.launched import saved_bytes
 from raflora.worker.trainer.distributed.shard_units import shared_parameters, units_of
@@ -45,7 +45,7 @@ class Tied(nn.Module):
         self.head.weight = self.embed.weight
 
 
-def names_of(base: nn.Module, wrap: Wrap, kept: tuple[nn.Parameter, ...] = ()) -> list[str]:
+def names_of(base: nn.Module, wrap: WrapPolicy, kept: tuple[nn.Parameter, ...] = ()) -> list[str]:
     names = {id(module): name for name, module in base.named_modules()}
     units = units_of(base, wrap, ["blocks.0.wide"], {*kept, *shared_parameters(base)})
     return sorted(names[id(unit)] for unit in units)
@@ -54,17 +54,23 @@ def names_of(base: nn.Module, wrap: Wrap, kept: tuple[nn.Parameter, ...] = ()) -
 @pytest.mark.parametrize(
     ("wrap", "expected"),
     [
-        (Wrap(), ["blocks.0", "blocks.1"]),
-        (Wrap("whole"), []),
-        (Wrap("classes", classes=("Linear",)), ["blocks.0.narrow", "blocks.0.wide"]),
-        (Wrap("classes", classes=("Block", "Embedding", "Tied")), ["blocks.0"]),  # the rest comes with the model itself
-        (Wrap("classes"), ["blocks.0", "blocks.1"]),  # the model names none itself
-        (Wrap("size", min_num_params=11), ["blocks.0.wide", "blocks.1.wide"]),
-        (Wrap("size", min_num_params=21), ["blocks.0", "blocks.1"]),
-        (Wrap("size", min_num_params=31), []),  # a list is never called, and a weight with two homes is in no unit
+        (WrapPolicy(), ["blocks.0", "blocks.1"]),
+        (WrapPolicy("whole"), []),
+        (WrapPolicy("classes", classes=("Linear",)), ["blocks.0.narrow", "blocks.0.wide"]),
+        (
+            WrapPolicy("classes", classes=("Block", "Embedding", "Tied")),
+            ["blocks.0"],
+        ),  # the rest comes with the model itself
+        (WrapPolicy("classes"), ["blocks.0", "blocks.1"]),  # the model names none itself
+        (WrapPolicy("size", min_num_params=11), ["blocks.0.wide", "blocks.1.wide"]),
+        (WrapPolicy("size", min_num_params=21), ["blocks.0", "blocks.1"]),
+        (
+            WrapPolicy("size", min_num_params=31),
+            [],
+        ),  # a list is never called, and a weight with two homes is in no unit
     ],
 )
-def test_what_is_gathered_at_once(wrap: Wrap, expected: list[str]) -> None:
+def test_what_is_gathered_at_once(wrap: WrapPolicy, expected: list[str]) -> None:
     base = Tied()
     if wrap.classes:
         base.get_output_embeddings = lambda: base.head  # type: ignore[assignment]
@@ -75,7 +81,7 @@ def test_what_is_gathered_at_once(wrap: Wrap, expected: list[str]) -> None:
 def test_kept_weights_count_for_nothing() -> None:
     base = Tied()
     kept = (base.blocks[0].get_parameter("wide.weight"),)
-    assert names_of(base, Wrap("size", min_num_params=10), kept) == [
+    assert names_of(base, WrapPolicy("size", min_num_params=10), kept) == [
         "blocks.0.narrow",
         "blocks.1.narrow",
         "blocks.1.wide",
@@ -84,14 +90,14 @@ def test_kept_weights_count_for_nothing() -> None:
 
 def test_a_class_that_the_model_lacks_is_told_with_those_that_it_has() -> None:
     with pytest.raises(ModelError, match=r"this Tied has no Lock; its modules with others inside are Block, .*Tied"):
-        units_of(Tied(), Wrap("classes", classes=("Block", "Lock")), (), ())
+        units_of(Tied(), WrapPolicy("classes", classes=("Block", "Lock")), (), ())
 
 
 def test_of_a_model_that_says_what_must_not_be_split_that_is_told() -> None:
     base = Tied()
     base._no_split_modules = ["Block"]  # type: ignore[assignment]
     with pytest.raises(ModelError, match=r"this Tied has no Lock; what must not be split, it says, is Block"):
-        units_of(base, Wrap("classes", classes=("Lock",)), (), ())
+        units_of(base, WrapPolicy("classes", classes=("Lock",)), (), ())
 
 
 @pytest.fixture
@@ -103,7 +109,7 @@ def group() -> Iterator[Group]:
 
 def divided(folder: Path, group: Group, how: FullyShard) -> AdaptedModel:
     settings = ModelConfig(path=str(tiny_llama(folder)), device="cpu", offline=True)
-    return load_model(settings, LLAMA_ORDER, Division(group, how))
+    return load_model(settings, LLAMA_ORDER, Sharding(group, how))
 
 
 def layer(model: AdaptedModel) -> Any:
@@ -136,7 +142,7 @@ def test_a_weight_that_two_units_share_stays_whole(
     monkeypatch.setattr("raflora.worker.trainer.model.adapter.load_base", tied)
     tiny_llama(tmp_path)
     losses = []
-    for division in (None, Division(group, FullyShard())):
+    for division in (None, Sharding(group, FullyShard())):
         model = load_model(ModelConfig(path=str(tmp_path), device="cpu", offline=True), LLAMA_ORDER, division)
         losses.append(float(model.live(input_ids=IDS, labels=IDS).loss.detach()))
     assert losses[0] == losses[1]
@@ -146,7 +152,7 @@ def test_a_weight_that_two_units_share_stays_whole(
 
 @pytest.mark.parametrize("is_divided", [True, False])
 def test_no_round_moves_a_base(tmp_path: Path, group: Group, monkeypatch: pytest.MonkeyPatch, is_divided: bool) -> None:
-    division = Division(group, FullyShard(offloads=True)) if is_divided else None
+    division = Sharding(group, FullyShard(offloads=True)) if is_divided else None
     settings = ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu", offline=True)
     model = load_model(settings, LLAMA_ORDER, division)
     preparation = model.task.prepare(model.folder, model.base, model.labels, DataConfig(train="none"))
@@ -190,7 +196,7 @@ def test_each_machine_divides_a_whole_base_among_its_own_processes(tmp_path: Pat
     settings = ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu", offline=True)
     distributed.init_process_group("fake", store=FakeStore(), rank=2, world_size=4)  # torch's own, for want of machines
     try:
-        model = load_model(settings, LLAMA_ORDER, Division(Group(2, 4), FullyShard(machines=2)))
+        model = load_model(settings, LLAMA_ORDER, Sharding(Group(2, 4), FullyShard(machines=2)))
         weight = layer(model).mlp.up_proj.weight
     finally:
         distributed.destroy_process_group()
@@ -201,11 +207,13 @@ def test_each_machine_divides_a_whole_base_among_its_own_processes(tmp_path: Pat
 @pytest.mark.parametrize(
     ("asked", "expected"),
     [
-        (Asked(), 0),
-        (Asked(zero_stage=1), 6_000),
-        (Asked(zero_stage=2), 9_000),
-        (Asked(zero_stage=2, offloads_optimizer=True), 11_000),
+        (LaunchOptions(), 0),
+        (LaunchOptions(zero_stage=1), 6_000),
+        (LaunchOptions(zero_stage=2), 9_000),
+        (LaunchOptions(zero_stage=2, offloads_optimizer=True), 11_000),
     ],
 )
-def test_what_a_stage_would_have_saved_of_a_thousand_numbers_on_four_gpus(asked: Asked, expected: float) -> None:
+def test_what_a_stage_would_have_saved_of_a_thousand_numbers_on_four_gpus(
+    asked: LaunchOptions, expected: float
+) -> None:
     assert saved_bytes(asked, 1000, 4) == expected

@@ -8,10 +8,10 @@ from numpy_site import NumpyWork, material_on, run_plan
 
 from raflora.common.errors import ConfigError
 from raflora.simulation.clients.local_work import WorkDiverged
-from raflora.simulation.engine.run import play_on
+from raflora.simulation.engine.run import execute_run
 from raflora.simulation.experiment import Arm
 from raflora.simulation.report.render import ExperimentReport, render
-from raflora.simulation.report.summary import rivals_of, summarise
+from raflora.simulation.report.summary import rivals_of, summarize
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.runner import final_accuracy
 from raflora.simulation.schedule import check_arms, first_plans
@@ -35,7 +35,7 @@ class Watched(NumpyWork):
 
 
 def played(folder, work, method=ALONE, **changes):
-    play_on(run_plan(method=method, **changes), material_on(work), folder)
+    execute_run(run_plan(method=method, **changes), material_on(work), folder)
     return read_results(folder)
 
 
@@ -53,7 +53,7 @@ def test_the_table_has_the_mean_of_all_clients_on_the_test_data_and_no_traffic(t
     work = Watched()
     unequal = {"clients__rank_weights": [4, 1, 1]}
     results = played(tmp_path, work, **unequal)
-    (summary,) = summarise(results, run_plan(method=ALONE, **unequal).experiment)
+    (summary,) = summarize(results, run_plan(method=ALONE, **unequal).experiment)
     assert {examples.split for examples in work.asked} == {"test"}
     told = [summary.own_ranks.mean, summary.accuracy.mean, final_accuracy(results, results.runs[0])]
     assert told == pytest.approx([fmean(each.accuracy for each in work.found)] * 3)
@@ -93,7 +93,7 @@ def test_beside_a_federation_it_says_nothing_about_ranks(tmp_path):
     arms = (Arm(name="ours"), Arm(name="small", alone=True, rank=2))
     experiment, results = run_plan().experiment.model_copy(update={"arms": arms, "seeds": (0,)}), Results()
     for plan in first_plans(experiment):
-        play_on(plan, material_on(NumpyWork()), tmp_path / plan.arm.name)
+        execute_run(plan, material_on(NumpyWork()), tmp_path / plan.arm.name)
         results += read_results(tmp_path / plan.arm.name)
     page = render(ExperimentReport(experiment, results))
     assert "with ours over no federation (small), not told apart" in page

@@ -11,7 +11,7 @@ import pytest
 from raflora.common.errors import ConfigError
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
-from raflora.simulation.executors.materials import RunPlace, material_of
+from raflora.simulation.executors.materials import ExperimentPaths, resource_key
 from raflora.simulation.executors.run_processes import Prepare, ProcessExecutor, RequestFailed
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
@@ -44,8 +44,8 @@ class Silent:
     def failed(self, plan: RunPlan, sentence: str) -> None: ...
 
 
-def place(folder: Path) -> RunPlace:
-    return RunPlace(folder, folder / "results", folder / "cache")
+def place(folder: Path) -> ExperimentPaths:
+    return ExperimentPaths(folder, folder / "results", folder / "cache")
 
 
 def test_a_process_that_dies_costs_its_order_and_is_replaced(tmp_path: Path) -> None:
@@ -142,8 +142,8 @@ def test_two_calls_never_write_into_one_folder(tmp_path: Path) -> None:
 
 def test_runs_on_other_data_need_other_material() -> None:
     ours, other, *_ = first_plans(EXPERIMENT)
-    assert material_of(ours.experiment) == material_of(EXPERIMENT)
-    assert material_of(other.experiment) != material_of(ours.experiment)
+    assert resource_key(ours.experiment) == resource_key(EXPERIMENT)
+    assert resource_key(other.experiment) != resource_key(ours.experiment)
 
 
 def test_every_run_has_a_folder_of_its_own(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from simulated_rows import a_run, an_experiment, key
 pytest.importorskip("matplotlib")
 
 from raflora.simulation.report.figures import draw_all, energy_above_smallest, gather
-from raflora.simulation.report.plotting import Picture, inline_svg, styles_for, svg_of, write_png
+from raflora.simulation.report.plotting import Plot, inline_svg, styles_for, svg_of, write_png
 from raflora.simulation.results import GainRow, Results
 
 SVG = "{http://www.w3.org/2000/svg}"
@@ -21,12 +21,12 @@ MIXED = {"raflora", "flexlora", "flora"}
 REFERENCES = {"all-rank-4", "all-rank-16"}
 
 
-def pictures_of(results: Results) -> dict[str, Picture]:
+def pictures_of(results: Results) -> dict[str, Plot]:
     return {picture.name: picture for picture in draw_all(results)}
 
 
 @pytest.fixture(scope="module")
-def pictures() -> dict[str, Picture]:
+def pictures() -> dict[str, Plot]:
     return pictures_of(an_experiment())
 
 
@@ -34,16 +34,16 @@ def ids_in(svg: str) -> set[str]:
     return {element.get("id", "") for element in ElementTree.fromstring(svg).iter()}  # noqa: S314 - our own text
 
 
-def lines_in(picture: Picture) -> set[str]:
+def lines_in(picture: Plot) -> set[str]:
     return {name.removeprefix("line-") for name in ids_in(svg_of(picture)) if name.startswith("line-")}
 
 
-def texts_in(picture: Picture) -> list[str]:
+def texts_in(picture: Plot) -> list[str]:
     root = ElementTree.fromstring(svg_of(picture))  # noqa: S314 - our own text
     return ["".join(element.itertext()) for element in root.iter(f"{SVG}text")]
 
 
-def test_every_picture_is_a_document_of_its_own(pictures: dict[str, Picture]) -> None:
+def test_every_picture_is_a_document_of_its_own(pictures: dict[str, Plot]) -> None:
     assert set(pictures) == {
         *("accuracy", "energy-above", "energy-partitions", "accuracy-ranks", "norm", "accuracy-download")
     }
@@ -61,13 +61,13 @@ def test_every_picture_is_a_document_of_its_own(pictures: dict[str, Picture]) ->
         ("accuracy-download", MIXED | REFERENCES),
     ],
 )
-def test_a_picture_has_a_line_and_a_name_for_every_arm(pictures: dict[str, Picture], name: str, arms: set[str]) -> None:
+def test_a_picture_has_a_line_and_a_name_for_every_arm(pictures: dict[str, Plot], name: str, arms: set[str]) -> None:
     picture = pictures[name]
     assert lines_in(picture) == arms
     assert arms <= set(texts_in(picture))
 
 
-def test_energies_have_a_panel_for_every_arm_of_several_ranks(pictures: dict[str, Picture]) -> None:
+def test_energies_have_a_panel_for_every_arm_of_several_ranks(pictures: dict[str, Plot]) -> None:
     assert set(texts_in(pictures["energy-partitions"])) >= MIXED
 
 
@@ -135,7 +135,7 @@ def test_the_same_rows_give_the_same_bytes() -> None:
     assert first == second
 
 
-def test_ids_in_a_page_never_meet(pictures: dict[str, Picture]) -> None:
+def test_ids_in_a_page_never_meet(pictures: dict[str, Plot]) -> None:
     picture = pictures["accuracy"]
     one, other = inline_svg(picture, "a"), inline_svg(picture, "b")
     assert 'id="a-' in one
@@ -144,7 +144,7 @@ def test_ids_in_a_page_never_meet(pictures: dict[str, Picture]) -> None:
     assert "var(--ink)" in one
 
 
-def test_a_png_is_a_png(pictures: dict[str, Picture], tmp_path: Path) -> None:
+def test_a_png_is_a_png(pictures: dict[str, Plot], tmp_path: Path) -> None:
     path = tmp_path / "pictures" / "accuracy.png"
     write_png(pictures["accuracy"], path)
     assert path.read_bytes().startswith(b"\x89PNG\r\n")
@@ -177,7 +177,7 @@ def test_matplotlib_is_loaded_by_the_first_picture_and_pyplot_never() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_what_each_client_gained_is_a_panel_for_each_arm_that_measured_it(pictures: dict[str, Picture]) -> None:
+def test_what_each_client_gained_is_a_panel_for_each_arm_that_measured_it(pictures: dict[str, Plot]) -> None:
     row = GainRow(key("raflora"), "client-0", 4, 100, 50, 0.9, 0.6, 0.95, 0.1, 0.1, "home")
     gains = (row, replace(row, client="client-1"), replace(row, key=key("flora"), alone=math.nan))
     drawn = pictures_of(replace(an_experiment(), gains=gains))

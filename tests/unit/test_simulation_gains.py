@@ -13,8 +13,8 @@ from simulated_rows import key
 from raflora.common.errors import ConfigError
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, WorkDiverged
 from raflora.simulation.data.population import make_population
-from raflora.simulation.engine.run import play_on
-from raflora.simulation.report.gains import gains_table, is_clearly_worse, summarise_gains
+from raflora.simulation.engine.run import execute_run
+from raflora.simulation.report.gains import gains_table, is_clearly_worse, summarize_gains
 from raflora.simulation.results import GainRow, Results, read_results
 from raflora.simulation.schedule import RunPlan, check_arms
 
@@ -22,7 +22,7 @@ UNLIKE = {"clients__alpha": 0.05, "clients__per_round": 12, "clients__min_exampl
 
 
 def played(folder: Path, work: NumpyWork | None = None, **changes: object) -> Results:
-    play_on(run_plan(**changes), material_on(work or NumpyWork()), folder)
+    execute_run(run_plan(**changes), material_on(work or NumpyWork()), folder)
     return read_results(folder)
 
 
@@ -39,7 +39,7 @@ def test_each_client_is_measured_on_its_own_records_that_nobody_trained_on(tmp_p
 
 
 def test_where_data_are_unlike_steps_at_home_bring_more_than_the_common_adapter(tmp_path: Path) -> None:
-    (summary,) = summarise_gains(played(tmp_path, rounds__num_rounds=10, **UNLIKE))
+    (summary,) = summarize_gains(played(tmp_path, rounds__num_rounds=10, **UNLIKE))
     assert summary.home.mean > summary.together.mean + 0.03
     assert summary.home.mean > 0.5
 
@@ -78,7 +78,7 @@ def test_steps_that_diverge_leave_a_client_what_it_had(tmp_path: Path) -> None:
 
     results = played(tmp_path, Diverging(), **UNLIKE)
     assert all(row.home == row.together and math.isnan(row.alone) for row in results.gains)
-    assert summarise_gains(results) == ()
+    assert summarize_gains(results) == ()
 
 
 def test_tuning_runs_keep_the_same_records_out_and_measure_no_gains(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_only_what_is_beyond_the_uncertainty_is_clearly_worse() -> None:
 def test_an_arm_is_summed_up_over_its_clients_and_then_over_seeds() -> None:
     better = replace(WORSE, client="client-1", alone=0.5, together=0.8, home=0.9)
     other_seed = replace(better, key=key(seed=1))
-    (found,) = summarise_gains(Results(gains=(WORSE, better, other_seed)))
+    (found,) = summarize_gains(Results(gains=(WORSE, better, other_seed)))
     assert (found.clients, found.alone.n, found.clearly_worse) == (2, 2, 1)
     assert found.alone.mean == pytest.approx((0.7 + 0.5) / 2)
     assert found.worse_kept.mean == pytest.approx((0.5 + 0.0) / 2)
@@ -114,4 +114,4 @@ def test_an_arm_is_summed_up_over_its_clients_and_then_over_seeds() -> None:
 
 
 def test_without_gains_there_is_no_table() -> None:
-    assert gains_table(summarise_gains(Results())) == ""
+    assert gains_table(summarize_gains(Results())) == ""

@@ -11,11 +11,11 @@ pytest.importorskip("torch")
 
 from tiny_models import save_bert
 
-from raflora.simulation.data.feature_files import Told
+from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.executors.inputs import inputs_of
-from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Device, Job, Pool
-from raflora.simulation.executors.trainer import LayDown, Load, Loaded, Order, OrderRefused, Trainer
+from raflora.simulation.executors.trainer import Load, Loaded, StoreFiles, Trainer, TrainerRequest, TrainerRequestFailed
 
 pytestmark = pytest.mark.torch
 
@@ -38,11 +38,11 @@ class Elsewhere:
     def start(self, _: Device) -> "Elsewhere":
         return self
 
-    def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
-        self.was_sent += [order.input.setting] if isinstance(order, LayDown) else []
+    def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
+        self.was_sent += [order.input.setting] if isinstance(order, StoreFiles) else []
         hidden = self._folder.rename(self._folder.with_name("hidden"))
         try:
-            self._trainer = getattr(self, "_trainer", None) or Trainer(RunPlace(*[self._folder] * 3))
+            self._trainer = getattr(self, "_trainer", None) or Trainer(ExperimentPaths(*[self._folder] * 3))
             return self._trainer.carry_out(order)
         finally:
             hidden.rename(self._folder)
@@ -60,7 +60,7 @@ def test_a_node_without_the_files_is_sent_them_once(tmp_path: Path, monkeypatch:
     experiment = experiment_of()
     load = Load(experiment, inputs_of(experiment, folder))
 
-    here = Trainer(RunPlace(folder, folder, folder / "cache")).carry_out(load)
+    here = Trainer(ExperimentPaths(folder, folder, folder / "cache")).carry_out(load)
     assert isinstance(here, Loaded), here
     assert not (tmp_path / "home").exists(), "its own files were used"
 
@@ -77,6 +77,8 @@ def test_a_node_without_the_files_is_sent_them_once(tmp_path: Path, monkeypatch:
     (folder / "train.jsonl").write_text("", encoding="utf-8")
     pool = Pool(Elsewhere(folder))
     pool.look()
-    with pytest.raises(OrderRefused, match=r"data\.train: .*train\.jsonl has changed since the start; give the same"):
+    with pytest.raises(
+        TrainerRequestFailed, match=r"data\.train: .*train\.jsonl has changed since the start; give the same"
+    ):
         pool.submit(Job(load, load)).result(timeout=60)
     pool.close()

@@ -17,7 +17,7 @@ from raflora.cli.studies.screen import SimulationScreen
 from raflora.common.errors import ConfigError
 from raflora.simulation.data.digits import BASE_FOLDER
 from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare
-from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.runner import run_experiment
 from raflora.worker.config import DataConfig
@@ -90,7 +90,7 @@ def test_what_was_encoded_is_not_encoded_again(folder: Path) -> None:
 
 
 def test_the_screen_tells_of_texts_that_another_process_encodes_for_all(folder: Path) -> None:
-    place, said = RunPlace(folder, folder / "results", folder / "cache"), io.StringIO()
+    place, said = ExperimentPaths(folder, folder / "results", folder / "cache"), io.StringIO()
     one_run = experiment_of().model_copy(update={"seeds": (0,)})
     with SimulationScreen(Console(file=said)) as screen:
         outcome = run_experiment(one_run, place, 1, screen, ProcessBackend(place, 1))

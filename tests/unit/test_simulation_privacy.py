@@ -6,7 +6,7 @@ from experiments import experiment_of
 from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
-from raflora.coordinator.manifest import plan_by
+from raflora.coordinator.manifest import build_plan
 from raflora.simulation.engine.federation import privacy_of
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.schedule import first_plans
@@ -15,7 +15,7 @@ from raflora.worker.messages import Blob, Task, TaskKind
 from raflora.worker.privacy.budget import privacy_for
 
 TRAINING = TrainingConfig(learning_rate=0.01, local_epochs=1.5, batch_size=16)
-PLAN = plan_by(TRAINING, learning_rate=0.01, seed=1, freezes_lora_A=False)
+PLAN = build_plan(TRAINING, learning_rate=0.01, seed=1, freezes_lora_A=False)
 
 
 def test_a_client_trains_as_a_worker_with_that_budget_would() -> None:

@@ -9,7 +9,7 @@ pytest.importorskip("matplotlib")
 
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.render import ExperimentReport, render
-from raflora.simulation.schedule import Choice
+from raflora.simulation.schedule import TuningChoice
 
 VOID = {"meta", "br", "hr", "img", "input", "link"}
 
@@ -67,7 +67,7 @@ def experiment(**changes: object) -> ExperimentConfig:
 @pytest.fixture(scope="module")
 def text() -> str:
     tuning = {"learning_rates": [0.001, 0.005]}
-    choices = (Choice("raflora", 0.005, "linear", 0.861, at_the_edge=True),)
+    choices = (TuningChoice("raflora", 0.005, "linear", 0.861, at_the_edge=True),)
     results = an_experiment() + an_experiment(stage="best")
     return render(
         ExperimentReport(experiment(tuning=tuning), results, choices, made_with="raflora 0", missing=("flora, seed 3",))

@@ -18,7 +18,7 @@ from raflora.coordinator.federation.events import AdapterPublished, RankSet, Rou
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate, WorkDiverged
 from raflora.simulation.data.population import make_population
 from raflora.simulation.engine.federation import has_diverged
-from raflora.simulation.engine.run import RunProgress, play_on
+from raflora.simulation.engine.run import RunProgress, execute_run
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.schedule import RunPlan
 
@@ -26,7 +26,7 @@ PRUNING = {"method": "hetlora", "prune_share": 0.5, "prune_penalty": 0.05}
 
 
 def results_of(plan: RunPlan, folder: Path, work: NumpyWork) -> Results:
-    play_on(plan, material_on(work), folder)
+    execute_run(plan, material_on(work), folder)
     return read_results(folder)
 
 
@@ -63,11 +63,11 @@ def test_another_setting_of_the_training_is_another_run(tmp_path: Path) -> None:
             return super().train(task)
 
     with pytest.raises(KeyboardInterrupt):
-        play_on(run_plan(), material_on(Interrupted()), tmp_path)
+        execute_run(run_plan(), material_on(Interrupted()), tmp_path)
     with pytest.raises(ConfigError, match=r"training\.local_steps was 3, now it is 4"):
-        play_on(run_plan(training__local_steps=4), material_on(NumpyWork()), tmp_path)
+        execute_run(run_plan(training__local_steps=4), material_on(NumpyWork()), tmp_path)
     with pytest.raises(ConfigError, match=r"training\.batch_size was .*, now it is 5"):
-        play_on(run_plan(training__batch_size=5), material_on(NumpyWork()), tmp_path)
+        execute_run(run_plan(training__batch_size=5), material_on(NumpyWork()), tmp_path)
 
 
 # ------------------------------------------------------------ what is uploaded
@@ -191,7 +191,7 @@ class Blurred(NumpyWork):
 
 def test_a_last_evaluation_that_is_not_finite_is_the_run_s_end(tmp_path: Path) -> None:
     told: list[RunProgress] = []
-    row = play_on(run_plan(), material_on(Blurred({4, 8}, evaluations_before=1)), tmp_path, told.append)
+    row = execute_run(run_plan(), material_on(Blurred({4, 8}, evaluations_before=1)), tmp_path, told.append)
     assert row.status == "diverged: the evaluation after round 4 is not finite at rank 4, 8"
     assert [(each.round, each.rank) for each in read_results(tmp_path).accuracy] == [(2, 8), (4, 2)]
     assert math.isnan(told[-1].accuracy), "the older one is not the run's accuracy any more"

@@ -12,7 +12,7 @@ from numpy_site import FEATURES, NumpyWork, journal_of, material_on, run_plan
 from raflora.common.errors import ConfigError
 from raflora.coordinator.federation.events import RoundOpened, TaskFailed
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate, WorkDiverged
-from raflora.simulation.engine.run import RunProgress, play_on
+from raflora.simulation.engine.run import RunProgress, execute_run
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.schedule import RunPlan
 
@@ -31,7 +31,7 @@ METHODS = [
 
 
 def results_of(plan: RunPlan, folder: Path, work: NumpyWork | None = None) -> Results:
-    row = play_on(plan, material_on(work or NumpyWork()), folder)
+    row = execute_run(plan, material_on(work or NumpyWork()), folder)
     results = read_results(folder)
     assert results.runs == (row,)
     return results
@@ -67,7 +67,7 @@ def test_tuning_looks_at_the_validation_parts_alone(tmp_path: Path) -> None:
     assert (row.round, row.rank, row.split) == (4, 8, "validation")
     assert 70 <= row.num_examples <= 90, "a fifth of 400"
     with pytest.raises(ConfigError, match=r"data\.validation"):
-        play_on(run_plan(stage="tuning", data__validation=0.0), material_on(work), tmp_path / "none")
+        execute_run(run_plan(stage="tuning", data__validation=0.0), material_on(work), tmp_path / "none")
 
 
 def test_clients_train_in_the_order_of_their_ranks(tmp_path: Path) -> None:
@@ -89,16 +89,16 @@ def test_the_same_run_gives_the_same_rows_and_another_seed_others(tmp_path: Path
 
 
 def test_a_finished_run_is_read_and_not_played_again(tmp_path: Path) -> None:
-    first = play_on(run_plan(), material_on(NumpyWork()), tmp_path)
+    first = execute_run(run_plan(), material_on(NumpyWork()), tmp_path)
     work = NumpyWork()
-    assert play_on(run_plan(), material_on(work), tmp_path) == first
+    assert execute_run(run_plan(), material_on(work), tmp_path) == first
     assert work.trained == []
 
 
 def test_a_folder_of_another_run_is_refused_by_the_setting_that_differs(tmp_path: Path) -> None:
-    play_on(run_plan(), material_on(NumpyWork()), tmp_path)
+    execute_run(run_plan(), material_on(NumpyWork()), tmp_path)
     with pytest.raises(ConfigError, match=r"clients\.per_round was 6, now it is 5; name another folder"):
-        play_on(run_plan(clients__per_round=5), material_on(NumpyWork()), tmp_path)
+        execute_run(run_plan(clients__per_round=5), material_on(NumpyWork()), tmp_path)
 
 
 def test_another_base_model_in_an_unfinished_folder_is_refused(tmp_path: Path) -> None:
@@ -109,11 +109,11 @@ def test_another_base_model_in_an_unfinished_folder_is_refused(tmp_path: Path) -
             return super().train(task)
 
     with pytest.raises(KeyboardInterrupt):
-        play_on(run_plan(), material_on(Interrupted()), tmp_path)
+        execute_run(run_plan(), material_on(Interrupted()), tmp_path)
     other = NumpyWork()
     other.base_model_digest = "0dd5" * 16
     with pytest.raises(ConfigError, match="another base model"):
-        play_on(run_plan(), material_on(other), tmp_path)
+        execute_run(run_plan(), material_on(other), tmp_path)
 
 
 @pytest.mark.parametrize("method", ["raflora", "flora", "fedex-lora"])
@@ -128,7 +128,7 @@ def test_an_interrupted_run_goes_on_at_its_last_round(method: str, tmp_path: Pat
             return super().train(task)
 
     with pytest.raises(KeyboardInterrupt):
-        play_on(plan, material_on(Interrupted()), tmp_path / "cut")
+        execute_run(plan, material_on(Interrupted()), tmp_path / "cut")
     work = NumpyWork()
     resumed = results_of(plan, tmp_path / "cut", work)
     assert len(work.trained) == 12, "the two rounds that were published are not trained again"
@@ -221,12 +221,12 @@ def test_clients_of_hetlora_prune_themselves_for_good(tmp_path: Path) -> None:
 
 def test_a_rank_that_no_layer_can_hold_is_refused_by_its_key(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"clients\.ranks: global rank 9: module dense is 8 x 10"):
-        play_on(run_plan(clients__ranks=[2, 9]), material_on(NumpyWork()), tmp_path)
+        execute_run(run_plan(clients__ranks=[2, 9]), material_on(NumpyWork()), tmp_path)
 
 
 def test_progress_is_told_client_by_client(tmp_path: Path) -> None:
     told: list[RunProgress] = []
-    play_on(run_plan(), material_on(NumpyWork()), tmp_path, told.append)
+    execute_run(run_plan(), material_on(NumpyWork()), tmp_path, told.append)
     assert [p.round for p in told if p.clients_done == 0 and p.round] == sorted(
         p.round for p in told if p.clients_done == 0 and p.round
     )

@@ -9,10 +9,10 @@ from numpy_site import CONTENTS, NumpyWork, material_on, run_plan
 
 from raflora.common.errors import ConfigError, CorruptStore, StateInUse
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.data.contents import CONTENTS_FILE, Contents, claim_contents, digest_of_examples
+from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
 from raflora.simulation.data.population import make_population
-from raflora.simulation.engine.federation import Setup, found
-from raflora.simulation.engine.run import coordinator_config, play_on
+from raflora.simulation.engine.federation import Setup, initialize_federation
+from raflora.simulation.engine.run import coordinator_config, execute_run
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, RunStore
 from raflora.simulation.results import FILE_NAMES, GainRow, Results, read_results
 
@@ -20,7 +20,7 @@ PLAN = run_plan()
 
 
 def played(folder: Path, work: NumpyWork | None = None) -> Results:
-    play_on(PLAN, material_on(work or NumpyWork()), folder)
+    execute_run(PLAN, material_on(work or NumpyWork()), folder)
     return read_results(folder)
 
 
@@ -97,7 +97,7 @@ def test_what_is_committed_before_anything_was_read_is_found_again(tmp_path: Pat
     work = NumpyWork()
     population = make_population(work.train_labels, None, PLAN.experiment.clients, validation=0.2, seed=3)
     manifest = Manifest.of(coordinator_config(PLAN, material_on(work), population), work.spec, work.base_model_digest)
-    founded = found(Setup(manifest, population, work))
+    founded = initialize_federation(Setup(manifest, population, work))
     with RunStore(tmp_path, manifest.federation, {}) as store:
         store.commit(founded)
     with RunStore(tmp_path, manifest.federation, {}) as store:
@@ -127,7 +127,7 @@ def test_a_results_folder_keeps_to_its_contents(name: str, setting: str, tmp_pat
     file = tmp_path / CONTENTS_FILE
     claim_contents(file, CONTENTS)
     claim_contents(file, CONTENTS)
-    other = Contents(**{**CONTENTS.__dict__, name: "0dd5" * 16})
+    other = InputDigests(**{**CONTENTS.__dict__, name: "0dd5" * 16})
     with pytest.raises(ConfigError, match=f"{setting}: not what earlier runs .* name another folder"):
         claim_contents(file, other)
     file.write_text("[7]")

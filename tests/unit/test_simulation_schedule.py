@@ -7,7 +7,7 @@ from simulated_rows import accuracy_row, run_row
 
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import Results, RunKey
-from raflora.simulation.schedule import Choice, best_plans, choices_of, first_plans, twin_of
+from raflora.simulation.schedule import TuningChoice, best_plans, choices_of, first_plans, twin_of
 
 FIXED = {
     "name": "tiny",
@@ -75,7 +75,7 @@ def test_every_arm_is_tuned_on_the_same_grid_and_on_other_seeds() -> None:
 def test_the_best_mean_over_the_tuning_seeds_is_chosen() -> None:
     # 0.1 has the best single seed, 0.01 the better mean.
     rows = scores(("ours", 0.01, 100, 0.6), ("ours", 0.01, 101, 0.6), ("ours", 0.1, 100, 0.7), ("ours", 0.1, 101, 0.4))
-    assert choices_of(tuned(), rows) == (Choice("ours", 0.01, "linear", 0.6, at_the_edge=True),)
+    assert choices_of(tuned(), rows) == (TuningChoice("ours", 0.01, "linear", 0.6, at_the_edge=True),)
 
 
 def test_a_rate_that_diverged_once_loses() -> None:
@@ -111,7 +111,7 @@ def test_a_choice_inside_the_grid_is_not_at_its_edge() -> None:
 @pytest.mark.parametrize(("rate", "is_repeated"), [(0.01, False), (0.1, True)])
 def test_a_best_run_that_equals_the_same_one_has_it_as_twin(rate: float, is_repeated: bool) -> None:
     plans = first_plans(tuned())
-    best = best_plans(tuned(), [Choice("ours", rate, "linear", 0.6, at_the_edge=False)])
+    best = best_plans(tuned(), [TuningChoice("ours", rate, "linear", 0.6, at_the_edge=False)])
     assert [plan.key for plan in best] == [RunKey("best", "ours", rate, "linear", seed) for seed in (0, 1)]
     assert [twin_of(plan, plans) is None for plan in best] == [is_repeated, is_repeated]
 
@@ -120,13 +120,15 @@ def test_the_loss_may_choose_instead() -> None:
     rows = scores(("ours", 0.01, 100, 0.02), ("ours", 0.1, 100, 0.01))
     rows = replace(rows, accuracy=(rows.accuracy[0], replace(rows.accuracy[1], loss=0.3)))
     assert choices_of(tuned(seeds=[100]), rows)[0].learning_rate == 0.01
-    assert choices_of(tuned(seeds=[100], by="loss"), rows) == (Choice("ours", 0.1, "linear", 0.01, at_the_edge=True),)
+    assert choices_of(tuned(seeds=[100], by="loss"), rows) == (
+        TuningChoice("ours", 0.1, "linear", 0.01, at_the_edge=True),
+    )
 
 
 @pytest.mark.parametrize(("most", "tuned_for"), [(2, 2), (0, 3), (9, 3)])
 def test_only_the_runs_of_the_grid_are_cut_short(most: int, tuned_for: int) -> None:
     short = tuned(num_rounds=most)
-    plans = (*first_plans(short), *best_plans(short, [Choice("ours", 0.1, "linear", 0.5, at_the_edge=True)]))
+    plans = (*first_plans(short), *best_plans(short, [TuningChoice("ours", 0.1, "linear", 0.5, at_the_edge=True)]))
     rounds = {(plan.key.stage, plan.experiment.rounds.num_rounds) for plan in plans}
     assert rounds == {("same", 3), ("tuning", tuned_for), ("best", 3)}
 

@@ -12,13 +12,13 @@ from numpy_site import CONTENTS, NumpyWork, journal_of, material_on, run_plan
 
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.simulation.clients.local_work import LocalTask
-from raflora.simulation.data.contents import Contents
-from raflora.simulation.data.feature_files import Told
-from raflora.simulation.engine.run import RunProgress, play_on
-from raflora.simulation.executors.materials import RunPlace
-from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FALSE_STARTS, Device, Job, NodeView, Pool, TrainerLost
-from raflora.simulation.executors.trainer import Load, Loaded, Order, Run, Trainer
-from raflora.simulation.executors.work import SpreadWork
+from raflora.simulation.data.contents import InputDigests
+from raflora.simulation.data.feature_files import EncodingCallback
+from raflora.simulation.engine.run import RunProgress, execute_run
+from raflora.simulation.executors.materials import ExperimentPaths
+from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FAILED_STARTS, Device, Job, NodeView, Pool, TrainerLost
+from raflora.simulation.executors.trainer import Load, Loaded, MapFunction, Trainer, TrainerRequest
+from raflora.simulation.executors.work import PooledWork
 from raflora.simulation.results import RunRow, read_results
 from raflora.simulation.runner import RunsFailed, run_experiment
 from raflora.simulation.schedule import RunPlan, first_plans
@@ -27,18 +27,18 @@ from raflora.simulation.schedule import RunPlan, first_plans
 class PointsTrainer(Trainer):
     """A trainer whose model is the one of numpy_site, in this very process. Dies at an order if it is told so."""
 
-    def __init__(self, dies_at: int, contents: Contents = CONTENTS) -> None:
+    def __init__(self, dies_at: int, contents: InputDigests = CONTENTS) -> None:
         self._left = dies_at
         self._contents = contents
         self._work = NumpyWork()
-        self.carried_out: list[Order] = []
+        self.carried_out: list[TrainerRequest] = []
 
     def _loaded(self, _: Any) -> Loaded:
         material = material_on(self._work)
         labels, digest = self._work.train_labels, self._work.base_model_digest
         return Loaded(material.model, ("dense",), (), labels, None, self._contents, self._work.spec, digest)
 
-    def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
+    def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
         self._left -= 1
         if self._left == 0:
             raise TrainerLost("its process was ended")
@@ -105,9 +105,9 @@ def measured(folder: Path) -> tuple[object, ...]:
 def test_whoever_trains_and_dies_the_bytes_are_the_same(method: str, deaths: tuple[int, ...], tmp_path: Path) -> None:
     experiment = run_plan(method={"method": method}, home__test=0.2).experiment.model_copy(update={"seeds": (3,)})
     (plan,) = first_plans(experiment)
-    play_on(plan, material_on(NumpyWork()), tmp_path / "alone")
+    execute_run(plan, material_on(NumpyWork()), tmp_path / "alone")
 
-    place, fleet = RunPlace(tmp_path, tmp_path / "spread", tmp_path), Threads(3, deaths)
+    place, fleet = ExperimentPaths(tmp_path, tmp_path / "spread", tmp_path), Threads(3, deaths)
     outcome = run_experiment(experiment, place, 1, Silent(), fleet)
 
     assert outcome.failures == ()
@@ -123,9 +123,9 @@ def test_those_who_train_merge_too_and_what_they_cannot_do_is_done_here(tmp_path
     pool = Pool(fleet)
     pool.look()
     load = Load(run_plan().experiment)
-    work = SpreadWork(pool, load, pool.submit(Job(load, load)).result())
+    work = PooledWork(pool, load, pool.submit(Job(load, load)).result())
     assert list(work.run(math.sqrt, [1, 4, 9, 16, 25])) == [1.0, 2.0, 3.0, 4.0, 5.0]
-    parts = [order.each for trainer in fleet.started for order in trainer.carried_out if isinstance(order, Run)]
+    parts = [order.each for trainer in fleet.started for order in trainer.carried_out if isinstance(order, MapFunction)]
     assert sorted(parts) == [[1, 9, 25], [4, 16]]
     with pytest.raises(ValueError, match="math domain"):
         list(work.run(math.sqrt, [1, -1]))
@@ -137,7 +137,11 @@ def test_a_client_over_whom_every_trainer_dies_costs_its_run_alone(tmp_path: Pat
     plan = run_plan()
     fleet = Threads(1, [4] * MAX_DEATHS)  # after hello, the model and its base, at the first client
     outcome = run_experiment(
-        plan.experiment.model_copy(update={"seeds": (3, 4)}), RunPlace(tmp_path, tmp_path, tmp_path), 1, Silent(), fleet
+        plan.experiment.model_copy(update={"seeds": (3, 4)}),
+        ExperimentPaths(tmp_path, tmp_path, tmp_path),
+        1,
+        Silent(),
+        fleet,
     )
     ((failed, sentence),) = outcome.failures
     assert "3 trainers died over it, the last on here: its process was ended" in sentence
@@ -146,9 +150,9 @@ def test_a_client_over_whom_every_trainer_dies_costs_its_run_alone(tmp_path: Pat
 
 
 def test_devices_on_which_nobody_gets_ready_are_named(tmp_path: Path) -> None:
-    fleet = Threads(2, [1] * 2 * MAX_FALSE_STARTS)
+    fleet = Threads(2, [1] * 2 * MAX_FAILED_STARTS)
     outcome_of = lambda: run_experiment(  # noqa: E731
-        run_plan().experiment, RunPlace(tmp_path, tmp_path, tmp_path), 1, Silent(), fleet
+        run_plan().experiment, ExperimentPaths(tmp_path, tmp_path, tmp_path), 1, Silent(), fleet
     )
     with pytest.raises(RunsFailed, match="nobody can train: here: its process was ended"):
         outcome_of()
@@ -160,7 +164,7 @@ def test_who_has_other_data_trains_nobody(tmp_path: Path) -> None:
             self.started.append(PointsTrainer(-1, replace(CONTENTS, train_examples=str(len(self.started)))))
             return self.started[-1]
 
-    fleet, place = Mixed(3), RunPlace(tmp_path, tmp_path, tmp_path)
+    fleet, place = Mixed(3), ExperimentPaths(tmp_path, tmp_path, tmp_path)
     outcome = run_experiment(run_plan().experiment, place, 1, Silent(), fleet)
     assert outcome.failures == ()
     assert sum(any(isinstance(each, LocalTask) for each in trainer.carried_out) for trainer in fleet.started) == 1
@@ -171,7 +175,7 @@ def test_who_interrupts_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
     at_work, ended = threading.Event(), threading.Event()
 
     class Busy(PointsTrainer):
-        def ask(self, order: Order, _: Told = lambda *_: None) -> Any:
+        def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
             if not isinstance(order, LocalTask):
                 return super().ask(order)
             at_work.set()
@@ -190,14 +194,14 @@ def test_who_interrupts_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
             if nodes and at_work.is_set():
                 raise KeyboardInterrupt
 
-    place = RunPlace(tmp_path, tmp_path, tmp_path)
+    place = ExperimentPaths(tmp_path, tmp_path, tmp_path)
     with pytest.raises(KeyboardInterrupt):
         run_experiment(run_plan().experiment, place, 1, Interrupting(), AllBusy(1))
     assert "run" not in {thread.name for thread in threading.enumerate()}
 
 
 def test_untuned_runs_that_lie_there_spare_their_twins_though_nobody_wants_them(tmp_path: Path) -> None:
-    place = RunPlace(tmp_path, tmp_path / "results", tmp_path)
+    place = ExperimentPaths(tmp_path, tmp_path / "results", tmp_path)
     run_experiment(run_plan(method={"alone": True}).experiment, place, 1, Silent(), Threads(2))
     tuned = run_plan(method={"alone": True}, tuning__learning_rates=[0.5], tuning__also_untuned=False).experiment
     outcome = run_experiment(tuned, place, 1, Silent(), Threads(2))

@@ -10,14 +10,14 @@ from simulated_rows import a_run, an_experiment, key
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.findings import best_and_worst, findings_of
 from raflora.simulation.report.stages import cpu_variant, default_baseline, stages_of
-from raflora.simulation.report.summary import NOT_MEASURED, Spread, differences, is_running_away, spread_of, summarise
+from raflora.simulation.report.summary import NOT_MEASURED, Spread, differences, is_running_away, spread_of, summarize
 from raflora.simulation.report.tables import mebi, points, runs_text, share, signed_points, spread_text
 from raflora.simulation.results import Results
-from raflora.simulation.schedule import Choice
+from raflora.simulation.schedule import TuningChoice
 
 
 def summary_of(results: Results, arm: str):
-    return next(each for each in summarise(results) if each.arm == arm)
+    return next(each for each in summarize(results) if each.arm == arm)
 
 
 def experiment(arms: Mapping[str, Mapping[str, object]], **clients: object) -> ExperimentConfig:
@@ -35,7 +35,7 @@ def experiment(arms: Mapping[str, Mapping[str, object]], **clients: object) -> E
 
 
 def sentences(results: Results, *, against: bool) -> str:
-    return "\n".join(each.sentence for each in findings_of(summarise(results)) if each.is_against == against)
+    return "\n".join(each.sentence for each in findings_of(summarize(results)) if each.is_against == against)
 
 
 def test_a_spread_is_of_single_seeds() -> None:
@@ -70,13 +70,13 @@ def test_a_diverged_run_is_counted_and_not_averaged() -> None:
 
 
 def test_an_arm_of_one_rank_is_a_reference() -> None:
-    found = summarise(an_experiment())
+    found = summarize(an_experiment())
     assert [each.arm for each in found if each.is_reference] == ["all-rank-4", "all-rank-16"]
     assert summary_of(an_experiment(), "all-rank-4").energy_above[1].mean == 0.0
 
 
 def test_arms_stand_in_the_order_of_the_experiment() -> None:
-    found = summarise(an_experiment(), experiment({"flora": {"method": "flora"}, "raflora": {}}))
+    found = summarize(an_experiment(), experiment({"flora": {"method": "flora"}, "raflora": {}}))
     assert [each.arm for each in found][:2] == ["flora", "raflora"]
 
 
@@ -88,18 +88,18 @@ def test_a_difference_is_paired_by_seed() -> None:
         + a_run(key("flexlora", 0), 0.7)
         + a_run(key("flexlora", 1), 0.75)
     )
-    (found,) = differences(summarise(results), "flexlora")
+    (found,) = differences(summarize(results), "flexlora")
     assert found.difference.mean == pytest.approx(0.025)  # +0.1 and -0.05; seed 2 has no pair
     assert (found.difference.n, found.wins, found.is_clear) == (2, 1, False)
 
 
 def test_flexlora_is_the_baseline_where_it_is_there() -> None:
-    assert default_baseline(summarise(an_experiment())) == "flexlora"
-    assert default_baseline(summarise(a_run(key("flora"), 0.5))) == "flora"
+    assert default_baseline(summarize(an_experiment())) == "flexlora"
+    assert default_baseline(summarize(a_run(key("flora"), 0.5))) == "flora"
 
 
 def test_a_rival_that_is_clearly_above_is_said_first() -> None:
-    first = findings_of(summarise(an_experiment()))[0]
+    first = findings_of(summarize(an_experiment()))[0]
     assert first.is_against
     assert first.sentence == "Above raflora: flora (+0.5 points)."
 
@@ -170,24 +170,24 @@ def test_one_seed_makes_nothing_certain() -> None:
 
 
 def test_a_choice_at_the_edge_of_the_grid_is_said() -> None:
-    found = findings_of(summarise(an_experiment()), [Choice("raflora", 0.02, "linear", 0.8, at_the_edge=True)])
+    found = findings_of(summarize(an_experiment()), [TuningChoice("raflora", 0.02, "linear", 0.8, at_the_edge=True)])
     assert any("edge of the grid" in each.sentence and "raflora (0.02)" in each.sentence for each in found)
 
 
 def test_an_arm_that_diverged_leads_nowhere() -> None:
     results = an_experiment() + a_run(key("flora", 7), 0.1, status="diverged: x")
-    assert best_and_worst(summarise(results))["accuracy"] == ("raflora", "flexlora")
+    assert best_and_worst(summarize(results))["accuracy"] == ("raflora", "flexlora")
 
 
 def test_who_is_not_told_apart_from_the_next_leads_nowhere() -> None:
     results = Results()
     for seed in range(3):
         results += a_run(key("raflora", seed), 0.80) + a_run(key("flexlora", seed), 0.79 + 0.02 * (seed - 1))
-    assert "accuracy" not in best_and_worst(summarise(results))
+    assert "accuracy" not in best_and_worst(summarize(results))
 
 
 def test_nobody_leads_where_all_are_alike() -> None:
-    assert "download" not in best_and_worst(summarise(an_experiment()))
+    assert "download" not in best_and_worst(summarize(an_experiment()))
 
 
 def test_numbers_read_as_in_a_paper() -> None:
@@ -212,12 +212,12 @@ def test_three_seeds_need_four_standard_errors() -> None:
 def test_the_accuracy_at_the_clients_own_ranks_weighs_each_rank_by_its_clients() -> None:
     results = a_run(key("raflora"), 0.8, rank_gain=0.1)  # 0.6, 0.7 and 0.8 at ranks 4, 8 and 16
     weighted = experiment({"raflora": {}}, count=4, rank_weights=[2, 1, 1])
-    (found,) = summarise(results, weighted)
+    (found,) = summarize(results, weighted)
     assert found.own_ranks.mean == pytest.approx((0.6 + 0.6 + 0.7 + 0.8) / 4)
     # A rank that nobody has need not be measured; one that somebody has must be.
-    (found,) = summarise(results, experiment({"raflora": {}}, count=4, ranks=[4, 8, 16, 32], rank_weights=[2, 1, 1, 0]))
+    (found,) = summarize(results, experiment({"raflora": {}}, count=4, ranks=[4, 8, 16, 32], rank_weights=[2, 1, 1, 0]))
     assert found.own_ranks.n == 1
-    (found,) = summarise(results, experiment({"raflora": {}}, count=4, ranks=[4, 8, 16, 32]))
+    (found,) = summarize(results, experiment({"raflora": {}}, count=4, ranks=[4, 8, 16, 32]))
     assert found.own_ranks.n == 0
 
 
@@ -225,7 +225,7 @@ def test_a_rival_that_serves_the_small_clients_better_is_said() -> None:
     results = Results()
     for seed in range(3):
         results += a_run(key("raflora", seed), 0.8, rank_gain=0.1) + a_run(key("flexlora", seed), 0.75, rank_gain=0.0)
-    found = findings_of(summarise(results, experiment({"raflora": {}, "flexlora": {"method": "flexlora"}})))
+    found = findings_of(summarize(results, experiment({"raflora": {}, "flexlora": {"method": "flexlora"}})))
     assert "At the clients' own ranks, above raflora: flexlora (+5.0 points)." in [each.sentence for each in found]
 
 
@@ -283,7 +283,7 @@ def test_of_many_variants_plain_raflora_and_the_best_are_spoken_of() -> None:
     for seed in range(3):
         for index, arm in enumerate(arms):
             results += a_run(key(arm, seed), 0.7 + index / 100, method="flexlora" if arm == "flexlora" else "raflora")
-    found = findings_of(summarise(results, experiment(arms)))
+    found = findings_of(summarize(results, experiment(arms)))
     shown = [each.sentence for each in found if not each.is_detail]
     assert any("most accurate variant of raflora is floor 5 (+6.0 points" in sentence for sentence in shown)
     assert not any("floor 3" in sentence for sentence in shown)

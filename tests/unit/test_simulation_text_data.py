@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from raflora.common.errors import ConfigError
 from raflora.common.settings import DATA_VARIABLE
 from raflora.simulation.data.digits import digits_task
-from raflora.simulation.data.text_data import Corpus, DataPlace, read_test, read_train
+from raflora.simulation.data.text_data import Corpus, DataLocator, read_test, read_train
 from raflora.worker.readers.rows import DataError
 
 pytestmark = pytest.mark.torch
@@ -25,13 +25,13 @@ def _no_data_folder(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def train_of(folder: Path, clients: Any = None, /, **data: Any) -> Corpus:
     experiment = experiment_of(data=data, clients=clients or {})
-    return read_train(DataPlace(experiment.data, folder), experiment.clients, offline=True)
+    return read_train(DataLocator(experiment.data, folder), experiment.clients, offline=True)
 
 
 def test_rows_have_numbers_of_classes_whether_the_file_has_names_or_numbers(tmp_path: Path) -> None:
     write_texts(tmp_path)
     train = train_of(tmp_path)
-    test = read_test(DataPlace(experiment_of().data, tmp_path), offline=True)
+    test = read_test(DataLocator(experiment_of().data, tmp_path), offline=True)
     assert train.class_names == test.class_names == LABELS
     assert train.texts("text") == [text for text, _ in TRAIN]
     assert train.labels.tolist() == [LABELS.index(label) for _, label in TRAIN]
@@ -173,7 +173,7 @@ def test_digits_come_from_the_demo() -> None:
     pytest.importorskip("sklearn")
     data = {"train": "digits", "test": "digits", "labels_file": None}
     train = train_of(Path(), **data, max_train=7)
-    test = read_test(DataPlace(experiment_of(data=data).data, Path()), offline=True)
+    test = read_test(DataLocator(experiment_of(data=data).data, Path()), offline=True)
     assert (len(train), len(test)) == (7, len(digits_task().test.labels))
     assert test.labels.tolist() == digits_task().test.labels.tolist()
     assert test.rows[3]["image"] == digits_task().test.images[3].tolist()
@@ -203,7 +203,7 @@ def test_records_without_classes_are_divided_by_their_group(tmp_path: Path, task
         data={"labels_file": None},
         clients={"group_column": "intent"},
     )
-    place = DataPlace(experiment.data, tmp_path)
+    place = DataLocator(experiment.data, tmp_path)
     train = read_train(place, experiment.clients, offline=True, task=task)
     assert (train.labels.tolist(), train.class_names) == ([0, 1, 0], tags)
     assert len(read_test(place, offline=True, task=task)) == len(REQUESTS)
@@ -247,7 +247,7 @@ def test_long_responses_are_left_out_before_a_part_is_taken(tmp_path: Path) -> N
     def read(most: int) -> list[Corpus]:
         data = {"labels_file": None, "max_response_chars": most, "max_train": 2}
         experiment = experiment_of(model={"task": "causal-lm", "class_name_head": False}, data=data)
-        place, how = DataPlace(experiment.data, tmp_path), {"offline": True, "task": "causal-lm"}
+        place, how = DataLocator(experiment.data, tmp_path), {"offline": True, "task": "causal-lm"}
         return [read_train(place, experiment.clients, **how), read_test(place, **how)]
 
     assert [[row["response"] for row in corpus.rows] for corpus in read(10)] == [[{"a": "é"}, "x" * 10]] * 2

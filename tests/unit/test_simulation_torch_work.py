@@ -11,12 +11,12 @@ from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice
 from raflora.common.lora.codec import encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import TrainingConfig
-from raflora.coordinator.manifest import plan_by
+from raflora.coordinator.manifest import build_plan
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate, WorkDiverged
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated
-from raflora.simulation.executors.materials import RunPlace
+from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.executors.trainer import Load
 from raflora.simulation.experiment import ExperimentConfig
@@ -51,7 +51,7 @@ def task_of(work: TorchWork, client: SimulatedClient, rank: int = 4, rate: float
         client=client,
         adapter=slice_adapter(initial_adapter(work.spec, 8, seed=1), rank, scaling=1.0),
         scaling=1.0,
-        plan=plan_by(training, learning_rate=rate, seed=7, freezes_lora_A=plan.get("freezes_lora_A", False)),
+        plan=build_plan(training, learning_rate=rate, seed=7, freezes_lora_A=plan.get("freezes_lora_A", False)),
         method=MethodOptions("raflora"),
     )
 
@@ -92,7 +92,7 @@ def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: 
             "arms": [{"name": "ours"}],
         }
     )
-    fleet = ProcessBackend(RunPlace(tmp_path, tmp_path / "results", tmp_path / "cache"), 1)
+    fleet = ProcessBackend(ExperimentPaths(tmp_path, tmp_path / "results", tmp_path / "cache"), 1)
     training = TrainingConfig(
         learning_rate=1e-2, local_epochs=2.0, batch_size=5, weight_decay=0.1, warmup_steps=2, lora_dropout=0.2
     )
@@ -108,7 +108,7 @@ def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: 
                     client=client_of(str(seed), 20 * seed),
                     adapter=slice_adapter(first, 8 if seed % 2 else 2, scaling=1.0),
                     scaling=1.0,
-                    plan=plan_by(training, learning_rate=1e-2, seed=seed, freezes_lora_A=seed > 2),
+                    plan=build_plan(training, learning_rate=1e-2, seed=seed, freezes_lora_A=seed > 2),
                     method=MethodOptions("raflora"),
                 )
                 for seed in seeds
@@ -205,7 +205,7 @@ def test_a_base_that_was_put_back_is_the_original_bit_for_bit(work: TorchWork) -
 def test_a_plan_has_all_of_the_settings() -> None:
     changed = {"local_steps": 3, "batch_size": 5, "weight_decay": 0.1, "max_grad_norm": 2.0, "warmup_steps": 4}
     training = TrainingConfig(learning_rate=1e-2, lora_dropout=0.3, **changed)
-    found = dict(vars(plan_by(training, learning_rate=1e-3, seed=7, freezes_lora_A=True)))
+    found = dict(vars(build_plan(training, learning_rate=1e-3, seed=7, freezes_lora_A=True)))
     assert (found.pop("learning_rate"), found.pop("seed"), found.pop("freezes_lora_A")) == (1e-3, 7, True)
     assert found == {name: getattr(training, name) for name in found}
     assert found["lora_dropout"] == 0.3

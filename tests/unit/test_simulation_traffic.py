@@ -10,7 +10,7 @@ from numpy_site import CLASSES, FEATURES, SPEC, NumpyWork, journal_of, material_
 
 from raflora.common.lora.codec import Layout
 from raflora.coordinator.federation.events import AdapterPublished, RoundOpened, TaskClaimed
-from raflora.simulation.engine.run import play_on
+from raflora.simulation.engine.run import execute_run
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.results import RoundRow, read_results
 from raflora.simulation.schedule import RunPlan
@@ -80,7 +80,7 @@ def downloads_told_by(folder: Path) -> list[int]:
 
 @pytest.mark.parametrize("method", ["flora", "fedex-lora"])
 def test_a_run_charges_what_its_journal_says(method: str, tmp_path: Path) -> None:
-    play_on(plan_of_one_a_round(method), material_on(NumpyWork()), tmp_path)
+    execute_run(plan_of_one_a_round(method), material_on(NumpyWork()), tmp_path)
     found = [row.download_bytes for row in read_results(tmp_path).rounds]
     assert found == downloads_told_by(tmp_path)
     beside_the_slice = {each - Layout(SPEC, 1).size_bytes for each in found}
@@ -100,8 +100,8 @@ def test_a_resumed_run_charges_the_same(tmp_path: Path) -> None:
         return read_results(tmp_path / name).rounds
 
     plan = plan_of_one_a_round("flora")
-    play_on(plan, material_on(NumpyWork()), tmp_path / "whole")
+    execute_run(plan, material_on(NumpyWork()), tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
-        play_on(plan, material_on(Interrupted()), tmp_path / "cut")
-    play_on(plan, material_on(NumpyWork()), tmp_path / "cut")
+        execute_run(plan, material_on(Interrupted()), tmp_path / "cut")
+    execute_run(plan, material_on(NumpyWork()), tmp_path / "cut")
     assert rounds("cut") == rounds("whole")

@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 from raflora.common.errors import CorruptStore, UnknownBlob, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice_adapter
 from raflora.common.lora.codec import WireDtype, digest_of, encode
-from raflora.common.lora.remainder import coarsened
+from raflora.common.lora.remainder import quantize_adapter
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.slices import MAX_FOREIGN, MAX_MAKING, Slices, read_global_adapter
+from raflora.coordinator.slices import MAX_CONCURRENT_BUILDS, MAX_OBSERVER_SLICES, Slices, read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs
 
 
@@ -185,7 +185,7 @@ async def test_only_a_few_slices_are_made_at_a_time(blobs: GatedBlobs, manifest:
     assert await asyncio.to_thread(blobs.waiting.acquire, timeout=30)
     blobs.gate.set()
     await asyncio.gather(*asking)
-    assert blobs.most_at_once == MAX_MAKING
+    assert blobs.most_at_once == MAX_CONCURRENT_BUILDS
 
 
 async def test_slices_that_nobody_trains_are_few_and_the_oldest_goes(blobs: GatedBlobs, tmp_path: Path) -> None:
@@ -193,7 +193,7 @@ async def test_slices_that_nobody_trains_are_few_and_the_oldest_goes(blobs: Gate
     digest, dropped = blobs.put(encode(initial_adapter(SPEC, 11, seed=3))), []
     slices = Slices(blobs, manifest, granted, dropped.append)
     references = {rank: await slices.slice_of(digest, rank) for rank in (1, 2, 3, 4, *range(5, 12))}
-    assert len(references) - len(granted()) == MAX_FOREIGN + 1
+    assert len(references) - len(granted()) == MAX_OBSERVER_SLICES + 1
     assert dropped == [references[1].digest]
     assert slices.digests() == {reference.digest for rank, reference in references.items() if rank != 1}
     again = await slices.slice_of(digest, 1)
@@ -209,7 +209,7 @@ async def test_who_gets_the_whole_adapter_gets_a_remainder_below_the_global_rank
     remainder = await slices.remainder_of(digest, 2)
     assert remainder is not None
     content = blobs.open(remainder.digest).read_bytes()
-    assert content == b"".join(coarsened(trained()).remainder(2))
+    assert content == b"".join(quantize_adapter(trained()).remainder(2))
     assert remainder.size_bytes == len(content)
     assert slices.owns(remainder.digest)
     assert await slices.remainder_of(digest, 8) is None

@@ -9,10 +9,10 @@ import pytest
 from pyarrow import parquet
 from structlog.testing import capture_logs
 
-from raflora.worker.readers.csv_rows import csv_form
+from raflora.worker.readers.csv_rows import csv_dialect
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.readers.verdicts import standing
+from raflora.worker.readers.verdicts import drop_rejected
 
 ASKED = ("text", "label")
 BOTH = [("hi", "card"), ("ho", "rate")]
@@ -65,8 +65,8 @@ def test_a_text_is_read_in_its_own_encoding_and_unpacked(tmp_path: Path, encodin
 
 
 def test_a_header_says_how_the_csv_module_reads_its_file() -> None:
-    assert csv_form("text; label\r\n") == {"delimiter": ";", "skipinitialspace": True}
-    assert csv_form("text,label\n") == {"delimiter": ",", "skipinitialspace": False}
+    assert csv_dialect("text; label\r\n") == {"delimiter": ";", "skipinitialspace": True}
+    assert csv_dialect("text,label\n") == {"delimiter": ",", "skipinitialspace": False}
 
 
 def test_zeros_in_a_text_do_not_make_it_another_encoding(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_a_sentence_may_begin_with_a_hashtag_and_a_remark_stands_above_it(tmp_pa
 def standing_with(column: str, values: list[Any], read: tuple[str, ...] = ()) -> tuple[list[Any], list[Any]]:
     """What of a column is left, and of how many records somebody is told."""
     with capture_logs() as told:
-        kept = standing([Row(f"line {n}", Path(), {column: value}) for n, value in enumerate(values)], read)
+        kept = drop_rejected([Row(f"line {n}", Path(), {column: value}) for n, value in enumerate(values)], read)
     return [row.values[column] for row in kept], [(each["column"], each["records"]) for each in told]
 
 

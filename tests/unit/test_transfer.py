@@ -16,13 +16,13 @@ from raflora.common.lora.codec import digest_of
 from raflora.common.system import durable, failpoints
 from raflora.common.system.durable import begin_writing
 from raflora.common.transport import transfer
-from raflora.common.transport.transfer import Expected, PartFile, check_digest, chunks_of
+from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest, chunks_of
 
 CONTENT = bytes(range(250)) * 4
 
 
-def expected(content: bytes = CONTENT) -> Expected:
-    return Expected(digest_of(content), len(content), "client ada")
+def expected(content: bytes = CONTENT) -> ExpectedBlob:
+    return ExpectedBlob(digest_of(content), len(content), "client ada")
 
 
 @pytest.fixture

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, first_of
-from raflora.worker.gpu_sharing.turn import DeviceRequest, Turns
+from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, next_claim
+from raflora.worker.gpu_sharing.turn import DeviceRequest, DeviceScheduler
 
 
 def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: float = 10.0) -> Claim:
@@ -13,30 +13,30 @@ def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: fl
 
 def test_who_has_waited_longest_is_first() -> None:
     ada, bob = claim("ada", since=1), claim("bob", since=2, deadline_at=1000)
-    assert first_of([bob, ada], now=5) == ada
+    assert next_claim([bob, ada], now=5) == ada
 
 
 def test_a_near_deadline_goes_first_where_it_would_be_missed() -> None:
     ada, bob, cyd = claim("ada", since=1), claim("bob", since=2, deadline_at=30), claim("cyd", since=3, deadline_at=18)
-    assert first_of([ada, bob], now=5) == ada  # which ends at 15, and bob at 25
-    assert first_of([ada, bob, cyd], now=5) == cyd
+    assert next_claim([ada, bob], now=5) == ada  # which ends at 15, and bob at 25
+    assert next_claim([ada, bob, cyd], now=5) == cyd
 
 
 def test_a_task_of_unknown_length_is_taken_for_a_long_one() -> None:
     ada, bob = claim("ada", since=1, needs_seconds=0), claim("bob", since=2, deadline_at=300)
-    assert first_of([ada, bob], now=5) == bob
+    assert next_claim([ada, bob], now=5) == bob
 
 
 def test_who_cannot_make_it_any_more_overtakes_nobody() -> None:
     ada, bob = claim("ada", since=1), claim("bob", since=2, deadline_at=14)
-    assert first_of([ada, bob], now=5) == ada
+    assert next_claim([ada, bob], now=5) == ada
 
 
 def test_nobody_is_overtaken_for_ever() -> None:
     ada, now = claim("ada", since=0), LONGEST_OVERTAKEN_SECONDS + 1
     bob = claim("bob", since=2, deadline_at=now + 12)
-    assert first_of([ada, bob], now=now - 2) == bob
-    assert first_of([ada, bob], now=now) == ada
+    assert next_claim([ada, bob], now=now - 2) == bob
+    assert next_claim([ada, bob], now=now) == ada
 
 
 def test_the_device_is_one_worker_s_until_it_gives_it_back(tmp_path: Path) -> None:
@@ -64,10 +64,12 @@ def test_who_gives_up_waiting_is_out_of_the_queue(tmp_path: Path) -> None:
 
 
 async def test_a_device_that_was_given_back_is_free_until_somebody_else_has_it(tmp_path: Path) -> None:
-    def turns_of(name: str) -> Turns:
+    def turns_of(name: str) -> DeviceScheduler:
         meeting = TurnsConfig(wait="always", folder=tmp_path)
         model = ModelConfig(path="base", device="cpu")
-        return Turns(WorkerConfig(state_dir=tmp_path / name, model=model, data=DataConfig(train="none"), turns=meeting))
+        return DeviceScheduler(
+            WorkerConfig(state_dir=tmp_path / name, model=model, data=DataConfig(train="none"), turns=meeting)
+        )
 
     async def nothing_to_free() -> None:
         """There is no trainer."""

@@ -9,8 +9,8 @@ from canned_coordinator import finished, training
 from raflora.cli.watching.advice import advice_for
 from raflora.cli.web import glance
 from raflora.cli.web.curves import MAX_LINES, curve_point
-from raflora.cli.web.glance import MAX_SHOWN, glance_at
-from raflora.cli.web.numbers import told
+from raflora.cli.web.glance import MAX_SHOWN, build_overview
+from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
 
@@ -19,7 +19,7 @@ def test_whoever_needs_a_look_stands_first() -> None:
     status.assignments.add(client_id="cyd", state=pb.ASSIGNMENT_STATE_WORKING, activity="lost")
     status.assignments.add(client_id="dan", state=pb.ASSIGNMENT_STATE_FAILED, last_failure="out of memory")
     status.assignments.add(client_id="eve", state=pb.ASSIGNMENT_STATE_WAITING, late=True)
-    seen = glance_at(status, [])
+    seen = build_overview(status, [])
     assert [(site["id"], site["state"]) for site in seen["sites"]] == [
         ("dan", "failed"),
         ("cyd", "lost"),
@@ -32,34 +32,34 @@ def test_whoever_needs_a_look_stands_first() -> None:
 
 def test_whatever_needs_a_look_has_a_colour() -> None:
     style = Path(glance.__file__).with_name("page").joinpath("style.css").read_text()
-    assert not [word for word in glance._NEEDS_A_LOOK if f".state.{word}::before" not in style]
+    assert not [word for word in glance._NEEDS_ATTENTION if f".state.{word}::before" not in style]
 
 
 def test_of_many_sites_the_first_hundred_are_shown_and_all_are_counted() -> None:
     status = training()
     status.assignments.extend(pb.AssignmentStatus(client_id=f"site-{i}") for i in range(MAX_SHOWN))
-    seen = glance_at(status, [])
+    seen = build_overview(status, [])
     assert len(seen["sites"]) == MAX_SHOWN
     assert sum(seen["states"].values()) == MAX_SHOWN + 2
 
 
 def test_the_verdict_follows_from_what_needs_a_look() -> None:
     status = training()
-    assert glance_at(status, [])["verdict"]["kind"] == "look"  # bob is late
+    assert build_overview(status, [])["verdict"]["kind"] == "look"  # bob is late
     del status.warnings[:]
-    assert glance_at(status, [])["verdict"] == {"kind": "well", "words": "Going well"}
+    assert build_overview(status, [])["verdict"] == {"kind": "well", "words": "Going well"}
     status.assignments[0].late = True
-    assert glance_at(status, [])["verdict"]["words"] == "Going on, sites are missing"
+    assert build_overview(status, [])["verdict"]["words"] == "Going on, sites are missing"
     status.paused = True
-    assert glance_at(status, [])["verdict"]["words"] == "Paused"
-    assert glance_at(finished(), [])["verdict"]["kind"] == "done"
+    assert build_overview(status, [])["verdict"]["words"] == "Paused"
+    assert build_overview(finished(), [])["verdict"]["kind"] == "done"
 
 
 def test_the_time_left_is_that_of_the_last_rounds() -> None:
     status = training(round=11)  # of 20, so ten are to come
-    assert glance_at(status, [])["seconds_left"] is None
-    assert glance_at(status, [10.0, 14.0])["seconds_left"] == 120.0
-    assert glance_at(finished(), [10.0])["seconds_left"] is None
+    assert build_overview(status, [])["seconds_left"] is None
+    assert build_overview(status, [10.0, 14.0])["seconds_left"] == 120.0
+    assert build_overview(finished(), [10.0])["seconds_left"] is None
 
 
 def test_advice_stands_beside_warnings_that_have_none() -> None:
@@ -91,5 +91,5 @@ def test_of_entities_the_page_draws_the_f1() -> None:
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_what_is_no_number_is_null(value: float) -> None:
-    assert told(value) is None
-    assert told(1 / 3) == 0.33333
+    assert json_number(value) is None
+    assert json_number(1 / 3) == 0.33333

@@ -5,7 +5,7 @@ import json
 from web_page import clients, finished_round
 
 from raflora.cli.web.history import History
-from raflora.cli.web.numbers import told
+from raflora.cli.web.numbers import json_number
 
 SITES = clients(3)
 
@@ -40,7 +40,7 @@ def test_of_a_site_the_last_evaluation_is_known_and_when_it_trained() -> None:
     assert (total.first_round, total.last_round, total.last_evaluation) == (2, 3, 2)
     assert (total.measure, total.score) == (
         "accuracy",
-        told(finished_round(2, SITES).evaluations[0].metrics["accuracy"]),
+        json_number(finished_round(2, SITES).evaluations[0].metrics["accuracy"]),
     )
 
 

@@ -12,18 +12,18 @@ from raflora.common.auth.certificates import describe, new_key, read_certificate
 from raflora.common.auth.identity import Role, Subject
 from raflora.common.auth.identity_folder import IdentityFolder
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
-from raflora.common.text.timestamps import moment
+from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Tls
 from raflora.common.transport.reachability import host_and_port
 from raflora.worker.auth.certificates import (
-    Issued,
+    IssuedCertificate,
     certificate_in,
     check_files,
-    expired,
+    expiry_error,
     identity_in,
     join_token_of,
-    keep,
     key_in,
+    store_certificate,
 )
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 
@@ -38,11 +38,11 @@ def folder(tmp_path: Path) -> IdentityFolder:
     return identity_in(tmp_path / "state")
 
 
-def issued_to(identities: Identities, key: bytes) -> Issued:
+def issued_to(identities: Identities, key: bytes) -> IssuedCertificate:
     token = identities.joining("clinic-a")
     assert token.certificate is not None
     certificate, _ = identities.issuer.enrol(read_certificate(token.certificate), request_of(key), "")
-    return Issued(certificate, identities.authority.certificate)
+    return IssuedCertificate(certificate, identities.authority.certificate)
 
 
 def test_the_key_is_made_once_and_is_for_its_owner_alone(folder: IdentityFolder) -> None:
@@ -64,7 +64,7 @@ def test_a_file_that_is_no_key_is_named_and_never_replaced(folder: IdentityFolde
 
 def test_a_certificate_for_this_key_is_kept_whole(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
-    kept = keep(folder, issued_to(identities, key), key, identities.authority.certificate)
+    kept = store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     assert kept.subject == Subject(Role.WORKER, "clinic-a", "clinic-a")
     assert certificate_in(folder) == kept
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.path.iterdir()} == {0o600}
@@ -72,7 +72,7 @@ def test_a_certificate_for_this_key_is_kept_whole(identities: Identities, folder
 
 def test_a_certificate_for_another_key_is_not_kept(identities: Identities, folder: IdentityFolder) -> None:
     with pytest.raises(NotAuthenticated, match="for another key than this worker's"):
-        keep(folder, issued_to(identities, new_key()), key_in(folder), identities.authority.certificate)
+        store_certificate(folder, issued_to(identities, new_key()), key_in(folder), identities.authority.certificate)
     assert not folder.is_complete
 
 
@@ -82,22 +82,24 @@ def test_a_certificate_for_another_role_is_not_kept(identities: Identities, fold
     assert pem.key is not None
     folder.write("key.pem", pem.key)
     with pytest.raises(NotAuthenticated, match="for operator eve, not for a worker"):
-        keep(folder, Issued(pem.certificate, pem.authority or b""), pem.key, identities.authority.certificate)
+        store_certificate(
+            folder, IssuedCertificate(pem.certificate, pem.authority or b""), pem.key, identities.authority.certificate
+        )
 
 
 def test_the_authority_that_was_spoken_to_is_not_exchanged(
     identities: Identities, folder: IdentityFolder, tmp_path: Path
 ) -> None:
     stranger, key = Identities(tmp_path / "stranger"), key_in(folder)
-    answer = Issued(issued_to(identities, key).certificate, stranger.authority.certificate)
+    answer = IssuedCertificate(issued_to(identities, key).certificate, stranger.authority.certificate)
     with pytest.raises(NotAuthenticated, match="another authority"):
-        keep(folder, answer, key, identities.authority.certificate)
+        store_certificate(folder, answer, key, identities.authority.certificate)
     assert not (folder.path / "ca.pem").exists()
 
 
 def test_a_certificate_that_does_not_fit_its_key_is_not_shown(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
-    keep(folder, issued_to(identities, key), key, identities.authority.certificate)
+    store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     folder.write("key.pem", new_key())
     with pytest.raises(ConfigError, match="do not belong together"):
         certificate_in(folder)
@@ -106,7 +108,7 @@ def test_a_certificate_that_does_not_fit_its_key_is_not_shown(identities: Identi
 @pytest.mark.parametrize("damaged", ["ca.pem", "certificate.pem", "key.pem"])
 def test_a_damaged_file_is_named(identities: Identities, folder: IdentityFolder, damaged: str) -> None:
     key = key_in(folder)
-    keep(folder, issued_to(identities, key), key, identities.authority.certificate)
+    store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     (folder.path / damaged).write_bytes(b"-----BEGIN NONSENSE-----")
     with pytest.raises(ConfigError, match=damaged):
         certificate_in(folder)
@@ -114,7 +116,7 @@ def test_a_damaged_file_is_named(identities: Identities, folder: IdentityFolder,
 
 def test_a_folder_without_a_file_says_which(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
-    keep(folder, issued_to(identities, key), key, identities.authority.certificate)
+    store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     (folder.path / "ca.pem").unlink()
     with pytest.raises(ConfigError, match=r"it lacks ca\.pem"):
         certificate_in(folder)
@@ -170,10 +172,10 @@ def test_a_token_is_in_no_log_and_does_not_reach_the_trainer() -> None:
 
 def test_an_expired_certificate_says_what_the_operator_types(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
-    certificate = keep(folder, issued_to(identities, key), key, identities.authority.certificate)
-    said = str(expired(certificate, folder, certificate.not_after + 1))
+    certificate = store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
+    said = str(expiry_error(certificate, folder, certificate.not_after + 1))
     assert "`raflora site add clinic-a --again --folder FOLDER`" in said
-    assert moment(certificate.not_after) in said
+    assert format_timestamp(certificate.not_after) in said
 
 
 def test_any_certificate_can_be_described(identities: Identities) -> None:
@@ -186,8 +188,8 @@ def test_any_certificate_can_be_described(identities: Identities) -> None:
 
 
 def test_a_moment_beyond_the_calendar_is_still_a_sentence() -> None:
-    assert moment(0) == "1970-01-01 00:00 UTC"
-    assert moment(1e300) == "a time beyond all calendars"
+    assert format_timestamp(0) == "1970-01-01 00:00 UTC"
+    assert format_timestamp(1e300) == "a time beyond all calendars"
 
 
 @pytest.mark.parametrize(

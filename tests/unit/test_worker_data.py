@@ -19,7 +19,7 @@ from transformers import AutoModelForImageClassification, AutoModelForSequenceCl
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.trainer.tasks.data import Example, LocalData, Prepared, load_data, read_first
+from raflora.worker.trainer.tasks.data import Example, LocalData, PreparedExamples, load_data, read_first
 from raflora.worker.trainer.tasks.kinds import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.labels import LabelColumn
 from raflora.worker.trainer.tasks.task import Preparation
@@ -60,8 +60,8 @@ class OneByOne:
     def __init__(self, prepare: Callable[[Row], Example]) -> None:
         self._prepare = prepare
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:  # noqa: ARG002
-        return Prepared([self._prepare(row) for row in rows], len(rows))
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
+        return PreparedExamples([self._prepare(row) for row in rows], len(rows))
 
 
 def load(prepare: Callable[[Row], Example] = as_it_is, seed: int = 0, **config: Any) -> LocalData:

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import Example, ExamplesOnAccess
+from raflora.worker.trainer.tasks.data import Example, LazyExamples
 
 
 def test_images_are_prepared_on_access_and_kept_while_there_is_room() -> None:
@@ -16,7 +16,7 @@ def test_images_are_prepared_on_access_and_kept_while_there_is_room() -> None:
         return {"pixel_values": np.full(4, row["n"], dtype=np.float32)}  # 16 bytes
 
     rows = [Row(f"line {n}", Path(), {"n": n}) for n in range(4)]
-    examples = ExamplesOnAccess(rows, check=lambda _: None, prepare=prepare, keep_bytes=40)
+    examples = LazyExamples(rows, check=lambda _: None, prepare=prepare, keep_bytes=40)
     assert (len(examples), prepared) == (4, [])
     for _ in range(2):
         assert [int(example["pixel_values"][0]) for example in examples] == [0, 1, 2, 3]

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.telemetry.tracking import shown_beside, trackers_of
+from raflora.worker.telemetry.tracking import run_parameters, trackers_of
 
 
 def config_of(path: str, state_dir: Path = Path("state"), **tracking: object) -> WorkerConfig:
@@ -26,8 +26,8 @@ def test_a_folder_is_called_by_its_name_and_a_hub_id_stays_whole(
     (tmp_path / "patients" / "llama").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     for path in (str(tmp_path / "patients" / "llama"), "patients/llama", "./patients/llama"):
-        assert shown_beside(config_of(path)) == {"model": "llama", "rank": "8", "quantization": "4bit"}
-    assert shown_beside(config_of("org/llama"))["model"] == "org/llama"
+        assert run_parameters(config_of(path)) == {"model": "llama", "rank": "8", "quantization": "4bit"}
+    assert run_parameters(config_of("org/llama"))["model"] == "org/llama"
 
 
 def test_all_that_is_sent_is_listed_at_the_start(tmp_path: Path) -> None:
@@ -35,5 +35,5 @@ def test_all_that_is_sent_is_listed_at_the_start(tmp_path: Path) -> None:
     with capture_logs() as logged:
         trackers_of(config, "ada").close()
     (told,) = [line for line in logged if line["event"] == "tracking"]
-    assert (told["run"], told["beside"]) == ("second try", shown_beside(config))
+    assert (told["run"], told["beside"]) == ("second try", run_parameters(config))
     assert told["what"] == "train/loss of each step; metrics, seconds, examples, round and rank of each task"

@@ -12,7 +12,7 @@ from torch import distributed, nn
 
 from raflora.worker.config import ModelConfig
 from raflora.worker.distributed.sharing import Zero3
-from raflora.worker.trainer.distributed.fsdp import Division
+from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.tasks.language.language_trainer import fused_head
@@ -38,7 +38,7 @@ def group() -> Iterator[Group]:
 
 def loaded(folder: Path, order: ModelOrder, group: Group | None, how: Zero3 = ALL_PARTED) -> AdaptedModel:
     settings = ModelConfig(path=str(folder), device="cpu", offline=True)
-    model = load_model(settings, order, None if group is None else Division(group, how))
+    model = load_model(settings, order, None if group is None else Sharding(group, how))
     write_adapter(model, random_adapter(model.spec, 2), scaling=1.0)  # another rank than it was loaded with
     return model
 

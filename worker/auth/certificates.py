@@ -23,7 +23,7 @@ from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
 from raflora.common.system.failpoints import reach
 from raflora.common.text.text_files import encoding_of
-from raflora.common.text.timestamps import moment
+from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Pem, Tls
 from raflora.worker.config import CoordinatorAddress
 
@@ -31,7 +31,7 @@ _MAX_TOKEN_BYTES = 65_536
 
 
 @dataclass(frozen=True)
-class Issued:
+class IssuedCertificate:
     """A certificate issued by the certificate authority (CA), with the CA's own certificate."""
 
     certificate: bytes  # PEM
@@ -90,7 +90,7 @@ def key_in(folder: IdentityFolder) -> bytes:
     return key
 
 
-def another_key_in(folder: IdentityFolder) -> bytes:
+def replace_key(folder: IdentityFolder) -> bytes:
     """Replace a revoked key with a new one. The old key's certificate is deleted first."""
     (folder.path / CERTIFICATE_FILE).unlink(missing_ok=True)
     key = new_key()
@@ -103,7 +103,7 @@ def request_for(key: bytes, name: str) -> bytes:
     return signing_request(key, Subject(Role.WORKER, name, name))
 
 
-def keep(folder: IdentityFolder, issued: Issued, key: bytes, trusted: bytes) -> Certificate:
+def store_certificate(folder: IdentityFolder, issued: IssuedCertificate, key: bytes, trusted: bytes) -> Certificate:
     """Verify a newly issued certificate and store it durably. `trusted` is the CA that verified the connection.
 
     Raises NotAuthenticated if the certificate is for a different key or role, or comes from a different CA.
@@ -122,7 +122,7 @@ def keep(folder: IdentityFolder, issued: Issued, key: bytes, trusted: bytes) -> 
     return certificate
 
 
-def keep_address(folder: IdentityFolder, address: str) -> None:
+def store_address(folder: IdentityFolder, address: str) -> None:
     """Store the coordinator's address, so that later starts need no join token."""
     folder.write(ADDRESS_FILE, f"{address}\n".encode())
 
@@ -167,12 +167,12 @@ def authority_of(pem: bytes) -> str:
         raise ConfigError("this is not a CA certificate in PEM form") from None
 
 
-def expired(certificate: Certificate, folder: IdentityFolder, now: float) -> NotAuthenticated:
+def expiry_error(certificate: Certificate, folder: IdentityFolder, now: float) -> NotAuthenticated:
     """Return the error for a certificate that has expired and can no longer be renewed."""
     site = certificate.subject.organisation
     return NotAuthenticated(
-        f"the certificate of {certificate.subject} expired on {moment(certificate.not_after)} (this machine's clock: "
-        f"{moment(now)}), and only a valid one can be renewed. Ask the operator for a new join token "
+        f"the certificate of {certificate.subject} expired on {format_timestamp(certificate.not_after)} (this machine's clock: "
+        f"{format_timestamp(now)}), and only a valid one can be renewed. Ask the operator for a new join token "
         f"(`raflora site add {site} --again --folder FOLDER`), put it into coordinator.join_token_file and start "
         f"again; {folder.path} may stay as it is"
     )

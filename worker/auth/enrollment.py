@@ -22,21 +22,21 @@ from raflora.common.errors import (
     Revoked,
     StorageFailed,
 )
-from raflora.common.system.file_stamp import Mark, mark_of
-from raflora.common.text.timestamps import moment
+from raflora.common.system.file_stamp import FileStamp, file_stamp_of
+from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Tls
 from raflora.common.version import software_version
 from raflora.worker.auth import certificates
 from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import CoordinatorAddress, TlsConfig, WorkerConfig
 from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Contact, pause_seconds
+from raflora.worker.transport.retry import Clock, Retrier, pause_seconds
 
 LONGEST_SLEEP_SECONDS = 3600.0  # wake up regularly, so that a machine that was suspended notices the elapsed time
 WATCH_SECONDS = 30.0  # interval between checks of the site's own certificate files
-_SPREAD = 0.1  # jitter, as a fraction of the renewal window, so that workers enrolled together do not renew together
+_JITTER = 0.1  # jitter, as a fraction of the renewal window, so that workers enrolled together do not renew together
 # Errors that a retry cannot fix. Retrying after a failed fsync is especially unsafe.
-_FINAL = (Revoked, NotAuthenticated, NotAllowed, BadJoinToken, StorageFailed)
+_FATAL_ERRORS = (Revoked, NotAuthenticated, NotAllowed, BadJoinToken, StorageFailed)
 
 log = structlog.get_logger()
 
@@ -50,14 +50,14 @@ class Admission:
     identity: IdentityFolder | None = None  # None: no TLS, or certificates from the site's own CA
 
 
-class Keeper(Protocol):
+class CertificateMaintainer(Protocol):
     """A background task that keeps the connection's certificates valid."""
 
     async def keep(self) -> None:
         """Run forever. Raises Revoked or NotAuthenticated when no valid certificate can be obtained."""
 
 
-async def admit(config: WorkerConfig, contact: Contact, clock: Clock, *, anew: bool = False) -> Admission:
+async def admit(config: WorkerConfig, contact: Retrier, clock: Clock, *, anew: bool = False) -> Admission:
     """Return this worker's identity. With a join token and no certificate, enroll first, retrying indefinitely.
 
     An existing certificate takes precedence over the token, unless it has expired or `anew` says that it was rejected.
@@ -75,37 +75,39 @@ async def admit(config: WorkerConfig, contact: Contact, clock: Clock, *, anew: b
     if not folder.is_complete:
         if not has_token:
             return Admission(where, client_id_of(config.name))
-        return await _come_in(config, folder, contact, clock)
+        return await _enroll(config, folder, contact, clock)
     certificate = certificates.certificate_in(folder)
     _check_same_authority(where, folder)
     now = clock.wall_time()
     if anew or now >= certificate.not_after:
         if not has_token:
-            raise certificates.expired(certificate, folder, now)
-        return await _come_in(config, folder, contact, clock)
+            raise certificates.expiry_error(certificate, folder, now)
+        return await _enroll(config, folder, contact, clock)
     if now < certificate.not_before:
         log.warning(
             "this certificate is not valid yet: is this machine's clock right?",
-            valid_from=moment(certificate.not_before),
-            clock=moment(now),
+            valid_from=format_timestamp(certificate.not_before),
+            clock=format_timestamp(now),
         )
     return _admission(config, folder, certificate)
 
 
-def keeper_of(admission: Admission, client: CoordinatorClient, contact: Contact, clock: Clock) -> Keeper | None:
+def maintainer_of(
+    admission: Admission, client: CoordinatorClient, contact: Retrier, clock: Clock
+) -> CertificateMaintainer | None:
     """Return the background task that maintains the certificates, or None if there are none."""
     if admission.identity is not None:
         return Renewal(admission.identity, client, contact, clock)
     tls = admission.where.tls
     if tls is not None and (tls.ca_file or tls.certificate_file):
-        return Watch(Tls(tls.ca_file, tls.certificate_file, tls.key_file), client, clock)
+        return CertificateWatcher(Tls(tls.ca_file, tls.certificate_file, tls.key_file), client, clock)
     return None
 
 
 class Renewal:
     """Renewal of a certificate from the federation's CA when a third of its lifetime is left."""
 
-    def __init__(self, folder: IdentityFolder, client: CoordinatorClient, contact: Contact, clock: Clock) -> None:
+    def __init__(self, folder: IdentityFolder, client: CoordinatorClient, contact: Retrier, clock: Clock) -> None:
         self._folder = folder
         self._client = client
         self._contact = contact
@@ -114,7 +116,7 @@ class Renewal:
     async def keep(self) -> None:
         """Renew the certificate whenever it is due."""
         certificate = certificates.certificate_in(self._folder)
-        failures, spread = 0, _SPREAD * self._clock.chance()
+        failures, spread = 0, _JITTER * self._clock.chance()
         while True:
             due_seconds = _due_at(certificate, spread) - self._clock.wall_time()
             if due_seconds > 0:
@@ -126,7 +128,7 @@ class Renewal:
                 failures += 1
                 await self._clock.sleep(pause_seconds(failures, self._clock.chance()))
             else:
-                failures, spread = 0, _SPREAD * self._clock.chance()
+                failures, spread = 0, _JITTER * self._clock.chance()
             certificate = renewed or certificate
 
     async def _try_renewal(self, certificate: Certificate) -> Certificate | None:
@@ -135,26 +137,26 @@ class Renewal:
             key = await asyncio.to_thread(certificates.key_in, self._folder)
             issued = await self._client.renew(certificates.request_for(key, certificate.subject.name))
             trusted = self._folder.tls.read().authority or b""
-            renewed = await asyncio.to_thread(certificates.keep, self._folder, issued, key, trusted)
+            renewed = await asyncio.to_thread(certificates.store_certificate, self._folder, issued, key, trusted)
             await self._client.reconnect()
-        except _FINAL:
+        except _FATAL_ERRORS:
             raise
         except RafloraError as error:
             now = self._clock.wall_time()
             if now >= certificate.not_after:
-                raise certificates.expired(certificate, self._folder, now) from None
+                raise certificates.expiry_error(certificate, self._folder, now) from None
             log.warning(
                 "the certificate is not renewed yet; trying again",
                 why=str(error),
-                expires=moment(certificate.not_after),
+                expires=format_timestamp(certificate.not_after),
             )
             return None
         self._contact.made()
-        log.info("certificate renewed", expires=moment(renewed.not_after))
+        log.info("certificate renewed", expires=format_timestamp(renewed.not_after))
         return renewed
 
 
-class Watch:
+class CertificateWatcher:
     """A watcher that reconnects when the site's own certificate files change."""
 
     def __init__(self, tls: Tls, client: CoordinatorClient, clock: Clock) -> None:
@@ -181,7 +183,7 @@ class Watch:
                 log.info("certificate files read again")
 
 
-async def _come_in(config: WorkerConfig, folder: IdentityFolder, contact: Contact, clock: Clock) -> Admission:
+async def _enroll(config: WorkerConfig, folder: IdentityFolder, contact: Retrier, clock: Clock) -> Admission:
     token = certificates.join_token_of(config.coordinator)
     if token is None:
         raise ConfigError("coordinator: a join token is needed to enroll")
@@ -200,7 +202,7 @@ async def _come_in(config: WorkerConfig, folder: IdentityFolder, contact: Contac
             issued = await contact.insist(lambda: client.enrol(request, name))
         except Revoked:
             # A key that was revoked with its site stays revoked, but the token may be for a re-admitted site.
-            key = await asyncio.to_thread(certificates.another_key_in, folder)
+            key = await asyncio.to_thread(certificates.replace_key, folder)
             another = certificates.request_for(key, name)
             issued = await contact.insist(lambda: client.enrol(another, name))
     except ProtocolTooOld:
@@ -208,9 +210,9 @@ async def _come_in(config: WorkerConfig, folder: IdentityFolder, contact: Contac
     finally:
         await client.close()
     trusted = token.authority.encode()
-    await asyncio.to_thread(certificates.keep_address, folder, address)
-    certificate = await asyncio.to_thread(certificates.keep, folder, issued, key, trusted)
-    log.info("came in", who=str(certificate.subject), expires=moment(certificate.not_after))
+    await asyncio.to_thread(certificates.store_address, folder, address)
+    certificate = await asyncio.to_thread(certificates.store_certificate, folder, issued, key, trusted)
+    log.info("came in", who=str(certificate.subject), expires=format_timestamp(certificate.not_after))
     return _admission(config, folder, certificate)
 
 
@@ -235,8 +237,8 @@ def _check_token(token: JoinToken, now: float) -> None:
         raise BadJoinToken(f"the join token of site {token.site}: {error}") from None
     if now >= certificate.not_after:
         raise BadJoinToken(
-            f"the join token of site {token.site} expired on {moment(certificate.not_after)} (this "
-            f"machine's clock: {moment(now)}); the operator can make a new one: "
+            f"the join token of site {token.site} expired on {format_timestamp(certificate.not_after)} (this "
+            f"machine's clock: {format_timestamp(now)}); the operator can make a new one: "
             f"raflora site add {token.site} --again --folder FOLDER"
         )
 
@@ -264,5 +266,5 @@ def _due_at(certificate: Certificate, spread: float) -> float:
     return certificate.not_after - third_seconds * (1 - spread)
 
 
-def _marks(tls: Tls) -> tuple[Mark, ...]:
-    return tuple(mark_of(path) for path in (tls.ca_file, tls.certificate_file, tls.key_file) if path is not None)
+def _marks(tls: Tls) -> tuple[FileStamp, ...]:
+    return tuple(file_stamp_of(path) for path in (tls.ca_file, tls.certificate_file, tls.key_file) if path is not None)

@@ -50,7 +50,7 @@ def enrol_key_of(state_dir: Path) -> str:
 
 
 @contextmanager
-def holding(state_dir: Path) -> Iterator[None]:
+def lock_state_dir(state_dir: Path) -> Iterator[None]:
     """Lock the state folder. Raises ConfigError if another worker holds the lock or the folder is unusable."""
     try:
         state_dir.mkdir(parents=True, exist_ok=True)

@@ -18,8 +18,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.worker.config import LaunchConfig, WorkerConfig
-from raflora.worker.distributed.deepspeed_file import asked_of_deepspeed, sections_of
-from raflora.worker.distributed.sharing import Asked, FullyShard, Said, Wrap
+from raflora.worker.distributed.deepspeed_file import deepspeed_options, sections_of
+from raflora.worker.distributed.sharing import ExternalSection, FullyShard, LaunchOptions, WrapPolicy
 
 _DTYPES = {"no": "", "bf16": "bfloat16", "fp16": "float16"}
 _Strategy = Literal["FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD", "HYBRID_SHARD", "HYBRID_SHARD_ZERO2"]
@@ -52,7 +52,7 @@ def _names(value: object) -> tuple[str, ...]:
     return tuple(name for one in listed if (name := str(one).strip()))
 
 
-class _File(Said):
+class _File(ExternalSection):
     """An accelerate config file. Only the section for `distributed_type` applies; the other may be a leftover."""
 
     distributed_type: Annotated[Literal["MULTI_GPU", "FSDP", "DEEPSPEED"] | None, BeforeValidator(_kind)] = None
@@ -61,9 +61,9 @@ class _File(Said):
     ] = "no"
     num_processes: _Count | None = Field(default=None, ge=1)
     num_machines: _Count = Field(default=1, ge=1)
-    parallelism_config: Said = Said()
-    fsdp_config: Said = Said()
-    deepspeed_config: Said = Said()
+    parallelism_config: ExternalSection = ExternalSection()
+    fsdp_config: ExternalSection = ExternalSection()
+    deepspeed_config: ExternalSection = ExternalSection()
     dynamo_config: Any = None
 
     @model_validator(mode="after")
@@ -79,7 +79,7 @@ class _File(Said):
         return self
 
 
-class _Fsdp(Said):
+class _Fsdp(ExternalSection):
     """The fsdp_config section. FSDP 1 names a strategy; FSDP 2 says whether to reshard after the forward pass."""
 
     model_config = ConfigDict(alias_generator=lambda name: f"fsdp_{name}", validate_by_name=True)
@@ -114,11 +114,11 @@ class _Fsdp(Said):
         return self.reshard_after_forward or self.sharding_strategy or "FULL_SHARD"
 
 
-def asked_of(launch: LaunchConfig) -> Asked:
+def read_launch_options(launch: LaunchConfig) -> LaunchOptions:
     """Return the options from `[launch]` and its accelerate file. Raises ConfigError with advice on what to change."""
     path = launch.accelerate_config
     if path is None:
-        return Asked(FullyShard() if launch.shard_base else None, launch.processes)
+        return LaunchOptions(FullyShard() if launch.shard_base else None, launch.processes)
     file = validate(_File, _read(path, _yaml, "accelerate"), f"launch.accelerate_config: {path}")
     if file.distributed_type is None:
         _refuse(
@@ -126,7 +126,7 @@ def asked_of(launch: LaunchConfig) -> Asked:
             "asks for one process (distributed_type NO); remove launch.accelerate_config from worker.toml, or choose "
             "multi-GPU in `accelerate config`",
         )
-    options = Asked()
+    options = LaunchOptions()
     if file.distributed_type == "DEEPSPEED":
         options = _of_deepspeed(path, file)
     elif file.distributed_type == "FSDP":
@@ -143,12 +143,12 @@ def asked_of(launch: LaunchConfig) -> Asked:
     return replace(options, processes=file.num_processes or 1, dtype=dtype or options.dtype, unused=unused)
 
 
-def settled(config: WorkerConfig) -> tuple[WorkerConfig, Asked]:
+def apply_launch_options(config: WorkerConfig) -> tuple[WorkerConfig, LaunchOptions]:
     """Fill unset worker settings from the launch file, without changing any others.
 
     Call this once, before profiling or loading. Raises ConfigError if the file contradicts worker.toml.
     """
-    options = asked_of(config.launch)
+    options = read_launch_options(config.launch)
     model, batch_size = config.model, config.batch_size
     if options.dtype and model.dtype not in ("auto", options.dtype):
         raise ConfigError(
@@ -170,7 +170,7 @@ def settled(config: WorkerConfig) -> tuple[WorkerConfig, Asked]:
     return config.model_copy(update={"model": model, "batch_size": batch_size or options.batch_size}), options
 
 
-def _of_deepspeed(path: Path, file: _File) -> Asked:
+def _of_deepspeed(path: Path, file: _File) -> LaunchOptions:
     block = file.deepspeed_config.others
     launcher = str(block.get("deepspeed_multinode_launcher", "standard"))
     if file.num_machines > 1 and launcher.lower() != "standard":
@@ -182,12 +182,12 @@ def _of_deepspeed(path: Path, file: _File) -> Asked:
     named = block.get("deepspeed_config_file")
     deepspeed_settings = _read(Path(str(named)), json.loads, "DeepSpeed") if named else {}
     source = Path(str(named)) if named else path
-    return asked_of_deepspeed(
+    return deepspeed_options(
         sections_of(block, deepspeed_settings, partial(_refuse, path)), str(source), partial(_refuse, source)
     )
 
 
-def _of_fsdp(path: Path, file: _File) -> Asked:
+def _of_fsdp(path: Path, file: _File) -> LaunchOptions:
     fsdp = validate(_Fsdp, file.fsdp_config.others, f"launch.accelerate_config: {path}")
     machines = file.num_machines if fsdp.strategy.startswith("HYBRID") else 1
     if (file.num_processes or machines) % machines:
@@ -196,14 +196,14 @@ def _of_fsdp(path: Path, file: _File) -> Asked:
     policy = _WRAPS[fsdp.auto_wrap_policy]
     classes = fsdp.transformer_layer_cls_to_wrap if policy == "classes" else ()
     sharding = FullyShard(
-        wrap=Wrap(policy, classes, int(fsdp.min_num_params) if policy == "size" else 0),
+        wrap=WrapPolicy(policy, classes, int(fsdp.min_num_params) if policy == "size" else 0),
         reshards=fsdp.strategy in ("FULL_SHARD", "HYBRID_SHARD"),
         offloads=fsdp.offload_params,
         machines=machines,  # each machine shards a full copy of the base model across its own processes
         kept_whole=fsdp.ignored_modules,
     )
     unused = {key for key in fsdp.others if key.removeprefix("fsdp_") in _WITHOUT_EFFECT}
-    return Asked(
+    return LaunchOptions(
         sharding=None if fsdp.strategy == "NO_SHARD" else sharding,
         gradient_checkpointing=fsdp.activation_checkpointing,
         unused=tuple(sorted(unused)),

@@ -15,9 +15,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from raflora.common.errors import ConfigError
-from raflora.common.settings import environment_alone, environment_with
+from raflora.common.settings import environment_with, environment_without_launcher
 from raflora.worker.config import LaunchConfig
-from raflora.worker.distributed.accelerate_file import asked_of
+from raflora.worker.distributed.accelerate_file import read_launch_options
 from raflora.worker.distributed.sharing import Zero3
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, SOCKET_OPTION
 
@@ -26,7 +26,7 @@ _LONGEST_SOCKET_PATH = 107  # bytes; the Linux limit
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Meeting:
+class Rendezvous:
     """A Unix socket server that accepts the single connection from process 0 of a process group."""
 
     def __init__(self) -> None:
@@ -63,10 +63,10 @@ class Meeting:
 
 def group_command(launch: LaunchConfig, trainer: Sequence[str], socket: Path) -> tuple[str, ...]:
     """Return the command that starts the trainer's process group. Raises ConfigError if `launch` is invalid."""
-    return launched(launch, (*trainer, SOCKET_OPTION, str(socket)))
+    return launcher_command(launch, (*trainer, SOCKET_OPTION, str(socket)))
 
 
-def launched(launch: LaunchConfig, member: Sequence[str]) -> tuple[str, ...]:
+def launcher_command(launch: LaunchConfig, member: Sequence[str]) -> tuple[str, ...]:
     """Return the launcher command that runs `member` in every process. Raises ConfigError if `launch` is invalid."""
     check_launch(launch)
     if launch.command:
@@ -86,8 +86,8 @@ def group_environment(launch: LaunchConfig) -> dict[str, str]:
     if launch.command:
         return environment_with()  # srun and mpirun need the scheduler's variables
     if launch.accelerate_config is not None:
-        return environment_alone()
-    return environment_alone(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
+        return environment_without_launcher()
+    return environment_without_launcher(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
 
 
 def check_launch(launch: LaunchConfig) -> None:
@@ -105,7 +105,7 @@ def check_launch(launch: LaunchConfig) -> None:
             "launch.shard_base: sharding the base model needs more than one process; set launch.processes to the "
             "number of this machine's GPUs"
         )
-    if isinstance(asked_of(launch).sharding, Zero3) and find_spec("deepspeed") is None:
+    if isinstance(read_launch_options(launch).sharding, Zero3) and find_spec("deepspeed") is None:
         raise ConfigError(
             f"launch.accelerate_config: {launch.accelerate_config} asks for stage 3, which requires DeepSpeed; "
             'it is not installed: pip install "raflora[deepspeed]" (in a clone: ".[deepspeed]")'
@@ -114,7 +114,7 @@ def check_launch(launch: LaunchConfig) -> None:
         raise ConfigError(f"launch.command: no program {launch.command[0]!r} is found on PATH")
 
 
-async def first_of(meeting: Meeting, ended: "asyncio.Task[int]", seconds: float) -> Connection | None:
+async def wait_for_connection(meeting: Rendezvous, ended: "asyncio.Task[int]", seconds: float) -> Connection | None:
     """Wait for the process group to connect. Return None if the launcher exits first. Raises TimeoutError."""
     connecting = asyncio.create_task(meeting.connection())
     try:

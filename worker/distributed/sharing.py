@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, model_validator
 
 
 @dataclass(frozen=True)
-class Wrap:
+class WrapPolicy:
     """The FSDP wrap policy: which modules are gathered as a unit. All others stay gathered for the whole pass."""
 
     policy: Literal["layers", "classes", "size", "whole"] = "layers"  # layers: items of the lists with adapted layers
@@ -20,7 +20,7 @@ class Wrap:
 class FullyShard:
     """Sharding of the base model with PyTorch's `fully_shard` (FSDP)."""
 
-    wrap: Wrap = Wrap()
+    wrap: WrapPolicy = WrapPolicy()
     reshards: bool = True  # reshard after the forward pass; otherwise weights stay gathered through the backward pass
     offloads: bool = False  # offload the shards to CPU memory
     machines: int = 1  # each machine shards a full copy of the base model across its own processes
@@ -37,7 +37,7 @@ class Zero3:
 
 
 @dataclass(frozen=True)
-class Asked:
+class LaunchOptions:
     """The process group options that a site's launch file specifies."""
 
     sharding: FullyShard | Zero3 | None = None  # None: each process holds the full base model
@@ -52,7 +52,7 @@ class Asked:
     unknown: tuple[str, ...] = ()
 
 
-class Said(BaseModel):
+class ExternalSection(BaseModel):
     """A section of another tool's settings file. Null counts as unset, and unknown keys are kept for reporting."""
 
     model_config = ConfigDict(frozen=True, extra="allow")

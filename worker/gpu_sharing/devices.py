@@ -14,12 +14,12 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.settings import environment_alone
+from raflora.common.settings import environment_without_launcher
 from raflora.worker.config import WorkerConfig
 from raflora.worker.gpu_sharing.queue import Queue
-from raflora.worker.profiling.measurement import shows_gpu
+from raflora.worker.profiling.measurement import has_gpu_device
 
-ASK_SECONDS = 120.0  # importing torch with a cold disk cache is slow
+QUERY_SECONDS = 120.0  # importing torch with a cold disk cache is slow
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _ODD = re.compile(r"[^A-Za-z0-9._-]")
 
@@ -41,11 +41,11 @@ async def devices_of(config: WorkerConfig) -> tuple[Device, ...]:
     # A custom training script keeps its training state in memory, so it cannot be stopped to free the device.
     if wanted == "never" or config.trainer.script:
         return ()
-    may_have_gpu = config.model.device.startswith("cuda") or (config.model.device == "auto" and shows_gpu())
+    may_have_gpu = config.model.device.startswith("cuda") or (config.model.device == "auto" and has_gpu_device())
     found = await _gpus(config) if may_have_gpu else []
     if not found and wanted == "gpu":
         return ()
-    place = _meeting_place(config)
+    place = _queue_folder(config)
     if not found:
         return (Device("CPU", "CPU", Queue(place / "cpu")),)
     return tuple(
@@ -59,10 +59,10 @@ async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
     number = 0 if launch.command or launch.accelerate_config else launch.processes
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.devices", config.model.device, str(number))
     process = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, env=environment_alone()
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, env=environment_without_launcher()
     )
     try:
-        async with asyncio.timeout(ASK_SECONDS):
+        async with asyncio.timeout(QUERY_SECONDS):
             output, _ = await process.communicate()
         return [(str(gpu_id), str(name)) for gpu_id, name in json.loads(output.splitlines()[-1])]
     except (TimeoutError, ValueError, IndexError):
@@ -74,7 +74,7 @@ async def _gpus(config: WorkerConfig) -> list[tuple[str, str]]:
             await process.wait()
 
 
-def _meeting_place(config: WorkerConfig) -> Path:
+def _queue_folder(config: WorkerConfig) -> Path:
     """Return a queue folder for the current boot. Machines may share a home folder, but their clocks differ."""
     boot = _BOOT.read_text(encoding="ascii").strip() if _BOOT.exists() else "this-machine"
     return _folder(config) / boot

@@ -33,7 +33,7 @@ class Claim:
     needs_seconds: float = 0.0  # duration of the worker's last task of this kind; 0: unknown
 
 
-def first_of(waiting: Sequence[Claim], now: float) -> Claim:
+def next_claim(waiting: Sequence[Claim], now: float) -> Claim:
     """Return the claim that gets the device next. `waiting` must not be empty.
 
     The order is first come, first served. If that order would miss a deadline that can still be met, the earliest
@@ -43,13 +43,13 @@ def first_of(waiting: Sequence[Claim], now: float) -> Claim:
     ends_at, misses_deadline = now, False
     for claim in in_order:
         ends_at += claim.needs_seconds or UNKNOWN_SECONDS
-        misses_deadline = misses_deadline or (_can_make_it(claim, now) and ends_at > claim.deadline_at)
+        misses_deadline = misses_deadline or (_can_meet_deadline(claim, now) and ends_at > claim.deadline_at)
     if not misses_deadline or now - in_order[0].since > LONGEST_OVERTAKEN_SECONDS:
         return in_order[0]
-    return min((claim for claim in in_order if _can_make_it(claim, now)), key=lambda claim: claim.deadline_at)
+    return min((claim for claim in in_order if _can_meet_deadline(claim, now)), key=lambda claim: claim.deadline_at)
 
 
-def _can_make_it(claim: Claim, now: float) -> bool:
+def _can_meet_deadline(claim: Claim, now: float) -> bool:
     return claim.deadline_at > now + claim.needs_seconds
 
 
@@ -92,7 +92,7 @@ class Ticket:
 
     def is_called(self, now: float) -> bool:
         """Lock the device if this worker is next, and return whether that succeeded. Raises OSError."""
-        if first_of(self._queue.waiting() or [self._claim], now) != self._claim:
+        if next_claim(self._queue.waiting() or [self._claim], now) != self._claim:
             return False
         device = os.open(self._queue.folder / _HOLDER, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

@@ -18,7 +18,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.gpu_sharing.devices import Device, devices_of
 from raflora.worker.gpu_sharing.queue import Claim, Ticket
 
-LOOK_SECONDS = 0.25  # interval between polls of the queue
+POLL_SECONDS = 0.25  # interval between polls of the queue
 JOIN_SECONDS = 1.0  # grace period after loading a model, because the first task often follows immediately
 _LONGEST_NAME = 100
 
@@ -37,7 +37,7 @@ class DeviceRequest:
     seconds_left: float = 0.0  # until the deadline; 0: no deadline
 
 
-class Turns:
+class DeviceScheduler:
     """Exclusive access to a worker's time-shared devices. With none (usually on a CPU), the worker never waits."""
 
     def __init__(self, config: WorkerConfig | None = None) -> None:
@@ -122,7 +122,7 @@ class Turns:
         try:
             for device in self._devices:
                 self._tickets.append(Ticket(device.queue, claim))
-                await _until_called(device, self._tickets[-1], on_wait)
+                await _wait_for_device(device, self._tickets[-1], on_wait)
         except OSError as error:
             self.give_back()
             self._devices = ()
@@ -135,7 +135,7 @@ class Turns:
         """While idle, release the devices as soon as another worker waits for them."""
         await asyncio.sleep(JOIN_SECONDS)
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             if self._are_wanted() and not self._working.locked():
                 async with self._working:
                     await self._release(free)
@@ -153,7 +153,7 @@ def _name_of(config: WorkerConfig) -> str:
     return str(config.state_dir.absolute())
 
 
-async def _until_called(device: Device, ticket: Ticket, on_wait: OnWait) -> None:
+async def _wait_for_device(device: Device, ticket: Ticket, on_wait: OnWait) -> None:
     began, is_logged = monotonic(), False
     while not ticket.is_called(monotonic()):
         if not is_logged:
@@ -163,7 +163,7 @@ async def _until_called(device: Device, ticket: Ticket, on_wait: OnWait) -> None
             )
             log.info(f"waiting for the {device.kind}", device=device.name, **holder_fields)
         on_wait(device.kind, monotonic() - began)
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
     if is_logged:
         log.info(f"has the {device.kind}", device=device.name, waited_seconds=round(monotonic() - began, 1))
 

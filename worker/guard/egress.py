@@ -29,7 +29,7 @@ _DAY = timedelta(days=1)
 
 
 @dataclass(frozen=True)
-class Departure:
+class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
     kind: str  # "join", "update", "evaluation", "gain", "failure", or "masking" (other secure aggregation messages)
@@ -67,7 +67,7 @@ class SentSoFar:
     last_day: int = 0  # updates plus evaluations in the last 24 hours
 
 
-def record(state_dir: Path, departure: Departure, *, time: str) -> None:
+def record(state_dir: Path, departure: EgressEntry, *, time: str) -> None:
     """Durably append one entry to the egress log. `time` is the site's own time in ISO 8601."""
     _append(state_dir / REPORT, {"time": time, **asdict(departure)})
 
@@ -77,7 +77,7 @@ def record_refusal(state_dir: Path, refusal: Refusal, *, time: str) -> None:
     _append(state_dir / REFUSALS, {"time": time, **asdict(refusal)})
 
 
-def departures_in(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
+def read_entries(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
     """Return all entries of the egress log, and the number of lines torn by a crash (their data was never sent)."""
     path = state_dir / REPORT
     entries: list[Mapping[str, Any]] = []

@@ -13,7 +13,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.config import KNOWN_TASKS, LAYER_NAME, LAYER_PATTERN
-from raflora.worker.messages import ModelRequest, Place, Result, Task, TaskKind, Welcome, printable
+from raflora.worker.messages import FinalAdapter, HandshakeResult, JoinResult, ModelRequest, Task, TaskKind, printable
 from raflora.worker.trainer_protocol import GENERATION, MATCHES, METHODS, EvaluationPlan
 
 MAX_NAME_CHARACTERS = 100  # of a federation name
@@ -37,7 +37,7 @@ _PATTERN = re.compile(LAYER_PATTERN)
 _SHOWN = 80  # maximum characters of an invalid value in a message
 
 
-def check_welcome(welcome: Welcome) -> None:
+def check_handshake(welcome: HandshakeResult) -> None:
     """Raise InvalidRequest or ProtocolTooOld unless the handshake response is valid."""
     if not PROTOCOL_OLDEST <= welcome.protocol <= PROTOCOL:
         raise ProtocolTooOld(
@@ -61,7 +61,7 @@ def check_welcome(welcome: Welcome) -> None:
     _check_model(welcome.model)
 
 
-def check_place(place: Place) -> None:
+def check_join_result(place: JoinResult) -> None:
     """Raise InvalidRequest unless the join response is valid."""
     check_digest(place.manifest_digest, "join: manifest")
     if not 0 < place.heartbeat_seconds <= MAX_HEARTBEAT_SECONDS:  # also rejects NaN
@@ -85,7 +85,7 @@ def check_task(task: Task) -> None:
         _check_evaluation(task.evaluation, f"round {task.round}:")
 
 
-def check_result(result: Result) -> None:
+def check_result(result: FinalAdapter) -> None:
     """Raise InvalidRequest unless the description of the final adapter is valid."""
     check_digest(result.adapter.digest, "result: slice")
     if result.remainder is not None:

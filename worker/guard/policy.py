@@ -15,7 +15,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.guard.egress import SentSoFar
-from raflora.worker.messages import Task, TaskKind, Welcome
+from raflora.worker.messages import HandshakeResult, Task, TaskKind
 from raflora.worker.trainer_protocol import GENERATION
 
 _SHOWN = 8  # maximum number of list entries in a message
@@ -62,7 +62,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
     )
 
 
-def check_welcome(policy: SitePolicy, welcome: Welcome) -> None:
+def check_handshake(policy: SitePolicy, welcome: HandshakeResult) -> None:
     """Raise PolicyRefused unless the federation and its model are allowed. Runs before anything is loaded."""
     model = welcome.model
     _check_listed("federation", welcome.federation, policy.allowed_federations, "allowed_federations")
@@ -75,7 +75,7 @@ def check_welcome(policy: SitePolicy, welcome: Welcome) -> None:
         _check_layer("modules_to_save", name, policy.allowed_modules_to_save)
 
 
-def check_sums(policy: SitePolicy, welcome: Welcome) -> None:
+def check_secure_aggregation(policy: SitePolicy, welcome: HandshakeResult) -> None:
     """Raise PolicyRefused unless the federation's secure aggregation meets this site's requirements."""
     if policy.demands_masks and not welcome.min_organisations:
         raise PolicyRefused(
@@ -180,7 +180,7 @@ def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) ->
         )
 
 
-def check_masks(task: Task, min_organisations: int, num_examples: int) -> None:
+def check_masked_task(task: Task, min_organisations: int, num_examples: int) -> None:
     """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations."""
     found = 0 if task.masked is None else task.masked.min_organisations
     if task.kind is TaskKind.TRAIN and found < min_organisations:

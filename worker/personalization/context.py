@@ -11,9 +11,9 @@ from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy import steps_of
-from raflora.worker.personalization.history import WORK, Past
-from raflora.worker.personalization.recipe import Stage, leg_at_home, rounds_at_home
-from raflora.worker.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, no_matter
+from raflora.worker.personalization.history import WORK, TrainingHistory
+from raflora.worker.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage
+from raflora.worker.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Loaded, RemainderFile
 from raflora.worker.transport.downloads import REMAINDERS, SLICES, file_of
@@ -28,7 +28,7 @@ class PersonalizationContext:
     config: WorkerConfig
     trainer: TrainerProcess
     loaded: Loaded
-    past: Past
+    past: TrainingHistory
 
     @property
     def work(self) -> Path:
@@ -73,8 +73,8 @@ class PersonalizationContext:
     def last_legs(self) -> Sequence[Stage]:
         """The stages of local fine-tuning. A custom script can train only in rounds."""
         if self.past.is_of_own_code:
-            return rounds_at_home(self.past.plans)
-        return [leg_at_home(self.past.rounds)]
+            return fine_tuning_rounds(self.past.plans)
+        return [fine_tuning_stage(self.past.rounds)]
 
     @property
     def trains_core(self) -> bool:
@@ -104,7 +104,7 @@ class PersonalizationContext:
         return ResumableRun(self.work / f"alone-{lora_rank}", self.alone(lora_rank, scaling), self.trainer)
 
     async def train_alone(
-        self, lora_rank: int, scaling: float, *, num_rounds: int | None = None, on_step: OnStep = no_matter
+        self, lora_rank: int, scaling: float, *, num_rounds: int | None = None, on_step: OnStep = ignore_step
     ) -> Path:
         """Train the local-only baseline through `num_rounds` rounds (default: all) and return its path."""
         run = self.alone_on_its_way(lora_rank, scaling)

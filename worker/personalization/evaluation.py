@@ -22,7 +22,7 @@ _NO_MEASURE = (
 )
 
 
-class Judge:
+class CandidateEvaluator:
     """An evaluator of the candidate adapters that keeps the latest result for each."""
 
     def __init__(self, bench: PersonalizationContext, handed: Evaluate) -> None:
@@ -44,7 +44,7 @@ class Judge:
         if count <= FEW_RECORDS:  # too few records to distinguish the candidates
             return Outcomes((), (), (0.0,) * count)
         if is_custom_script:
-            return by_own_measure(self._found)
+            return custom_script_outcomes(self._found)
         outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
         return replace(outcomes, num_classes=next(iter(self._found.values())).num_classes)
 
@@ -64,7 +64,7 @@ class Judge:
             return await context.trainer.evaluate(order, _ignore)
 
 
-def by_own_measure(found: Mapping[Kept, Evaluated]) -> Outcomes:
+def custom_script_outcomes(found: Mapping[Kept, Evaluated]) -> Outcomes:
     """Return the outcomes from a custom script's evaluation: per-record scores if available, otherwise counts."""
     if all(evaluated.outcomes for evaluated in found.values()):
         return _of({kept: evaluated.outcomes for kept, evaluated in found.items()})

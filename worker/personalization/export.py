@@ -15,7 +15,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.worker.messages import printable
 from raflora.worker.peft_format import public_name, write_peft_folder
-from raflora.worker.personalization.history import Past
+from raflora.worker.personalization.history import TrainingHistory
 from raflora.worker.personalization.selection import Adapter as Kept
 
 HOME = "home"  # the output folder, inside the state folder
@@ -26,19 +26,19 @@ _METHOD = {
     Kept.TOGETHER: "the federation's global adapter",
     Kept.ALONE: "this site's local-only adapter",
 }
-_OURS = (
+_PRIVACY_NOTE = (
     "It was trained on this site's records without differential privacy, so anyone who\n"
     "obtains it can learn about them. It leaves this machine only if someone here copies it."
 )
-_WHO_HAS_IT = {
-    Kept.HOME: _OURS,
+_SHARING_NOTES = {
+    Kept.HOME: _PRIVACY_NOTE,
     Kept.TOGETHER: "Every site has it, up to its own rank.",
-    Kept.ALONE: _OURS,
+    Kept.ALONE: _PRIVACY_NOTE,
 }
 
 
 @dataclass(frozen=True)
-class Made:
+class ExportContents:
     """The contents of the output folder."""
 
     adapter: Adapter
@@ -49,7 +49,7 @@ class Made:
     sentence: str  # summary of the site's gain
 
 
-def whole(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
+def with_remainder(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
     """Append the frozen remainder to the adapter, dividing it by `scaling` because PEFT scales all directions."""
     if not remainder:
         return adapter
@@ -63,7 +63,7 @@ def whole(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
     return Adapter(modules, adapter.tensors)
 
 
-def write_home(folder: Path, made: Made, past: Past) -> None:
+def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory) -> None:
     """Write or replace the files of the output folder. Raises StorageFailed or TooBusy."""
     order = past.federation.load.order
     write_peft_folder(
@@ -79,7 +79,7 @@ def write_home(folder: Path, made: Made, past: Past) -> None:
     write_durably(folder / _CARD, _card(folder, made, past).encode())
 
 
-def _record(made: Made, past: Past) -> Mapping[str, Any]:
+def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
     """Return the metadata from which `raflora export --from` builds its Origin."""
     federation, last_round = past.federation, max(past.plans, default=0)
     return {
@@ -101,7 +101,7 @@ def _record(made: Made, past: Past) -> Mapping[str, Any]:
     }
 
 
-def _card(folder: Path, made: Made, past: Past) -> str:
+def _card(folder: Path, made: ExportContents, past: TrainingHistory) -> str:
     where, base = (shlex.quote(printable(str(name))) for name in (folder.absolute(), made.base_model))
     # A custom script's model may have no name or path.
     line, option = (f"    base model  {base}\n", f" --model {base}") if made.base_model else ("", "")
@@ -119,7 +119,7 @@ tags:
 
     {made.sentence}
 
-This is {_METHOD[made.kept]}. {_WHO_HAS_IT[made.kept]}
+This is {_METHOD[made.kept]}. {_SHARING_NOTES[made.kept]}
 
     federation  {printable(past.federation.load.federation)}
 {line}    rank        {made.adapter.rank}

@@ -10,7 +10,7 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
-from raflora.worker.messages import Blob, Result, Task
+from raflora.worker.messages import Blob, FinalAdapter, Task
 from raflora.worker.trainer_protocol import Load
 
 WORK = "home-work"  # in the state folder: intermediate files, which can be deleted once the `home` folder exists
@@ -30,7 +30,7 @@ class Federation:
 
 
 @dataclass(frozen=True)
-class Handed:
+class ReceivedAdapter:
     """The most recent adapter that this site received."""
 
     adapter: Blob
@@ -41,12 +41,12 @@ class Handed:
 
 
 @dataclass(frozen=True)
-class Past:
+class TrainingHistory:
     """The site's training history in one federation."""
 
     federation: Federation
     plans: Mapping[int, TrainingPlan] = field(default_factory=dict)  # by round, each with its number of steps
-    newest: Handed | None = None
+    newest: ReceivedAdapter | None = None
     seconds: Mapping[int, float] = field(default_factory=dict)  # training time by round
     spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
 
@@ -68,36 +68,36 @@ class Past:
 
 def begin(state_dir: Path, federation: Federation) -> None:
     """Start or resume the history of this federation, deleting the files of any other federation."""
-    past = recall(state_dir)
+    past = read_history(state_dir)
     if past is None or past.federation.manifest_digest != federation.manifest_digest:
         shutil.rmtree(state_dir / WORK, ignore_errors=True)
-        past = Past(federation)
+        past = TrainingHistory(federation)
     _write(state_dir, replace(past, federation=federation))
 
 
-def recall(state_dir: Path) -> Past | None:
+def read_history(state_dir: Path) -> TrainingHistory | None:
     """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
     try:
-        return TypeAdapter(Past).validate_json((state_dir / WORK / _FILE).read_bytes())
+        return TypeAdapter(TrainingHistory).validate_json((state_dir / WORK / _FILE).read_bytes())
     except (OSError, ValidationError):
         return None
 
 
-def hand(state_dir: Path, result: Result) -> None:
+def record_result(state_dir: Path, result: FinalAdapter) -> None:
     """Record the federation's final adapter."""
-    past = recall(state_dir)
+    past = read_history(state_dir)
     if past is not None:
-        newest = Handed(result.adapter, result.remainder, result.lora_rank, result.scaling)
+        newest = ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling)
         _write(state_dir, replace(past, newest=newest))
 
 
-def note(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:
+def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:
     """Record the adapter of a task and, if the site trained it for `steps` steps, the plan and the duration."""
-    past = recall(state_dir)
+    past = read_history(state_dir)
     if past is None:
         return
     trains_core = past.federation.load.order.trains_core
-    newest = Handed(task.adapter, task.remainder, task.lora_rank, task.scaling, trains_core)
+    newest = ReceivedAdapter(task.adapter, task.remainder, task.lora_rank, task.scaling, trains_core)
     plans, spared = dict(past.plans), past.spared
     if steps:
         now = held_out(past.settings.data)
@@ -126,8 +126,8 @@ def answer(state_dir: Path) -> None:
     (state_dir / WORK / _ASKED).unlink(missing_ok=True)
 
 
-def _write(state_dir: Path, past: Past) -> None:
-    write_durably(state_dir / WORK / _FILE, TypeAdapter(Past).dump_json(past))
+def _write(state_dir: Path, past: TrainingHistory) -> None:
+    write_durably(state_dir / WORK / _FILE, TypeAdapter(TrainingHistory).dump_json(past))
 
 
 def held_out(data: DataConfig) -> str:

@@ -6,11 +6,11 @@ from raflora.worker.personalization.selection import Adapter, Outcomes, choose, 
 
 # These two sentences are log event names, so their wording must not change.
 ASK_LATER = "`raflora home` says what the federation gained this site, and makes an adapter of its own"
-OWN_CODE = (
+CUSTOM_SCRIPT_HINT = (
     'with home = "afterwards" in its settings this site\'s own code also makes an adapter of its own, and is told what '
     "the federation gained it: start it once more, while the coordinator still answers"
 )
-_UNTOLD = "Cannot compare with local-only training: "
+_NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
 
 
@@ -22,13 +22,13 @@ def gain_sentence(outcomes: Outcomes) -> str:
     """
     count = len(outcomes.home)
     if outcomes.untold:
-        return f"{_UNTOLD}{outcomes.untold}."
+        return f"{_NO_COMPARISON}{outcomes.untold}."
     if not count:
-        return f"{_UNTOLD}there is no test split; set data.test or data.holdout."
+        return f"{_NO_COMPARISON}there is no test split; set data.test or data.holdout."
     if not outcomes.tell_something:
         why = "all of one class" if outcomes.num_classes == 1 else "too few"
         records = "1 test record is" if count == 1 else f"{count} test records are"
-        return f"{_UNTOLD}your {records} {why}."
+        return f"{_NO_COMPARISON}your {records} {why}."
     kept = choose(outcomes)
     federated = outcomes.of(Adapter.HOME if kept is Adapter.ALONE else kept)
     if not outcomes.alone:
@@ -37,12 +37,12 @@ def gain_sentence(outcomes: Outcomes) -> str:
     ending = " Local-only training is better here, so that adapter is kept." if kept is Adapter.ALONE else ""
     if not outcomes.difference(federated, than=outcomes.alone).is_clear:
         ending += _MORE_RECORDS
-    return f"On your {count} test records: {_beside(outcomes, federated)}.{ending}"
+    return f"On your {count} test records: {_comparison(outcomes, federated)}.{ending}"
 
 
 def reason_in(sentence: str) -> str:
     """Extract the reason from a gain sentence that contains no result."""
-    return sentence.removeprefix(_UNTOLD)
+    return sentence.removeprefix(_NO_COMPARISON)
 
 
 def first_sentence(outcomes: Outcomes) -> str:
@@ -57,10 +57,10 @@ def first_sentence(outcomes: Outcomes) -> str:
 def sentence_so_far(outcomes: Outcomes, part: float) -> str:
     """Describe the provisional result after the fraction `part` of local-only training."""
     federated = outcomes.of(Adapter.HOME if choose(outcomes) is Adapter.ALONE else choose(outcomes))
-    return f"Provisional, after {100 * part:.0f} % of local-only training: {_beside(outcomes, federated)}."
+    return f"Provisional, after {100 * part:.0f} % of local-only training: {_comparison(outcomes, federated)}."
 
 
-def _beside(outcomes: Outcomes, federated: Sequence[float]) -> str:
+def _comparison(outcomes: Outcomes, federated: Sequence[float]) -> str:
     """Format the local-only score, the federated score and their difference."""
     gained = outcomes.difference(federated, than=outcomes.alone)
     # Subtract the rounded scores, so that the difference matches the numbers shown.

@@ -7,21 +7,21 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError
-from raflora.worker.auth.identity import holding, is_held
+from raflora.worker.auth.identity import is_held, lock_state_dir
 from raflora.worker.config import DataConfig
-from raflora.worker.gpu_sharing.turn import Turns
+from raflora.worker.gpu_sharing.turn import DeviceScheduler
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.history import held_out, with_test_of
-from raflora.worker.personalization.pipeline import Gain, last_gain, made_of, make_own, told_with
-from raflora.worker.personalization.progress import PersonalizationProgress, standing_in
+from raflora.worker.personalization.pipeline import Gain, gain_for_data, last_gain, personalize_adapter, stored_gain_key
+from raflora.worker.personalization.progress import PersonalizationProgress, read_progress
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import End
 
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 
 
-async def ask_for_own(
+async def request_personalization(
     state_dir: Path,
     on_wait: Callable[[], None] = lambda: None,
     on_standing: Callable[[PersonalizationProgress], None] = lambda _: None,
@@ -35,11 +35,11 @@ async def ask_for_own(
 
     Raises ConfigError if the site has trained no round, and TaskFailed or TrainerDied if training fails.
     """
-    known = history.recall(state_dir)
+    known = history.read_history(state_dir)
     if known is None or not known.plans:
         raise ConfigError(f"state_dir: {state_dir}: no round has been trained here; try again after the first round")
     gain, settings = last_gain(state_dir, known), known.settings
-    cached = gain and (gain if data is None else told_with(gain, data, known.spared))
+    cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared))
     if cached is not None:
         return cached
     is_running = is_held(state_dir)
@@ -63,9 +63,9 @@ async def ask_for_own(
     if is_running:
         on_wait()
         return await _watched(_by_worker(state_dir), state_dir, on_standing)
-    with holding(state_dir):
-        gain = await _watched(_here(state_dir, known, data), state_dir, on_standing)
-    return gain if data is None else told_with(gain, data, known.spared) or gain
+    with lock_state_dir(state_dir):
+        gain = await _watched(_in_this_process(state_dir, known, data), state_dir, on_standing)
+    return gain if data is None else gain_for_data(gain, data, known.spared) or gain
 
 
 async def _watched(
@@ -74,8 +74,8 @@ async def _watched(
     work = asyncio.create_task(making)
     try:
         while not work.done():
-            await asyncio.wait({work}, timeout=_LOOK_SECONDS)
-            on_standing(standing_in(state_dir))
+            await asyncio.wait({work}, timeout=_POLL_SECONDS)
+            on_standing(read_progress(state_dir))
         return work.result()
     finally:
         work.cancel()
@@ -83,30 +83,30 @@ async def _watched(
 
 
 async def _by_worker(state_dir: Path) -> Gain:
-    before = made_of(state_dir)
+    before = stored_gain_key(state_dir)
     history.ask(state_dir)
     while history.is_asked(state_dir):
         if not is_held(state_dir):
             raise ConfigError(f"state_dir: {state_dir}: its worker has exited; run the same command again to resume")
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
     gain = last_gain(state_dir)
-    if gain is None or made_of(state_dir) == before:  # an unchanged result belongs to an older adapter
+    if gain is None or stored_gain_key(state_dir) == before:  # an unchanged result belongs to an older adapter
         raise ConfigError(
             f"state_dir: {state_dir}: its worker could not personalize (see its log); run the same command to resume"
         )
     return gain
 
 
-async def _here(state_dir: Path, known: history.Past, asked: DataConfig | None) -> Gain:
+async def _in_this_process(state_dir: Path, known: history.TrainingHistory, asked: DataConfig | None) -> Gain:
     settings = known.settings
     settings = settings.model_copy(update={"data": with_test_of(settings.data, asked)})
     load = replace(known.federation.load, config_json=settings.model_dump_json())
     config = settings.model_copy(update={"state_dir": state_dir})
-    limit_seconds, turns = config.policy.max_task_seconds, Turns(config)
+    limit_seconds, turns = config.policy.max_task_seconds, DeviceScheduler(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
         context = PersonalizationContext(config, trainer, await trainer.load(load), known)
-        gain = await make_own(context, context.newest)
+        gain = await personalize_adapter(context, context.newest)
         await trainer.conclude(End(result=context.newest))  # lets a custom script run to completion
         return gain
     finally:

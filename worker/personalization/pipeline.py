@@ -19,18 +19,18 @@ from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayo
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
 from raflora.worker.personalization.context import PersonalizationContext
-from raflora.worker.personalization.evaluation import Judge
-from raflora.worker.personalization.export import HOME, Made, whole, write_home
-from raflora.worker.personalization.history import Past, held_out
+from raflora.worker.personalization.evaluation import CandidateEvaluator
+from raflora.worker.personalization.export import HOME, ExportContents, with_remainder, write_personalized
+from raflora.worker.personalization.history import TrainingHistory, held_out
 from raflora.worker.personalization.messages import first_sentence, gain_sentence
 from raflora.worker.personalization.progress import ProgressReporter
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.personalization.selection import Outcomes, choose, share
-from raflora.worker.personalization.training import Making
+from raflora.worker.personalization.training import CandidateTraining
 from raflora.worker.trainer_protocol import Evaluate
 
 _GAIN = "gain.json"
-_OF = 12  # length of the digest prefix that identifies a global adapter
+_DIGEST_PREFIX_LENGTH = 12  # length of the digest prefix that identifies a global adapter
 _NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
 _OTHER_RECORDS = (
     "Your settings now hold out different records, which may have been used in training; for a new result, set "
@@ -54,21 +54,24 @@ class Gain:
     records: str = ""  # the test split, as `held_out` describes it
 
 
-async def make_own(bench: PersonalizationContext, handed: Evaluate) -> Gain:
+async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -> Gain:
     """Personalize this global adapter and write `state_dir/home`. Raises TaskFailed, TrainerDied and similar errors.
 
     Candidates trained for the same global adapter are reused, and evaluated again if the test records have changed.
     """
-    folder, run_dir = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_OF]
+    folder, run_dir = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
     known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
-    cached = known and told_with(known, bench.config.data, bench.past.spared)
+    cached = known and gain_for_data(known, bench.config.data, bench.past.spared)
     if cached is not None:
         return cached
     together = run_dir / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
-    evaluator, progress = Judge(bench, handed), ProgressReporter(bench.config.state_dir, bench.seconds_per_step)
-    personalization = Making(bench, handed, run_dir, evaluator, progress)
+    evaluator, progress = (
+        CandidateEvaluator(bench, handed),
+        ProgressReporter(bench.config.state_dir, bench.seconds_per_step),
+    )
+    personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress)
     try:
         paths = await personalization.made_before(together) or await _make(personalization, together, received)
     finally:
@@ -80,7 +83,7 @@ async def make_own(bench: PersonalizationContext, handed: Evaluate) -> Gain:
     return gain
 
 
-async def _make(personalization: Making, together: Path, received: Adapter) -> Mapping[Kept, Path]:
+async def _make(personalization: CandidateTraining, together: Path, received: Adapter) -> Mapping[Kept, Path]:
     """Train all candidates, keeping the best one so far in the output folder."""
     context, global_adapter, evaluator = personalization.bench, personalization.handed, personalization.judge
     paths = {Kept.TOGETHER: together}
@@ -97,7 +100,7 @@ async def _make(personalization: Making, together: Path, received: Adapter) -> M
     return paths
 
 
-def told_with(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
+def gain_for_data(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
     """Return the stored gain for these data settings, or None if they name other test records to evaluate on.
 
     A holdout of the training data is a valid test split only if no round trained on it, that is, if it is `spared`.
@@ -110,7 +113,7 @@ def told_with(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
 
 def _tidy(run_dir: Path) -> None:
     """Delete intermediate files and earlier runs. The two trained candidates stay, for evaluation on other records."""
-    earlier = [folder for folder in run_dir.parent.glob("?" * _OF) if folder != run_dir]
+    earlier = [folder for folder in run_dir.parent.glob("?" * _DIGEST_PREFIX_LENGTH) if folder != run_dir]
     for folder in (run_dir / "first", *earlier):
         shutil.rmtree(folder, ignore_errors=True)
     (run_dir / "together.safetensors").unlink(missing_ok=True)
@@ -154,24 +157,24 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
     if context.trains_core:
         adapter, scaling = as_lora(adapter, context.spec, scaling=scaling), 1.0
     elif gain.kept is not Kept.ALONE:
-        adapter = whole(adapter, _read(context, global_adapter)[1], scaling=scaling)
+        adapter = with_remainder(adapter, _read(context, global_adapter)[1], scaling=scaling)
     where, digest = context.loaded.base_model or context.config.model.path, context.loaded.base_model_digest
-    made = Made(adapter, scaling, gain.kept, where, digest, gain.sentence)
-    write_home(context.config.state_dir / HOME, made, context.past)
+    made = ExportContents(adapter, scaling, gain.kept, where, digest, gain.sentence)
+    write_personalized(context.config.state_dir / HOME, made, context.past)
 
 
 def _write_gain(folder: Path, of: str, gain: Gain) -> None:
     write_durably(folder / _GAIN, json.dumps({"of": of, **asdict(gain)}, indent=2).encode() + b"\n")
 
 
-def last_gain(state_dir: Path, known: Past | None = None) -> Gain | None:
+def last_gain(state_dir: Path, known: TrainingHistory | None = None) -> Gain | None:
     """Return the stored gain, or None. If `known` is given, the gain must belong to its newest global adapter."""
     if known is None:
         return _read_gain(state_dir / HOME, "")
-    return _read_gain(state_dir / HOME, known.newest.adapter.digest[:_OF]) if known.newest else None
+    return _read_gain(state_dir / HOME, known.newest.adapter.digest[:_DIGEST_PREFIX_LENGTH]) if known.newest else None
 
 
-def made_of(state_dir: Path) -> str:
+def stored_gain_key(state_dir: Path) -> str:
     """Return a key for the global adapter and test records of the stored gain, or "" if there is none."""
     try:
         content = json.loads((state_dir / HOME / _GAIN).read_bytes())

@@ -83,7 +83,7 @@ class ProgressReporter:
             os.replace(part, self._file)
 
 
-def standing_in(state_dir: Path) -> PersonalizationProgress:
+def read_progress(state_dir: Path) -> PersonalizationProgress:
     """Read the current progress, which is empty if no personalization is running."""
     try:
         content = json.loads((state_dir / WORK / _FILE).read_bytes())

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from raflora.common.lora.training_plan import TrainingPlan
 
-ROUNDS_AT_HOME = 2  # local fine-tuning runs as many steps as this many final rounds had
+FINE_TUNING_ROUNDS = 2  # local fine-tuning runs as many steps as this many final rounds had
 WARM_UP = 0.1  # fraction of the fine-tuning steps used for warmup
 
 
@@ -18,21 +18,21 @@ class Stage:
     round: int = 0  # the federation round whose plan this stage repeats
 
 
-def leg_at_home(rounds: Sequence[TrainingPlan]) -> Stage:
+def fine_tuning_stage(rounds: Sequence[TrainingPlan]) -> Stage:
     """Return the local fine-tuning stage that follows these rounds.
 
     The coordinator decays the learning rate over the rounds. That suits an average over many sites, but is too slow for
     one site, so this stage restarts at the federation's highest learning rate and decays it to zero.
     """
-    steps = sum(plan.local_steps for plan in rounds[-ROUNDS_AT_HOME:])
+    steps = sum(plan.local_steps for plan in rounds[-FINE_TUNING_ROUNDS:])
     rate = max(plan.learning_rate for plan in rounds)
     plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
     return Stage(plan, decays=True)
 
 
-def rounds_at_home(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
+def fine_tuning_rounds(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
     """Return local fine-tuning as rounds for a custom script, with a learning rate that decreases round by round."""
-    last = sorted(rounds)[-ROUNDS_AT_HOME:]
+    last = sorted(rounds)[-FINE_TUNING_ROUNDS:]
     rate = max(plan.learning_rate for plan in rounds.values())
     shares = [1 - (place + 0.5) / len(last) for place in range(len(last))]
     return [

@@ -19,7 +19,7 @@ OnStep = Callable[[int, int], None]  # (finished stages, finished steps of the n
 _NAME = re.compile(r"(\d+)-(\d+)\.safetensors")
 
 
-def no_matter(leg: int, steps: int) -> None:
+def ignore_step(leg: int, steps: int) -> None:
     """Discard a progress report."""
 
 
@@ -34,7 +34,7 @@ class AdapterShape:
 
 
 @dataclass(frozen=True)
-class _Place:
+class _Checkpoint:
     leg: int
     steps: int  # finished steps of that stage
     path: Path
@@ -64,7 +64,7 @@ class ResumableRun:
         """Start the run from this encoded adapter."""
         write_durably(self._file(0, 0), content)
 
-    async def go(self, legs: Sequence[Stage], on_step: OnStep = no_matter) -> Path:
+    async def go(self, legs: Sequence[Stage], on_step: OnStep = ignore_step) -> Path:
         """Train the unfinished stages and return the adapter's path. Raises TaskFailed or TrainerDied."""
         checkpoint = self._checkpoint()
         if checkpoint is None:
@@ -75,7 +75,7 @@ class ResumableRun:
         on_step(checkpoint.leg, 0)
         return checkpoint.path
 
-    async def _train(self, checkpoint: _Place, leg: Stage, on_step: OnStep) -> _Place:
+    async def _train(self, checkpoint: _Checkpoint, leg: Stage, on_step: OnStep) -> _Checkpoint:
         made = self._folder / "made"
         for left_over in self._folder.glob("made*"):  # left by a process that was killed
             left_over.unlink()
@@ -100,27 +100,27 @@ class ResumableRun:
             is_done = True
         finally:
             if is_done:
-                checkpoint = self._move(checkpoint, made, _Place(checkpoint.leg + 1, 0, made))
+                checkpoint = self._move(checkpoint, made, _Checkpoint(checkpoint.leg + 1, 0, made))
             else:  # interrupted by a federation task or by the worker's shutdown
                 for part in self._folder.glob("made.*"):
                     with suppress(ValueError):
                         steps = int(part.suffix.removeprefix("."))
                         is_whole = steps >= leg.plan.local_steps
                         after = (checkpoint.leg + 1, 0) if is_whole else (checkpoint.leg, checkpoint.steps + steps)
-                        checkpoint = self._move(checkpoint, part, _Place(*after, part))
+                        checkpoint = self._move(checkpoint, part, _Checkpoint(*after, part))
         return checkpoint
 
-    def _move(self, before: _Place, made: Path, after: _Place) -> _Place:
+    def _move(self, before: _Checkpoint, made: Path, after: _Checkpoint) -> _Checkpoint:
         target = self._file(after.leg, after.steps)
         rename_durably(made, target)
         before.path.unlink(missing_ok=True)
-        return _Place(after.leg, after.steps, target)
+        return _Checkpoint(after.leg, after.steps, target)
 
     def _file(self, leg: int, steps: int) -> Path:
         return self._folder / f"{leg}-{steps}.safetensors"
 
-    def _checkpoint(self) -> _Place | None:
+    def _checkpoint(self) -> _Checkpoint | None:
         """Return the most advanced checkpoint; a killed process may have left the previous one behind."""
         named = [(_NAME.fullmatch(path.name), path) for path in self._folder.glob("*.safetensors")]
-        checkpoints = [_Place(int(found[1]), int(found[2]), path) for found, path in named if found]
+        checkpoints = [_Checkpoint(int(found[1]), int(found[2]), path) for found, path in named if found]
         return max(checkpoints, key=lambda checkpoint: (checkpoint.leg, checkpoint.steps), default=None)

@@ -11,16 +11,16 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.worker.context import JoinTerms, WorkerContext, record_departure
-from raflora.worker.gpu_sharing.turn import LOOK_SECONDS
-from raflora.worker.guard.egress import Departure
-from raflora.worker.messages import Polled, Result
+from raflora.worker.context import JoinTerms, WorkerContext, record_egress
+from raflora.worker.gpu_sharing.turn import POLL_SECONDS
+from raflora.worker.guard.egress import EgressEntry
+from raflora.worker.messages import FinalAdapter, PollResult
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.export import HOME
-from raflora.worker.personalization.messages import ASK_LATER, OWN_CODE
-from raflora.worker.personalization.pipeline import Gain, make_own
-from raflora.worker.privacy.disclosure import told_metrics
+from raflora.worker.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
+from raflora.worker.personalization.pipeline import Gain, personalize_adapter
+from raflora.worker.privacy.disclosure import reported_metrics
 from raflora.worker.supervision.custom_script import JoinedScript, fetch_result
 from raflora.worker.trainer_protocol import Loaded
 
@@ -66,7 +66,7 @@ class PersonalizationScheduler:
         # A custom training loop may be slow to notice that a round has started.
         self._uses_idle_time = not self._is_custom_script and (mode == "meanwhile" or (mode == "auto" and is_fit))
 
-    async def meanwhile(self, poll: Coroutine[Any, Any, Polled]) -> Polled:
+    async def meanwhile(self, poll: Coroutine[Any, Any, PollResult]) -> PollResult:
         """Await the poll. Until a poll returns a task, the idle GPU trains the local-only baseline."""
         if self._idle_task is None or self._idle_task.done():
             self._idle_task = asyncio.create_task(self._use_idle_time())
@@ -85,23 +85,23 @@ class PersonalizationScheduler:
             self._idle_task.cancel()
             await asyncio.gather(self._idle_task, return_exceptions=True)
 
-    async def conclude(self, result: Result | None) -> None:
+    async def conclude(self, result: FinalAdapter | None) -> None:
         """Personalize the federation's final adapter and report the site's gain."""
         if self._loaded is None or self._terms is None or result is None:
             return
         try:
             # A custom script must opt in to the extra rounds.
             if self._is_custom_script and self._worker.config.home == "auto":
-                log.info(ASK_LATER if self._starts_script else OWN_CODE)
-                await asyncio.to_thread(history.hand, self._worker.config.state_dir, result)
+                log.info(ASK_LATER if self._starts_script else CUSTOM_SCRIPT_HINT)
+                await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
                 return
             context = await self._context(self._loaded)
             if context is None:
                 return
             async with asyncio.timeout(_FETCH_SECONDS):
                 handed = await fetch_result(self._worker, self._terms, result)
-            await asyncio.to_thread(history.hand, self._worker.config.state_dir, result)
-            gain = await make_own(context, handed)
+            await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
+            gain = await personalize_adapter(context, handed)
             log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
             await self._report_gain(gain)
         except TimeoutError:
@@ -117,10 +117,10 @@ class PersonalizationScheduler:
         """Report the gain to the coordinator if the policy allows it. Tries once, as the coordinator may be gone."""
         policy = self._worker.config.policy
         names = ("alone", "together", "home", "give_or_take")
-        shares = told_metrics(policy, {name: getattr(gain, name) for name in names})
+        shares = reported_metrics(policy, {name: getattr(gain, name) for name in names})
         if not (policy.may_send_gain and shares and gain.num_records):
             return
-        await record_departure(self._worker, Departure("gain", metrics=shares))
+        await record_egress(self._worker, EgressEntry("gain", metrics=shares))
         try:
             await self._worker.client.report_gain(shares, gain.kept.value)
         except RafloraError as error:
@@ -150,7 +150,7 @@ class PersonalizationScheduler:
             history.answer(state_dir)
 
     async def _serve_request(self, context: PersonalizationContext) -> None:
-        gain = await make_own(context, context.newest)
+        gain = await personalize_adapter(context, context.newest)
         log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
         history.answer(self._worker.config.state_dir)
 
@@ -161,7 +161,7 @@ class PersonalizationScheduler:
         turns, work = self._worker.trainer.turns, asyncio.create_task(training)
         try:
             while not work.done() and turns.is_free and not until():
-                await asyncio.wait({work}, timeout=LOOK_SECONDS)
+                await asyncio.wait({work}, timeout=POLL_SECONDS)
             if work.done():
                 work.result()
         finally:
@@ -170,7 +170,7 @@ class PersonalizationScheduler:
 
     async def _context(self, loaded: Loaded) -> PersonalizationContext | None:
         """Return the personalization context, or None if this site has trained no round."""
-        known = await asyncio.to_thread(history.recall, self._worker.config.state_dir)
+        known = await asyncio.to_thread(history.read_history, self._worker.config.state_dir)
         if known is None or not known.plans:
             return None
         return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known)

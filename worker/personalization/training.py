@@ -13,25 +13,25 @@ from pathlib import Path
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encode
 from raflora.worker.personalization.context import PersonalizationContext
-from raflora.worker.personalization.evaluation import Judge
+from raflora.worker.personalization.evaluation import CandidateEvaluator
 from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.initialization import from_both
 from raflora.worker.personalization.messages import first_sentence, gain_sentence, sentence_so_far
 from raflora.worker.personalization.progress import ProgressReporter
-from raflora.worker.personalization.recipe import ROUNDS_AT_HOME
+from raflora.worker.personalization.recipe import FINE_TUNING_ROUNDS
 from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate
 
 
 @dataclass(frozen=True)
-class Making:
+class CandidateTraining:
     """One personalization run, based on one global adapter."""
 
     bench: PersonalizationContext
     handed: Evaluate
     ending: Path  # this run's working folder
-    judge: Judge
+    judge: CandidateEvaluator
     course: ProgressReporter
 
     async def made_before(self, together: Path) -> Mapping[Kept, Path]:
@@ -54,7 +54,7 @@ class Making:
             self.course.answer(gain_sentence(self.judge.outcomes))
             return None
         rounds_alone = self.bench.alone_on_its_way(self.handed.lora_rank, self.handed.scaling).legs_done
-        if self._baseline_run.has_begun or len(self.bench.legs_alone) - rounds_alone <= ROUNDS_AT_HOME:
+        if self._baseline_run.has_begun or len(self.bench.legs_alone) - rounds_alone <= FINE_TUNING_ROUNDS:
             return None
         self.course.begin("training on at home", self._last_steps)
         path = await self._fine_tune("first", await asyncio.to_thread(together.read_bytes))
@@ -69,7 +69,7 @@ class Making:
         steps = [*self.bench.steps_in(stages), *self._last_steps]
         self.course.begin("training alone, to compare", steps, len(stages) if baseline.has_begun else done)
         if not baseline.has_begun:
-            for num_rounds in _looks(steps, len(stages)):
+            for num_rounds in _evaluation_rounds(steps, len(stages)):
                 if num_rounds > done and self.judge.outcomes.tell_something:
                     path = await self.bench.train_alone(rank, scaling, num_rounds=num_rounds, on_step=self.course.at)
                     await self.judge.see(Kept.ALONE, path)
@@ -115,7 +115,7 @@ class Making:
         return self.bench.steps_in(self.bench.last_legs)
 
 
-def _looks(steps: Sequence[int], num_rounds: int) -> Sequence[int]:
+def _evaluation_rounds(steps: Sequence[int], num_rounds: int) -> Sequence[int]:
     """Return the round counts that come closest to one third and two thirds of all steps."""
     parts = {count: sum(steps[:count]) / sum(steps) for count in range(1, num_rounds + 1)}
     return sorted({min(parts, key=lambda count: abs(parts[count] - share)) for share in (1 / 3, 2 / 3)})

@@ -18,10 +18,10 @@ import numpy as np
 
 from raflora.common.errors import InvalidRequest
 
-LEAST_NOISE = 0.3  # below this noise multiplier, a single full-batch step costs an epsilon above 10
-MOST_NOISE = 1000.0  # above this noise multiplier, the model learns nothing
-LEAST_DELTA = 1e-10  # the smallest delta that floating-point convolutions can distinguish from zero
-_RUNGS = 2048  # geometric steps between the two noise limits; the result is at most 1.004 times the optimum
+MIN_NOISE = 0.3  # below this noise multiplier, a single full-batch step costs an epsilon above 10
+MAX_NOISE = 1000.0  # above this noise multiplier, the model learns nothing
+MIN_DELTA = 1e-10  # the smallest delta that floating-point convolutions can distinguish from zero
+_NOISE_LEVELS = 2048  # geometric steps between the two noise limits; the result is at most 1.004 times the optimum
 _TAIL = 9.5  # standard deviations beyond which a Gaussian has less than 1e-20 of its mass
 _FINENESS = 0.05  # grid spacing, in standard deviations of an average step's loss
 _MOST_POINTS = 1 << 19  # maximum grid size; a coarser grid overestimates epsilon and never underestimates it
@@ -30,7 +30,7 @@ _LARGEST_EXPONENT = 300.0  # well below floating-point overflow
 _NEAR = 100  # the grid is dense for this many points on each side of 0; beyond, the spacing is loss / _NEAR
 
 Array: TypeAlias = np.ndarray[Any, np.dtype[np.float64]]
-Places: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
+GridIndices: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
 Spectrum: TypeAlias = np.ndarray[Any, np.dtype[np.complex128]]
 _POWERS: Array = np.geomspace(1e-2, 1e3, 21)  # orders of the exponential moments used in the Chernoff bound
 
@@ -50,8 +50,8 @@ class Steps:
 
 def compute_epsilon(steps: Sequence[Steps], delta: float) -> float:
     """Return the epsilon of the composition of these steps at `delta`; 0 if there are no steps."""
-    if not LEAST_DELTA <= delta < 1:
-        raise InvalidRequest(f"privacy: delta {delta:g}; {LEAST_DELTA:g} up to 1 is expected")
+    if not MIN_DELTA <= delta < 1:
+        raise InvalidRequest(f"privacy: delta {delta:g}; {MIN_DELTA:g} up to 1 is expected")
     return _cost_of((), _merged(steps), delta)
 
 
@@ -65,9 +65,9 @@ def noise_for(epsilon: float, delta: float, *, spent: Sequence[Steps], planned: 
     def cost_of(rung: int) -> float:
         return _cost_of(before, _merged([Steps(_noise_at(rung), rate, count) for rate, count in planned]), delta)
 
-    if cost_of(_RUNGS) > epsilon:
+    if cost_of(_NOISE_LEVELS) > epsilon:
         return math.inf
-    too_little, enough = -1, _RUNGS
+    too_little, enough = -1, _NOISE_LEVELS
     while enough - too_little > 1:
         rung = (too_little + enough) // 2
         too_little, enough = (too_little, rung) if cost_of(rung) <= epsilon else (rung, enough)
@@ -75,7 +75,7 @@ def noise_for(epsilon: float, delta: float, *, spent: Sequence[Steps], planned: 
 
 
 def _noise_at(rung: int) -> float:
-    return float(LEAST_NOISE * (MOST_NOISE / LEAST_NOISE) ** (rung / _RUNGS))
+    return float(MIN_NOISE * (MAX_NOISE / MIN_NOISE) ** (rung / _NOISE_LEVELS))
 
 
 def _cost_of(before: tuple[Steps, ...], steps: tuple[Steps, ...], delta: float) -> float:
@@ -97,7 +97,7 @@ def _merged(steps: Sequence[Steps]) -> tuple[Steps, ...]:
 class _Losses:
     """The privacy loss distribution of one step, discretized on the grid."""
 
-    places: Places  # grid indices
+    places: GridIndices  # grid indices
     probabilities: Array
     infinite: float  # probability of an infinite loss
     moments: Array  # [2, powers]; logarithms of the means of exp(-power * loss) and exp(power * loss)
@@ -180,9 +180,9 @@ def _losses(noise: float, sampling_rate: float, width: float, *, with_record: bo
     """Discretize one step's loss. Each interval's mass is split between its ends, preserving it for both datasets."""
     steps = Steps(noise, sampling_rate, 1)
     low, high = _bounds(steps, with_record=with_record)
-    places = _places(math.floor(low / width), math.ceil(high / width))
+    places = _grid_indices(math.floor(low / width), math.ceil(high / width))
     grid = places.astype(np.float64) * width
-    edges = _seen(steps, grid if with_record else -grid[::-1])
+    edges = _inverse_loss(steps, grid if with_record else -grid[::-1])
     without = _between(edges / noise)
     with_it = (1 - sampling_rate) * without + sampling_rate * _between((edges - 1) / noise)
     mine, other = (with_it, without) if with_record else (without[::-1], with_it[::-1])
@@ -195,7 +195,7 @@ def _losses(noise: float, sampling_rate: float, width: float, *, with_record: bo
     return _Losses(places, probabilities, infinite, _moments(grid, probabilities))
 
 
-def _places(first: int, last: int) -> Places:
+def _grid_indices(first: int, last: int) -> GridIndices:
     """Return grid indices from `first` to `last`, dense near 0, where almost all of the probability mass is."""
     furthest = max(abs(first), abs(last), _NEAR)
     growing = _NEAR * (1 + 1 / _NEAR) ** np.arange(math.log(furthest / _NEAR) * (_NEAR + 1) + 1)
@@ -211,7 +211,7 @@ def _moments(losses: Array, probabilities: Array) -> Array:
     return found
 
 
-def _seen(steps: Steps, losses: Array) -> Array:
+def _inverse_loss(steps: Steps, losses: Array) -> Array:
     """Invert `_loss`. The result is minus infinity where no output has so small a loss."""
     rate, noise = steps.sampling_rate, steps.noise
     if rate == 1:

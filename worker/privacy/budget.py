@@ -10,13 +10,15 @@ from raflora.worker.messages import Task
 from raflora.worker.privacy.accounting import Steps, compute_epsilon, noise_for
 from raflora.worker.trainer_protocol import Privacy
 
-MOST_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coordinator announces
-_WORTHLESS = 4.0  # a round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest
+MAX_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coordinator announces
+_MAX_NOISE_RATIO = (
+    4.0  # a round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest
+)
 _WELL_USED = 0.97  # the previous noise multiplier is kept if it would use at least this fraction of the budget
 
 
 @dataclass(frozen=True)
-class Spent:
+class PrivacySpent:
     """The privacy budget spent so far."""
 
     epsilon: float
@@ -28,9 +30,9 @@ def delta_of(policy: PrivacyPolicy, num_examples: int) -> float:
     return policy.delta if policy.delta is not None else 1 / (10 * max(1, num_examples))
 
 
-def spent_by(costs: Sequence[Steps], delta: float) -> Spent:
+def spent_by(costs: Sequence[Steps], delta: float) -> PrivacySpent:
     """Return the total privacy cost of these trainings."""
-    return Spent(compute_epsilon(costs, delta), delta)
+    return PrivacySpent(compute_epsilon(costs, delta), delta)
 
 
 def privacy_for(policy: PrivacyPolicy, task: Task, num_examples: int, costs: Sequence[Steps]) -> Privacy:
@@ -57,7 +59,7 @@ def _rounds_left(policy: PrivacyPolicy, task: Task, num_trained: int) -> int:
             "divided among them; set policy.privacy.rounds"
         )
     left = task.num_rounds - task.round + 1 if policy.rounds is None else policy.rounds - num_trained
-    return min(max(left, 1), MOST_ROUNDS)
+    return min(max(left, 1), MAX_ROUNDS)
 
 
 def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps) -> float:
@@ -69,6 +71,6 @@ def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps)
             return last
     noise = noise_for(epsilon, delta, spent=costs, planned=[(rate, count)])
     if costs and not math.isinf(noise):
-        is_worthless = compute_epsilon([Steps(noise / _WORTHLESS, rate, count)], delta) <= epsilon
+        is_worthless = compute_epsilon([Steps(noise / _MAX_NOISE_RATIO, rate, count)], delta) <= epsilon
         return math.inf if is_worthless else noise
     return noise

@@ -13,7 +13,7 @@ from raflora.worker.privacy.budget import delta_of
 _DIGITS = 2
 
 
-def told_examples(policy: SitePolicy, num_examples: int) -> int:
+def reported_examples(policy: SitePolicy, num_examples: int) -> int:
     """Return the number of records to report, rounded down if the policy hides the exact count."""
     if not policy.hides_num_examples:
         return num_examples
@@ -21,12 +21,12 @@ def told_examples(policy: SitePolicy, num_examples: int) -> int:
     return num_examples // unit * unit
 
 
-def told_speed(policy: SitePolicy, measured: float) -> float:
+def reported_speed(policy: SitePolicy, measured: float) -> float:
     """Return a training time or throughput to report. Exact values of both would reveal the number of records."""
     return _rounded(measured) if policy.hides_num_examples else measured
 
 
-def told_progress(policy: SitePolicy, task: Task, progress: Progress) -> Progress:
+def reported_progress(policy: SitePolicy, task: Task, progress: Progress) -> Progress:
     """Return the progress to report, without step counts if they would reveal the number of records."""
     if not policy.hides_num_examples or (task.kind is TaskKind.TRAIN and task.plan.local_steps):
         return progress
@@ -37,11 +37,11 @@ def claim_of(policy: SitePolicy, num_examples: int) -> PrivacyClaim | None:
     """Return the privacy budget to report. Delta has one significant digit and uses the reported record count."""
     if policy.privacy is None:
         return None
-    delta = delta_of(policy.privacy, told_examples(policy, num_examples))
+    delta = delta_of(policy.privacy, reported_examples(policy, num_examples))
     return PrivacyClaim(policy.privacy.epsilon, float(f"{delta:.0e}"))
 
 
-def told_metrics(policy: SitePolicy, metrics: Mapping[str, float]) -> Mapping[str, float]:
+def reported_metrics(policy: SitePolicy, metrics: Mapping[str, float]) -> Mapping[str, float]:
     """Return the losses and accuracies to report: none, rounded to two significant digits, or exact."""
     if not policy.may_send_metrics or (policy.privacy is not None and policy.privacy.metrics == "withheld"):
         return {}

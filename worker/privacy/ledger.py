@@ -17,7 +17,7 @@ from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard import egress
 from raflora.worker.messages import Task
 from raflora.worker.privacy.accounting import Steps
-from raflora.worker.privacy.budget import Spent, delta_of, privacy_for, spent_by
+from raflora.worker.privacy.budget import PrivacySpent, delta_of, privacy_for, spent_by
 from raflora.worker.trainer_protocol import Privacy
 
 FILE = "privacy.json"
@@ -38,7 +38,7 @@ class LedgerDamaged(RafloraError):
 
 
 @dataclass(frozen=True)
-class Training:
+class LedgerEntry:
     """A ledger entry for one round, written before training starts. It counts even if training never finished."""
 
     time: str  # the site's own time, ISO 8601
@@ -64,7 +64,7 @@ class Training:
         return sha256(json.dumps(asdict(self), sort_keys=True).encode()).hexdigest()
 
 
-def trainings_in(state_dir: Path) -> tuple[Training, ...]:
+def trainings_in(state_dir: Path) -> tuple[LedgerEntry, ...]:
     """Return all ledger entries, oldest first. Raises LedgerDamaged if the file is unreadable or lacks an entry."""
     trainings = _read(state_dir / FILE)
     unknown = _unknown(state_dir, trainings)
@@ -76,12 +76,12 @@ def trainings_in(state_dir: Path) -> tuple[Training, ...]:
     return trainings
 
 
-def _read(path: Path) -> tuple[Training, ...]:
+def _read(path: Path) -> tuple[LedgerEntry, ...]:
     try:
         content = json.loads(path.read_bytes())
         if content["format"] != _FORMAT:
             raise ValueError(f"format {content['format']!r} is unknown to this version")
-        trainings = tuple(Training(**entry) for entry in content["trainings"])
+        trainings = tuple(LedgerEntry(**entry) for entry in content["trainings"])
         for training in trainings:
             _ = training.cost  # validates the entry's values
     except FileNotFoundError:
@@ -91,10 +91,10 @@ def _read(path: Path) -> tuple[Training, ...]:
     return trainings
 
 
-def _unknown(state_dir: Path, trainings: Sequence[Training]) -> int:
+def _unknown(state_dir: Path, trainings: Sequence[LedgerEntry]) -> int:
     """Return the number of sent DP-SGD updates that have no entry in `trainings`."""
     # After a crash, the same update may have been logged twice.
-    left = [entry for entry in egress.departures_in(state_dir)[0] if egress.is_private(entry)]
+    left = [entry for entry in egress.read_entries(state_dir)[0] if egress.is_private(entry)]
     sent = {(entry["round"], entry["digest"]): entry for entry in left}.values()
     marks = {training.mark for training in trainings}
     unmarked = sum(entry.get("training", "") not in {"", *marks} for entry in sent)
@@ -104,7 +104,7 @@ def _unknown(state_dir: Path, trainings: Sequence[Training]) -> int:
 
 def spend(
     state_dir: Path, policy: PrivacyPolicy, task: Task, num_examples: int, time: str
-) -> tuple[Privacy, Spent, str]:
+) -> tuple[Privacy, PrivacySpent, str]:
     """Choose this round's DP-SGD parameters and durably record them before training starts.
 
     Returns the parameters, the total budget spent and the entry's digest. A repeated round draws new noise, so it gets
@@ -113,7 +113,7 @@ def spend(
     known = trainings_in(state_dir)
     costs = [training.cost for training in known]
     privacy = privacy_for(policy, task, num_examples, costs)
-    begun = Training(
+    begun = LedgerEntry(
         time=time,
         manifest_digest=task.manifest_digest,
         round=task.round,
@@ -123,11 +123,11 @@ def spend(
         delta=delta_of(policy, num_examples),
         **asdict(privacy),
     )
-    write_down(state_dir, known, begun)
+    append_entry(state_dir, known, begun)
     return privacy, spent_by([*costs, begun.cost], begun.delta), begun.mark
 
 
-def write_down(state_dir: Path, known: Sequence[Training], begun: Training) -> None:
+def append_entry(state_dir: Path, known: Sequence[LedgerEntry], begun: LedgerEntry) -> None:
     """Durably append an entry to the ledger. Raises StorageFailed or TooBusy."""
     content = {"format": _FORMAT, "trainings": [asdict(training) for training in (*known, begun)]}
     write_durably(state_dir / FILE, json.dumps(content, indent=1).encode(), mode=_FOR_THE_OWNER)

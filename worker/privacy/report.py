@@ -9,11 +9,11 @@ from pathlib import Path
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard import egress
 from raflora.worker.privacy.accounting import compute_epsilon
-from raflora.worker.privacy.ledger import Training, trainings_in
+from raflora.worker.privacy.ledger import LedgerEntry, trainings_in
 
 
 @dataclass(frozen=True)
-class Left:
+class EgressSummary:
     """A summary of what has left the site, according to its egress log."""
 
     private_updates: int = 0
@@ -31,8 +31,8 @@ class PrivacyReport:
     budget: float  # 0: the site does not use differential privacy and never has
     delta: float
     spent: float  # epsilon of all trainings together, at that delta
-    trainings: tuple[Training, ...]
-    left: Left
+    trainings: tuple[LedgerEntry, ...]
+    left: EgressSummary
     not_covered: tuple[str, ...]  # human-readable descriptions
 
 
@@ -41,7 +41,7 @@ def report_on(state_dir: Path, policy: PrivacyPolicy | None) -> PrivacyReport:
 
     Raises LedgerDamaged.
     """
-    trainings, left = trainings_in(state_dir), _left(state_dir)
+    trainings, left = trainings_in(state_dir), _summarize_egress(state_dir)
     last = trainings[-1] if trainings else None
     budget = policy.epsilon if policy else last.epsilon if last else 0.0
     delta = (policy.delta if policy else None) or (last.delta if last else 0.0)
@@ -49,11 +49,11 @@ def report_on(state_dir: Path, policy: PrivacyPolicy | None) -> PrivacyReport:
     return PrivacyReport(budget, delta, spent, trainings, left, _not_covered(left, policy))
 
 
-def _left(state_dir: Path) -> Left:
-    entries, unreadable = egress.departures_in(state_dir)
+def _summarize_egress(state_dir: Path) -> EgressSummary:
+    entries, unreadable = egress.read_entries(state_dir)
     updates = [entry for entry in entries if entry["kind"] == "update"]
     private = sum(egress.is_private(entry) for entry in updates)
-    return Left(
+    return EgressSummary(
         private_updates=private,
         other_updates=len(updates) - private,
         update_bytes=sum(entry["size_bytes"] for entry in updates),
@@ -63,7 +63,7 @@ def _left(state_dir: Path) -> Left:
     )
 
 
-def _not_covered(left: Left, policy: PrivacyPolicy | None) -> tuple[str, ...]:
+def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None) -> tuple[str, ...]:
     found = []
     if left.other_updates:
         found.append(f"updates that were trained without differential privacy: {left.other_updates}")

@@ -15,9 +15,9 @@ from pydantic import Field, ValidationError
 from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
 from raflora.common.system.durable import write_durably
-from raflora.common.validation import explained
+from raflora.common.validation import format_errors
 from raflora.worker.config import WorkerConfig
-from raflora.worker.messages import MemoryMeasurement, Welcome
+from raflora.worker.messages import HandshakeResult, MemoryMeasurement
 from raflora.worker.trainer_protocol import Loaded
 
 FILE_NAME = "probe.json"
@@ -30,7 +30,7 @@ Quantization: TypeAlias = Literal["none", "8bit", "4bit"]
 log = structlog.get_logger()
 
 
-def shows_gpu() -> bool:
+def has_gpu_device() -> bool:
     """Return whether the system has a GPU device file. Only torch can tell whether the GPU is usable."""
     return any(Path(device).exists() for device in _GPU_DEVICES)
 
@@ -71,7 +71,7 @@ class Failure(Attempt):
     """A human-readable description of the failure."""
 
 
-class Line(Section):
+class MemoryFit(Section):
     """Peak memory as a linear function of the rank."""
 
     base_bytes: int = Field(ge=0)
@@ -91,7 +91,7 @@ class Proposal(Attempt):
 
     examples_per_second: float = Field(gt=0)
     """The measured throughput."""
-    line: Line
+    line: MemoryFit
     """The memory fit for this micro-batch size, quantization and gradient checkpointing."""
 
 
@@ -154,7 +154,7 @@ class Probe(Section):
 
 
 @dataclass(frozen=True)
-class Settled:
+class ResolvedConfig:
     """A worker's settings with the rank resolved, and the probe results if they apply to this worker."""
 
     config: WorkerConfig
@@ -176,20 +176,20 @@ class Settled:
         """The throughput to report in the rank profile; 0 if it was not measured."""
         return self.probe.examples_per_second(self.config.rank) if self.probe is not None else 0.0
 
-    def on(self, loaded: Loaded) -> "Settled":
+    def on(self, loaded: Loaded) -> "ResolvedConfig":
         """Drop the probe results, with a warning, if the trainer loaded other weights or uses another device.
 
         Raises ConfigError instead if the rank came from those results.
         """
         if self.probe is None:
             return self
-        why = _misfit_of_device(self.probe, loaded)
+        why = _device_mismatch(self.probe, loaded)
         if not why:
             return self
         if self.takes_proposal:
             raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
-        _tell(self.config.state_dir, why)
-        return Settled(self.config, None)
+        _warn_probe_ignored(self.config.state_dir, why)
+        return ResolvedConfig(self.config, None)
 
 
 def setting_of(attempt: Attempt) -> tuple[int, str, bool]:
@@ -197,7 +197,7 @@ def setting_of(attempt: Attempt) -> tuple[int, str, bool]:
     return attempt.micro_batch, attempt.quantization, attempt.gradient_checkpointing
 
 
-def line_through(measurements: Sequence[Measurement]) -> Line:
+def fit_memory(measurements: Sequence[Measurement]) -> MemoryFit:
     """Fit a line through the smallest and largest of at least two ranks, and compute its error at those between.
 
     Memory never decreases with the rank. If noise suggests otherwise, the line is flat at the larger of the two values.
@@ -209,7 +209,7 @@ def line_through(measurements: Sequence[Measurement]) -> Line:
     slope = max(0, round((high.peak_bytes - low.peak_bytes) / (high.lora_rank - low.lora_rank)))
     base = max(0, low.peak_bytes - slope * low.lora_rank, high.peak_bytes - slope * high.lora_rank)
     off = (abs(base + slope * m.lora_rank - m.peak_bytes) / max(1, m.peak_bytes) for m in found[1:-1])
-    return Line(base_bytes=base, bytes_per_rank=slope, deviation=max(off, default=0.0))
+    return MemoryFit(base_bytes=base, bytes_per_rank=slope, deviation=max(off, default=0.0))
 
 
 def write_probe(state_dir: Path, probe: Probe) -> Path:
@@ -234,7 +234,7 @@ def read_probe(path: Path) -> Probe | None:
     try:
         return Probe.model_validate(content)
     except ValidationError as error:
-        raise ConfigError(f"{explained(error, str(path), Probe)}; {again}") from None
+        raise ConfigError(f"{format_errors(error, str(path), Probe)}; {again}") from None
 
 
 def check_fit(config: WorkerConfig) -> None:
@@ -252,12 +252,12 @@ def check_rank(config: WorkerConfig) -> None:
     probe = read_probe(path)
     if probe is None:
         raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but there is no {path}; {ADVICE}")
-    why = _misfit_of_settings(probe, config)
+    why = _settings_mismatch(probe, config)
     if why:
         raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
 
 
-def settle(config: WorkerConfig, welcome: Welcome) -> Settled:
+def apply_probe(config: WorkerConfig, welcome: HandshakeResult) -> ResolvedConfig:
     """Apply the probe's proposal to the settings: fill in an unset rank and cap the micro-batch size.
 
     A probe made for other settings or another federation is ignored with a warning, or raises ConfigError if the rank
@@ -267,18 +267,18 @@ def settle(config: WorkerConfig, welcome: Welcome) -> Settled:
         config = config.model_copy(update={"rank": welcome.model.global_rank})
     check_rank(config)
     if config.evaluator:
-        return Settled(config, None)
+        return ResolvedConfig(config, None)
     try:
         probe = read_probe(config.state_dir / FILE_NAME)
-        why = "" if probe is None else _misfit_of_settings(probe, config) or _misfit_of_federation(probe, welcome)
+        why = "" if probe is None else _settings_mismatch(probe, config) or _federation_mismatch(probe, welcome)
     except ConfigError as error:
         probe, why = None, str(error)
     if why and not config.rank:
         raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
     if why:
-        _tell(config.state_dir, why)
+        _warn_probe_ignored(config.state_dir, why)
     if why or probe is None or probe.proposal is None:
-        return Settled(config, None)
+        return ResolvedConfig(config, None)
     if config.policy.privacy is not None and not probe.is_private:
         log.warning(
             "steps under the privacy budget take more memory than the probe measured",
@@ -289,10 +289,10 @@ def settle(config: WorkerConfig, welcome: Welcome) -> Settled:
         "rank": config.rank or min(probe.proposal.lora_rank, config.policy.max_rank),
         "batch_size": min(config.batch_size or micro_batch, micro_batch),
     }
-    return Settled(config.model_copy(update=found), probe, takes_proposal=not config.rank)
+    return ResolvedConfig(config.model_copy(update=found), probe, takes_proposal=not config.rank)
 
 
-def _misfit_of_settings(probe: Probe, config: WorkerConfig) -> str:
+def _settings_mismatch(probe: Probe, config: WorkerConfig) -> str:
     """Return why the probe does not apply to these settings, or "" if it does."""
     found = probe.proposal
     if found is None:
@@ -312,7 +312,7 @@ def _misfit_of_settings(probe: Probe, config: WorkerConfig) -> str:
     return _difference(here, "the settings say")
 
 
-def _misfit_of_federation(probe: Probe, welcome: Welcome) -> str:
+def _federation_mismatch(probe: Probe, welcome: HandshakeResult) -> str:
     model = welcome.model
     asked: dict[str, tuple[object, object]] = {
         "task": (probe.task, model.task),
@@ -326,7 +326,7 @@ def _misfit_of_federation(probe: Probe, welcome: Welcome) -> str:
     return _difference(asked, "the federation says")
 
 
-def _misfit_of_device(probe: Probe, loaded: Loaded) -> str:
+def _device_mismatch(probe: Probe, loaded: Loaded) -> str:
     if probe.base_model_digest != loaded.base_model_digest:
         here = {"base model": (probe.base_model_digest[:12], loaded.base_model_digest[:12])}
         return _difference(here, "this worker has loaded")
@@ -349,5 +349,5 @@ def _kind_of(device: str) -> str:
     return device.partition(":")[0]
 
 
-def _tell(state_dir: Path, why: str) -> None:
+def _warn_probe_ignored(state_dir: Path, why: str) -> None:
     log.warning("the probe's measurements are not sent", why=why, file=str(state_dir / FILE_NAME))

@@ -14,11 +14,11 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.worker.profiling.measurement import (
     Attempt,
     Failure,
-    Line,
     Measurement,
+    MemoryFit,
     Proposal,
     Quantization,
-    line_through,
+    fit_memory,
     setting_of,
 )
 from raflora.worker.trainer_protocol import DryRunDone
@@ -43,7 +43,7 @@ Measure = Callable[[Attempt], Awaitable[DryRunDone]]  # raises CannotMeasure
 
 
 @dataclass(frozen=True)
-class Question:
+class SearchSpace:
     """The search space and memory limit of a probe."""
 
     levels: tuple[int, ...]  # ranks, ascending
@@ -55,7 +55,7 @@ class Question:
 
 
 @dataclass(frozen=True)
-class Answer:
+class SearchResult:
     """The result of the search."""
 
     machine: DryRunDone | None  # device, memory and base model from the first measurement; None: no measurement
@@ -65,13 +65,13 @@ class Answer:
     proposal: Proposal | None  # None: nothing fits
 
 
-async def propose(question: Question, measure: Measure) -> Answer:
+async def propose(question: SearchSpace, measure: Measure) -> SearchResult:
     """Run dry runs until the best configuration is found.
 
     Raises CannotMeasure if the first measurement fails for a reason other than memory, and ConfigError if the adapted
     layers are too narrow for every rank level.
     """
-    search = _Bench(question, measure)
+    search = _Search(question, measure)
     best, rank = None, 0
     for quantization in question.quantizations:
         for is_checkpointed in question.checkpointings:
@@ -87,7 +87,7 @@ async def propose(question: Question, measure: Measure) -> Answer:
     if best is not None:
         micro_batch = await search.largest_micro_batch(best, rank)
         proposal = await search.proposal(best, rank, micro_batch)
-    return Answer(search.first, search.levels, tuple(search.measurements), tuple(search.failures), proposal)
+    return SearchResult(search.first, search.levels, tuple(search.measurements), tuple(search.failures), proposal)
 
 
 def default_levels(global_rank: int) -> tuple[int, ...]:
@@ -117,10 +117,10 @@ class _Setting:
 
 
 @dataclass
-class _Bench:
+class _Search:
     """The state of a search. It skips dry runs that were already made or that earlier ones show cannot fit."""
 
-    question: Question
+    question: SearchSpace
     measure: Measure
     measurements: list[Measurement] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
@@ -141,7 +141,7 @@ class _Bench:
         """Return the largest rank level that fits with a micro-batch of 1, or 0 if none does."""
         if not self.fits(await self.taken(setting.at(self.levels[0], 1))):
             return 0
-        line: Line | None = None
+        line: MemoryFit | None = None
         for level in reversed(self.levels[1:]):
             if line is not None and line.peak_bytes(level) > self.limit_bytes:
                 continue
@@ -149,7 +149,7 @@ class _Bench:
             if self.fits(taken):
                 return level
             if taken is not None:
-                line = line_through(self.alike(setting.at(level, 1)))
+                line = fit_memory(self.alike(setting.at(level, 1)))
         return self.levels[0]
 
     async def largest_micro_batch(self, setting: _Setting, rank: int) -> int:
@@ -180,8 +180,8 @@ class _Bench:
             await self.taken(setting.at(rank // 2, micro_batch))
         alike = self.alike(taken)
         # If the layers allow only one rank, there is no slope to fit.
-        flat = Line(base_bytes=taken.peak_bytes, bytes_per_rank=0, deviation=0.0)
-        line = line_through(alike) if len(alike) > 1 else flat
+        flat = MemoryFit(base_bytes=taken.peak_bytes, bytes_per_rank=0, deviation=0.0)
+        line = fit_memory(alike) if len(alike) > 1 else flat
         return Proposal(
             **setting.at(rank, micro_batch).model_dump(), examples_per_second=taken.examples_per_second, line=line
         )

@@ -86,7 +86,7 @@ def _sentences(path: Path) -> Iterator[Sentence]:
             if not text.strip() or _DOCUMENT in line.cells[:2]:
                 yield found
                 found = []
-            elif found or not _is_remark(text):
+            elif found or not _is_comment(text):
                 if len(line.cells) < _PAIR:
                     raise _no_token_and_tag(path, line)
                 found.append(line)
@@ -107,7 +107,7 @@ def _no_token_and_tag(path: Path, line: _Line) -> DataError:
     )
 
 
-def _is_remark(line: str) -> bool:
+def _is_comment(line: str) -> bool:
     """Return whether a line is a comment, such as "# text = ...", and not the token "#" or a hashtag."""
     return line[0] == "#" and "\t" not in line and not _TAG.fullmatch(line.rsplit(maxsplit=1)[-1])
 
@@ -167,7 +167,7 @@ def _tag_column(
 ) -> tuple[int, Callable[[str], str]]:
     """Return the index of the tag column and a function that extracts a cell's tag. Raises DataError if none exists."""
     if tagged := [index for index, column in enumerate(columns) if _has_tags(column)]:
-        outer = (index for index in tagged if _is_around(index, tagged[-1], columns, lines))
+        outer = (index for index in tagged if _is_nested(index, tagged[-1], columns, lines))
         return next(outer, tagged[-1]), str
     for index, column in enumerate(columns):
         if any(map(_TAG_AMONG_OTHERS.search, column)):
@@ -177,7 +177,7 @@ def _tag_column(
     return len(columns) - 1, str  # entity types without a prefix, such as PER
 
 
-def _is_around(outer: int, inner: int, columns: Sequence[Counter[str]], lines: Sequence[Sequence[str]]) -> bool:
+def _is_nested(outer: int, inner: int, columns: Sequence[Counter[str]], lines: Sequence[Sequence[str]]) -> bool:
     """Return whether the entities of column `inner` are nested in those of `outer`, as in GermEval.
 
     Syntactic chunks do not count as entities.

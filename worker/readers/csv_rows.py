@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raflora.common.text.text_files import NoText, open_text
-from raflora.worker.readers.names import Columns, as_read
+from raflora.worker.readers.names import Columns, normalize_name
 from raflora.worker.readers.rows import DataError, Row
 
 _MAX_CELL_CHARACTERS = 16 << 20  # the csv module's own limit of 128 KiB is too small for long texts
@@ -18,11 +18,11 @@ _SEPARATORS = ",;\t|"  # spreadsheets use the semicolon in locales with a decima
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's separator hint, which is not a header
 _JSON = ('{"', "[{")
 _COUNT = re.compile(r"\([0-9]+ (rows?|row\(s\))( affected)?\)")
-_LOOKED_AT = 30  # records searched for the header; bank exports can have a page of text above it
+_HEADER_SEARCH_RECORDS = 30  # records searched for the header; bank exports can have a page of text above it
 
 
 @dataclass(frozen=True)
-class _Form:
+class _Dialect:
     """The detected layout of a CSV file."""
 
     separator: str
@@ -37,7 +37,7 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
     """Yield the rows of a CSV or TSV file. Raises DataError, or the errors of raflora.common.text.text_files."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     with open_text(path, newline="") as file:
-        dialect = _form_of(file, columns, "\t" if ".tsv" in path.name.lower() else "")
+        dialect = _detect_dialect(file, columns, "\t" if ".tsv" in path.name.lower() else "")
         reader = csv.reader(
             _from_start(file, dialect.lines_before),
             delimiter=dialect.separator,
@@ -66,9 +66,9 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
             ) from None
 
 
-def csv_form(header: str) -> dict[str, Any]:
+def csv_dialect(header: str) -> dict[str, Any]:
     """Detect the separator from the first line of a CSV file and return it as arguments for the csv module."""
-    dialect = _form_of(io.StringIO(header, newline=""), Columns(()), "")
+    dialect = _detect_dialect(io.StringIO(header, newline=""), Columns(()), "")
     return {"delimiter": dialect.separator, "skipinitialspace": dialect.has_spaces}
 
 
@@ -77,18 +77,18 @@ def _is_count(cells: Sequence[str]) -> bool:
     return _COUNT.fullmatch(cells[0].strip()) is not None and not any(cells[1:])
 
 
-def _is_header(cells: Sequence[str], dialect: _Form, where: str) -> bool:
+def _is_header(cells: Sequence[str], dialect: _Dialect, where: str) -> bool:
     """Return whether the cells repeat the header, as in concatenated tables.
 
     Raises DataError if the repeated header has a different column order.
     """
-    found, header = tuple(map(as_read, cells)), tuple(map(as_read, dialect.header))
+    found, header = tuple(map(normalize_name, cells)), tuple(map(normalize_name, dialect.header))
     if found != header and sorted(found) == sorted(header):
         raise DataError(f"{where}: another table with a different column order starts here; move it to a separate file")
     return found == header
 
 
-def _fitted(cells: Sequence[str], dialect: _Form, where: str) -> Sequence[str]:
+def _fitted(cells: Sequence[str], dialect: _Dialect, where: str) -> Sequence[str]:
     """Return exactly one cell per column. Excel omits empty cells at the end of a row."""
     width = len(dialect.columns)
     if any(map(str.strip, cells[width:])):
@@ -99,7 +99,7 @@ def _fitted(cells: Sequence[str], dialect: _Form, where: str) -> Sequence[str]:
     return [*cells[:width], *[""] * (width - len(cells))]
 
 
-def _form_of(file: TextIO, columns: Columns, preferred: str) -> _Form:
+def _detect_dialect(file: TextIO, columns: Columns, preferred: str) -> _Dialect:
     """Detect the layout of a file.
 
     The separator that yields the most requested columns wins. On a tie, the separator that splits the header and the
@@ -120,7 +120,7 @@ def _form_of(file: TextIO, columns: Columns, preferred: str) -> _Form:
 
     best = max(separators, key=fit)
     header, *records = samples[best][headers[best] :] or [[]]
-    return _Form(
+    return _Dialect(
         separator=best,
         lines_before=int(named is not None),
         records_before=headers[best] + 1 + _is_underlined(header, records),
@@ -142,7 +142,7 @@ def _is_underlined(header: Sequence[str], records: Sequence[Sequence[str]]) -> b
 def _beginning(file: TextIO, separator: str, lines_before: int) -> list[list[str]]:
     """Return the first records as split by `separator`, or an empty list if they cannot be parsed with it."""
     try:
-        return list(islice(csv.reader(_from_start(file, lines_before), delimiter=separator), _LOOKED_AT))
+        return list(islice(csv.reader(_from_start(file, lines_before), delimiter=separator), _HEADER_SEARCH_RECORDS))
     except csv.Error:
         return []
 

@@ -30,14 +30,14 @@ def json_rows(path: Path, columns: Columns) -> Iterator[Row]:
     """Yield the rows of a JSON file. Raises DataError, or the errors of raflora.common.text.text_files."""
     folder = path.parent
     with open_text(path) as file:
-        for where, record in _found(path, file, columns):
+        for where, record in _candidate_records(path, file, columns):
             if not isinstance(record, dict):
                 found = json.dumps(record, ensure_ascii=False)
                 raise DataError(f"{where}: an object with columns as keys is expected, found {found:.{_SHOWN}}")
             yield Row(where, folder, columns.record(record))
 
 
-def _found(path: Path, file: TextIO, columns: Columns) -> Iterable[tuple[str, object]]:
+def _candidate_records(path: Path, file: TextIO, columns: Columns) -> Iterable[tuple[str, object]]:
     """Return the location and the value of each candidate record."""
     first = next(filter(str.strip, file), "").strip()
     is_single_line = next(filter(str.strip, file), None) is None

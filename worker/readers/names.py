@@ -9,7 +9,7 @@ from unicodedata import category, normalize
 _MOST_KEPT = 1024  # cache size, in distinct sets of column names per file
 
 
-def as_read(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Normalize a name for comparison: ignore case and invisible characters, and collapse all whitespace."""
     visible = "".join(char for char in normalize("NFKC", name) if category(char) != "Cf")  # such as a byte-order mark
     return " ".join(visible.split()).casefold()
@@ -25,7 +25,7 @@ class Columns:
 
     def __init__(self, asked: Collection[str] = ()) -> None:
         self.asked = frozenset(asked)
-        self._by_normalized = {as_read(name): name for name in asked}
+        self._by_normalized = {normalize_name(name): name for name in asked}
         self.named = lru_cache(_MOST_KEPT)(self._named)
 
     def record(self, values: dict[str, Any]) -> Mapping[str, Any]:
@@ -42,7 +42,7 @@ class Columns:
         """Return a name for every column, including unnamed ones. Duplicate names are numbered."""
         found = []
         for position, original in enumerate(names, start=1):
-            matched = self._by_normalized.get(as_read(original), original) or f"column {position}"
+            matched = self._by_normalized.get(normalize_name(original), original) or f"column {position}"
             found.append(
                 original if matched in names else matched
             )  # an exact match takes precedence over similar names

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from raflora.common.text.text_files import what_begins
+from raflora.common.text.text_files import describe_binary_format
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import ClassName, DataError, Row
 
@@ -26,7 +26,7 @@ def parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
             names = columns.named(tuple(file.schema_arrow.names))
             for batch in file.iter_batches(batch_size=_BATCH_ROWS):
                 cells = [
-                    class_named(_listed(each), class_names.get(name, ()))
+                    with_class_names(_listed(each), class_names.get(name, ()))
                     for name, each in zip(batch.schema.names, batch.columns, strict=True)
                 ]
                 for values in zip(*cells, strict=True):
@@ -34,11 +34,11 @@ def parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
                     yield Row(f"{before}{number}", folder, dict(zip(names, values, strict=True)))
     except (pyarrow.ArrowException, ValueError, OverflowError) as error:
         with path.open("rb") as opened:
-            found = what_begins(opened.read(_BEGINNING_BYTES))
+            found = describe_binary_format(opened.read(_BEGINNING_BYTES))
         raise DataError(f"{path}: not a parquet file that can be read{found and f', but {found}'}: {error}") from None
 
 
-def class_named(cells: Sequence[Any], known: Sequence[str]) -> Sequence[Any]:
+def with_class_names(cells: Sequence[Any], known: Sequence[str]) -> Sequence[Any]:
     """Replace class indices with the dataset's class names, if any. Its indices may differ from the federation's."""
     if not known:
         return cells

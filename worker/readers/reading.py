@@ -26,12 +26,12 @@ _READERS = {
     ".conllu": conll_rows,
 }
 FILE_KINDS = tuple(_READERS)  # the supported results of kind_of
-_PACKED = ".gz"
+_GZIP_SUFFIX = ".gz"
 
 
 def kind_of(source: str | Path) -> str:
     """Return the lower-case extension of a path, ignoring ".gz". It is in FILE_KINDS if the file type is supported."""
-    return Path(str(source).lower().removesuffix(_PACKED)).suffix
+    return Path(str(source).lower().removesuffix(_GZIP_SUFFIX)).suffix
 
 
 def read_rows(path: Path, asked: Collection[str] = ()) -> Iterator[Row]:

@@ -14,12 +14,12 @@ from pathlib import Path, PureWindowsPath
 from typing import Any
 
 from raflora.common.errors import RafloraError
-from raflora.worker.readers.names import as_read, numbered
+from raflora.worker.readers.names import normalize_name, numbered
 
 _SHOWN = 60  # characters of a cell shown in a message
-_NOTHING = frozenset({"", "NULL", r"\N"})  # how people and databases write a missing value
+_NULLS = frozenset({"", "NULL", r"\N"})  # how people and databases write a missing value
 # Optional columns accept more spellings. In a required text column, these could be the text itself.
-_NOTHING_OPTIONAL = _NOTHING | {"null", "[NULL]", "(null)", "nan", "NaN", "None", "NA", "N/A", "#N/A", "n/a", "<NA>"}
+_OPTIONAL_NULLS = _NULLS | {"null", "[NULL]", "(null)", "nan", "NaN", "None", "NA", "N/A", "#N/A", "n/a", "<NA>"}
 
 _WRAPPERS = frozenset({"choices", "choice", "labels", "label", "text", "value", "rating"})  # keys that wrap one value
 
@@ -48,7 +48,7 @@ class Row:
     def __getitem__(self, column: str) -> Any:
         """Return the value in a column. Raises DataError if the cell is empty or the column does not exist."""
         value = self.values.get(column)
-        if is_nothing(value):
+        if is_null(value):
             raise DataError(f"{self.where}: column {column!r} {self._why_missing(column)}")
         return value
 
@@ -57,12 +57,14 @@ class Row:
         value = unwrapped(self[column])
         if not isinstance(value, str):
             raise DataError(f"{self.where}: column {column!r} holds {value!r:.{_SHOWN}}; a text is expected")
-        return whole(value)
+        return replace_surrogates(value)
 
     def file(self, name: str) -> Path:
         """Resolve a file path from a cell, relative to the data file unless absolute. Windows paths work too."""
         path = self.folder / name
-        return _alike(self.folder / PureWindowsPath(name).as_posix() if "\\" in name and not exists(path) else path)
+        return _match_path(
+            self.folder / PureWindowsPath(name).as_posix() if "\\" in name and not exists(path) else path
+        )
 
     def is_named_here(self, column: str) -> bool:
         """Return whether one of the cells is the column's name, which suggests that this row is the header."""
@@ -82,14 +84,14 @@ class Row:
         return f"does not exist; the columns are {', '.join(map(str, self.values))} (set yours in [data])"
 
 
-def is_nothing(value: object, *, may_lack: bool = False) -> bool:
+def is_null(value: object, *, may_lack: bool = False) -> bool:
     """Return whether a cell is null in any known spelling. `may_lack` marks an optional column."""
     if isinstance(value, str):
-        return value.strip() in (_NOTHING_OPTIONAL if may_lack else _NOTHING)
+        return value.strip() in (_OPTIONAL_NULLS if may_lack else _NULLS)
     return value is None or (isinstance(value, float) and isnan(value))
 
 
-def whole(text: str) -> str:
+def replace_surrogates(text: str) -> str:
     """Replace unpaired surrogates, which no model can read. They occur when a program truncates text in an emoji."""
     try:
         text.encode()
@@ -98,7 +100,7 @@ def whole(text: str) -> str:
     return text
 
 
-def listed(value: Any) -> Any:
+def parse_literal(value: Any) -> Any:
     """Parse a list or object from a string cell. CSV files store such values as JSON or as Python literals."""
     if not isinstance(value, str):
         return value
@@ -117,12 +119,12 @@ def unwrapped(value: Any) -> Any:
     return value
 
 
-def _alike(path: Path) -> Path:
+def _match_path(path: Path) -> Path:
     """Return the path, or an equivalent existing one. File systems differ in letter case and Unicode normalization."""
     if exists(path) or path == path.parent:
         return path
-    folder = _alike(path.parent)
-    return folder / _names_in(folder).get(as_read(path.name), path.name)
+    folder = _match_path(path.parent)
+    return folder / _names_in(folder).get(normalize_name(path.name), path.name)
 
 
 @lru_cache
@@ -131,5 +133,5 @@ def _names_in(folder: Path) -> Mapping[str, str]:
     names: list[str] = []
     with suppress(OSError, ValueError):
         names = listdir(folder)
-    count = Counter(map(as_read, names))
-    return {as_read(name): name for name in names if count[as_read(name)] == 1}
+    count = Counter(map(normalize_name, names))
+    return {normalize_name(name): name for name in names if count[normalize_name(name)] == 1}

@@ -9,8 +9,8 @@ from typing import Any
 
 import structlog
 
-from raflora.worker.readers.names import as_read
-from raflora.worker.readers.rows import DataError, Row, is_nothing, unwrapped
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 
 _YES, _NO = frozenset({"true", "yes", "1", "1.0", "t", "y"}), frozenset({"false", "no", "0", "0.0", "f", "n"})
 # For each column: the values that a tool writes, and whether each value marks a valid record.
@@ -36,7 +36,7 @@ _LONGEST_VERDICT = 2  # words; a longer value is free text
 log = structlog.get_logger()
 
 
-def standing(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
+def drop_rejected(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
     """Return the rows that were not rejected, and log how many were. The columns in `read` hold data and are ignored.
 
     Raises DataError if there are records and all of them were rejected.
@@ -48,7 +48,7 @@ def standing(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
         if sum(word in verdicts or not word for word in words) >= _MOSTLY * len(words):
             is_valid = [verdicts.get(word, True) for word in words]
             rejected = [word for word, holds in zip(words, is_valid, strict=True) if not holds]
-            _tell("records left out", column, rejected, len(words), "an annotation tool marked them as not valid")
+            _warn("records left out", column, rejected, len(words), "an annotation tool marked them as not valid")
             if len(rejected) == len(words):
                 raise DataError(
                     f"{rows[0].where} and all following records: column {column!r} holds "
@@ -57,9 +57,9 @@ def standing(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
                 )
             kept = [row for row, holds in zip(kept, is_valid, strict=True) if holds]
             words = [word for word, holds in zip(words, is_valid, strict=True) if holds]
-        suspicious = [word or "nothing" for word in words if _speaks_against(column, word) and any(words)]
+        suspicious = [word or "nothing" for word in words if _suggests_invalid(column, word) and any(words)]
         why = "this column may mark them as not valid; if so, remove them from the file"
-        _tell("records used in spite of a mark", column, suspicious, len(words), why)
+        _warn("records used in spite of a mark", column, suspicious, len(words), why)
     return kept
 
 
@@ -71,27 +71,29 @@ def is_rejected(row: Row, *, label_column: str = "") -> bool:
 
 
 def _verdicts_in(column: str) -> Mapping[str, bool]:
-    return _TOOLS.get(as_read(column).rpartition(".")[2], {})
+    return _TOOLS.get(normalize_name(column).rpartition(".")[2], {})
 
 
 def _columns_of(rows: Iterable[Row], read: Collection[str]) -> Iterator[str]:
     """Yield the columns whose name may indicate a review status."""
     names = dict.fromkeys(name for row in rows for name in row.values)
     for name in names:
-        if name not in read and (as_read(name) in _TOOLS or _words(name) & (_FOR | _AGAINST | _STATES | {_LIKED})):
+        if name not in read and (
+            normalize_name(name) in _TOOLS or _words(name) & (_FOR | _AGAINST | _STATES | {_LIKED})
+        ):
             yield name
 
 
 def _word_in(row: Row, column: str) -> str:
     value: Any = unwrapped(row.values.get(column))
-    return "" if is_nothing(value, may_lack=True) else as_read(str(value)).rstrip(" .")
+    return "" if is_null(value, may_lack=True) else normalize_name(str(value)).rstrip(" .")
 
 
 def _words(name: str) -> frozenset[str]:
-    return frozenset(re.split(r"[\W_]+", as_read(name)))
+    return frozenset(re.split(r"[\W_]+", normalize_name(name)))
 
 
-def _speaks_against(column: str, word: str) -> bool:
+def _suggests_invalid(column: str, word: str) -> bool:
     """Return whether a cell may mark its record as not valid."""
     named, cell_words = _words(column), _words(word)
     if named & _STATES:
@@ -103,6 +105,6 @@ def _speaks_against(column: str, word: str) -> bool:
     return word in _NO or (not word and "approver" in named)  # doccano's column, which holds the approver's name
 
 
-def _tell(what: str, column: str, found: Sequence[str], total: int, why: str) -> None:
+def _warn(what: str, column: str, found: Sequence[str], total: int, why: str) -> None:
     if found:
         log.warning(what, column=column, holds=sorted(set(found)), records=len(found), of=total, why=why)

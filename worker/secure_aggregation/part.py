@@ -17,14 +17,14 @@ from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, limit_of, steps_of, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Roster
-from raflora.common.secure_aggregation.signatures import member_of, signer_of, vouched
+from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
 from raflora.common.transport.channel import Pem
 from raflora.worker.config import SitePolicy
 from raflora.worker.guard import policy
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import MaskedTask, Task
 from raflora.worker.secure_aggregation import record
-from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, fix_vector, open_sum, share
+from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, fix_vector, reveal_shares, share
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector
 
 _VECTOR = "masked-update"
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Part:
+class Participant:
     """This site's view of one secure aggregation step."""
 
     state_dir: Path
@@ -61,7 +61,7 @@ class Part:
         offer = Offer(*keys, num_examples, float(self.task.scaling), self.plan)
         papers = self.papers
         if papers is not None and papers.certificate is not None and papers.key is not None:
-            offer = vouched(offer, self.attempt, self.client_id, papers.certificate, papers.key)
+            offer = sign_offer(offer, self.attempt, self.client_id, papers.certificate, papers.key)
         return offer.to_bytes()
 
     def usual_change(self, num_examples: int) -> float:
@@ -92,7 +92,7 @@ class Part:
     def opening(self) -> bytes:
         """Return the shares of the members' secrets that this site reveals for unmasking the sum."""
         arrived = [member.client_id for member in self.asked.members if member.has_arrived]
-        kept, opening = open_sum(self._kept, self.roster, self._sealed, arrived)
+        kept, opening = reveal_shares(self._kept, self.roster, self._sealed, arrived)
         record.keep(self.state_dir, kept)
         return opening.to_bytes()
 

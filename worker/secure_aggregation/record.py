@@ -29,7 +29,7 @@ class RecordDamaged(RafloraError):
 
 
 @dataclass(frozen=True)
-class Past:
+class PastSum:
     """An earlier sum that this site took part in."""
 
     attempt: Attempt
@@ -41,7 +41,7 @@ class Record:
     """The contents of the state file."""
 
     present: Secrets | None = None
-    past: tuple[Past, ...] = ()
+    past: tuple[PastSum, ...] = ()
 
 
 def read(state_dir: Path) -> Record:
@@ -53,7 +53,7 @@ def read(state_dir: Path) -> Record:
             raise ValueError(f"format {content['format']!r} is unknown to this version")
         present = content["present"]
         past = tuple(
-            Past(Attempt(manifest, number, again), update) for manifest, number, again, update in content["past"]
+            PastSum(Attempt(manifest, number, again), update) for manifest, number, again, update in content["past"]
         )
         return Record(None if present is None else _secrets_of(present), past)
     except FileNotFoundError:
@@ -78,7 +78,7 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
     known = read(state_dir)
     present, past = known.present, known.past
     if present is not None and present.shares:
-        past = (*past, Past(present.attempt, present.update if present.vector else ""))
+        past = (*past, PastSum(present.attempt, present.update if present.vector else ""))
     elif present is not None and (present.attempt, present.update) == (attempt, update):
         return present
     if any(attempt == before.attempt or update == before.update for before in past):
@@ -94,13 +94,13 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
 
 
 def _write(state_dir: Path, record: Record) -> None:
-    present = None if record.present is None else _told(record.present)
+    present = None if record.present is None else _secrets_to_json(record.present)
     past = [[p.attempt.manifest_digest, p.attempt.round, p.attempt.attempt, p.update] for p in record.past]
     content = {"format": _FORMAT, "present": present, "past": past}
     write_durably(state_dir / FILE, json.dumps(content).encode(), mode=_FOR_THE_OWNER)
 
 
-def _told(secrets: Secrets) -> dict[str, Any]:
+def _secrets_to_json(secrets: Secrets) -> dict[str, Any]:
     content = asdict(secrets)
     return {
         **content,

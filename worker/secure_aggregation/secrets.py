@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 
 from raflora.common.secure_aggregation import crypto
-from raflora.common.secure_aggregation.messages import Opening, Shares, open_segments
+from raflora.common.secure_aggregation.messages import RevealedShares, Shares, open_segments
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
-from raflora.common.secure_aggregation.shamir import SECRET_BYTES, SHARE_BYTES, divide
+from raflora.common.secure_aggregation.shamir import SECRET_BYTES, SHARE_BYTES, split_secret
 from raflora.worker.guard.policy import PolicyRefused
 
 
@@ -47,7 +47,7 @@ def share(kept: Secrets, roster: Roster) -> Secrets:
     _check_keys(kept, roster)
     member = roster.member(kept.client_id)
     seeds = tuple(secrets.token_bytes(SECRET_BYTES) for _ in range(roster.segments_of(member)))
-    divided = [divide(secret, roster.threshold, len(roster.members)) for secret in (kept.mask_key, *seeds)]
+    divided = [split_secret(secret, roster.threshold, len(roster.members)) for secret in (kept.mask_key, *seeds)]
     sealed = {
         peer.client_id: crypto.seal(_channel(kept, peer, roster), b"".join(parts), peer.client_id)
         for peer, *parts in zip(roster.members, *divided, strict=True)
@@ -66,15 +66,17 @@ def agree_on_sharers(kept: Secrets, roster: Roster, sharers: Collection[str]) ->
     return replace(kept, sharers=digest)
 
 
-def pads_of(
+def masks_of(
     kept: Secrets, roster: Roster, sharers: Collection[str], segment: int
-) -> tuple[list[crypto.Pad], list[crypto.Pad]]:
+) -> tuple[list[crypto.MaskStream], list[crypto.MaskStream]]:
     """Return the masks to add to a segment and the masks to subtract from it."""
-    added = [crypto.Pad(kept.seeds[segment], segment)]
-    subtracted: list[crypto.Pad] = []
+    added = [crypto.MaskStream(kept.seeds[segment], segment)]
+    subtracted: list[crypto.MaskStream] = []
     for peer in roster.owners(segment):
         if peer.client_id != kept.client_id and peer.client_id in sharers:
-            pad = crypto.Pad(crypto.agreed(kept.mask_key, peer.mask_key, b"mask" + roster.digest), segment)
+            pad = crypto.MaskStream(
+                crypto.derive_shared_key(kept.mask_key, peer.mask_key, b"mask" + roster.digest), segment
+            )
             (added if kept.client_id < peer.client_id else subtracted).append(pad)
     return added, subtracted
 
@@ -86,9 +88,9 @@ def fix_vector(kept: Secrets, digest: str) -> Secrets:
     return replace(kept, vector=digest)
 
 
-def open_sum(
+def reveal_shares(
     kept: Secrets, roster: Roster, sealed: Mapping[str, bytes], arrived: Collection[str]
-) -> tuple[Secrets, Opening]:
+) -> tuple[Secrets, RevealedShares]:
     """Return the updated secrets and the shares to reveal for unmasking, given the members whose vectors arrived.
 
     Shares of both the mask key and a seed are never revealed for the same member. Raises PolicyRefused if a list has
@@ -103,18 +105,18 @@ def open_sum(
     shares = {}
     for client_id, content in sealed.items():
         peer = roster.member(client_id)
-        key = crypto.agreed(kept.channel_key, peer.channel_key, _purpose(client_id, roster))
+        key = crypto.derive_shared_key(kept.channel_key, peer.channel_key, _purpose(client_id, roster))
         opened = crypto.unseal(key, content, kept.client_id, client_id)
         parts = [opened[at : at + SHARE_BYTES] for at in range(0, len(opened), SHARE_BYTES)]
         if client_id in arrived:
             shares[client_id] = tuple(parts[1 + segment] for segment in open_segments(roster, client_id, arrived))
         else:
             shares[client_id] = (parts[0],)
-    return replace(kept, arrived=digest), Opening(shares)
+    return replace(kept, arrived=digest), RevealedShares(shares)
 
 
 def _channel(kept: Secrets, peer: Member, roster: Roster) -> bytes:
-    return crypto.agreed(kept.channel_key, peer.channel_key, _purpose(kept.client_id, roster))
+    return crypto.derive_shared_key(kept.channel_key, peer.channel_key, _purpose(kept.client_id, roster))
 
 
 def _purpose(sender: str, roster: Roster) -> bytes:

@@ -11,7 +11,7 @@ from raflora.common.lora.codec import Layout, read_module, read_tensor
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, to_words
 from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.vectors import METERS, segment_words
-from raflora.worker.secure_aggregation.secrets import Secrets, pads_of
+from raflora.worker.secure_aggregation.secrets import Secrets, masks_of
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class _Segment:
     def __init__(self, kept: Secrets, roster: Roster, sharers: frozenset[str], segment: int) -> None:
         self._members = len(roster.members)
         self._weight = roster.weights(segment)[kept.client_id]
-        self._added, self._subtracted = pads_of(kept, roster, sharers, segment)
+        self._added, self._subtracted = masks_of(kept, roster, sharers, segment)
         self.bounds = roster.segments[segment]
 
     def masked(self, changes: Numbers, limit: float) -> bytes:

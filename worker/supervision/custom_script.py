@@ -16,10 +16,10 @@ from raflora.common.lora.remainder import RemainderLayout
 from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.context import JoinTerms, WorkerContext
 from raflora.worker.guard import forms
-from raflora.worker.messages import Result
-from raflora.worker.supervision.process import Running
+from raflora.worker.messages import FinalAdapter
+from raflora.worker.supervision.process import RunningTrainer
 from raflora.worker.supervision.supervisor import Result as Answer
-from raflora.worker.supervision.supervisor import TrainerProcess, tell
+from raflora.worker.supervision.supervisor import TrainerProcess, send_end
 from raflora.worker.trainer_protocol import End, Evaluate, RemainderFile, Request
 
 log = structlog.get_logger()
@@ -38,7 +38,7 @@ class ScriptLeft(RafloraError):
 class JoinedScript(TrainerProcess):
     """A script that called `raflora.join`. The script started this agent, so the agent never starts or stops it."""
 
-    def __init__(self, max_task_seconds: float, running: Running, leaving: "asyncio.Task[bytes]") -> None:
+    def __init__(self, max_task_seconds: float, running: RunningTrainer, leaving: "asyncio.Task[bytes]") -> None:
         """Wrap the script. `leaving` completes when the script is gone; a non-empty result means it left for good."""
         super().__init__(max_task_seconds)
         self._joined = running
@@ -58,18 +58,18 @@ class JoinedScript(TrainerProcess):
 
     async def conclude(self, ending: End) -> None:
         """Notify the script that no more requests will follow, without waiting for it to exit."""
-        await tell(self._joined, ending)
+        await send_end(self._joined, ending)
 
-    async def _begin(self) -> Running:
+    async def _begin(self) -> RunningTrainer:
         if self._leaving.done():
             raise ScriptLeft(for_good=bool(self._leaving.result()))
         return self._joined
 
-    async def _give_up(self, running: Running, request: Request) -> None:
+    async def _give_up(self, running: RunningTrainer, request: Request) -> None:
         await self._interrupt(running, request)
 
 
-def check_code(config: WorkerConfig, task: str) -> None:
+def check_script(config: WorkerConfig, task: str) -> None:
     """Raise ConfigError unless the site has a custom training script exactly when the federation requires one."""
     if task == CUSTOM and not config.trainer.script:
         raise ConfigError(
@@ -83,7 +83,7 @@ def check_code(config: WorkerConfig, task: str) -> None:
         )
 
 
-async def hand_over(means: WorkerContext, terms: JoinTerms, result: Result | None) -> None:
+async def deliver_final_adapter(means: WorkerContext, terms: JoinTerms, result: FinalAdapter | None) -> None:
     """Pass the final adapter to the custom training script and let the script finish."""
     ending = End()
     try:
@@ -94,7 +94,7 @@ async def hand_over(means: WorkerContext, terms: JoinTerms, result: Result | Non
     await means.trainer.conclude(ending)
 
 
-async def fetch_result(means: WorkerContext, terms: JoinTerms, result: Result) -> Evaluate:
+async def fetch_result(means: WorkerContext, terms: JoinTerms, result: FinalAdapter) -> Evaluate:
     """Download the final adapter and return a request that points to it. Raises AdapterMismatch if it is invalid."""
     forms.check_result(result)
     most = terms.global_rank if terms.trains_core else terms.max_rank

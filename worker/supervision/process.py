@@ -13,11 +13,17 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.settings import SITE_VARIABLE, environment_alone, trainers_nursery
-from raflora.common.system.fork_server import through
-from raflora.common.system.processes import how_it_ended, signal_all
+from raflora.common.settings import SITE_VARIABLE, environment_without_launcher, trainer_fork_server
+from raflora.common.system.fork_server import via_fork_server
+from raflora.common.system.processes import describe_exit, signal_all
 from raflora.worker.config import LaunchConfig, ScriptConfig
-from raflora.worker.distributed.launch import Meeting, first_of, group_command, group_environment, launched
+from raflora.worker.distributed.launch import (
+    Rendezvous,
+    group_command,
+    group_environment,
+    launcher_command,
+    wait_for_connection,
+)
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES
 
 DEFAULT_COMMAND = (
@@ -57,7 +63,7 @@ class UploadTimedOut(TaskFailed):
 
 
 @dataclass(frozen=True)
-class Running:
+class RunningTrainer:
     """A running trainer, with its pipes and its last lines of output."""
 
     stdin: asyncio.StreamWriter
@@ -99,19 +105,21 @@ class Running:
         return _how_it_ended(status, self.last_words)
 
 
-async def start_alone(command: Sequence[str], held: Sequence[int] = ()) -> Running:
+async def start_single(command: Sequence[str], held: Sequence[int] = ()) -> RunningTrainer:
     """Start one process that communicates over standard input and output and inherits the descriptors in `held`."""
-    fork_server = trainers_nursery() if command == DEFAULT_COMMAND else None
+    fork_server = trainer_fork_server() if command == DEFAULT_COMMAND else None
     # The environment omits the join token, because the trainer runs third-party model libraries.
-    process, last_words, listening = await _spawned(through(fork_server, command), environment_alone(), held)
+    process, last_words, listening = await _spawned(
+        via_fork_server(fork_server, command), environment_without_launcher(), held
+    )
     if process.stdin is None or process.stdout is None:
         raise RuntimeError("expected pipes for stdin and stdout")
-    return Running(process.stdin, process.stdout, process, last_words, listening)
+    return RunningTrainer(process.stdin, process.stdout, process, last_words, listening)
 
 
-async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequence[int] = ()) -> Running:
+async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequence[int] = ()) -> RunningTrainer:
     """Start the launcher and wait for process 0 to connect. Raises ConfigError, TrainerDied or TaskFailed."""
-    return await _start_and_meet(
+    return await _start_and_connect(
         lambda socket: group_command(launch, trainer, socket),
         lambda _: group_environment(launch),
         MAX_START_SECONDS,
@@ -119,25 +127,27 @@ async def start_group(trainer: Sequence[str], launch: LaunchConfig, held: Sequen
     )
 
 
-async def start_script(script: ScriptConfig, launch: LaunchConfig) -> Running:
+async def start_script(script: ScriptConfig, launch: LaunchConfig) -> RunningTrainer:
     """Start a custom training script and wait until it joins. Raises ConfigError, TrainerDied or TaskFailed."""
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(script.script), *script.arguments)
-    base_environment = group_environment(launch) if launch.is_group else environment_alone()
-    return await _start_and_meet(
-        lambda _: launched(launch, command) if launch.is_group else through(trainers_nursery(), command),
+    base_environment = group_environment(launch) if launch.is_group else environment_without_launcher()
+    return await _start_and_connect(
+        lambda _: (
+            launcher_command(launch, command) if launch.is_group else via_fork_server(trainer_fork_server(), command)
+        ),
         lambda socket: {**base_environment, SITE_VARIABLE: str(socket)},
         MAX_SCRIPT_SECONDS,
     )
 
 
-async def _start_and_meet(
+async def _start_and_connect(
     command_for: Callable[[Path], Sequence[str]],
     environment_for: Callable[[Path], dict[str, str]],
     limit_seconds: float,
     held: Sequence[int] = (),
-) -> Running:
+) -> RunningTrainer:
     """Start a process and wait for it to connect. Both callables receive the path of the agent's socket."""
-    rendezvous = Meeting()
+    rendezvous = Rendezvous()
     try:
         await rendezvous.open()
         process, last_words, listening = await _spawned(
@@ -145,7 +155,7 @@ async def _start_and_meet(
         )
         ended = asyncio.create_task(process.wait())
         try:
-            connection = await first_of(rendezvous, ended, limit_seconds)
+            connection = await wait_for_connection(rendezvous, ended, limit_seconds)
             if connection is None:
                 await asyncio.wait({listening}, timeout=_REAP_SECONDS)
                 raise TrainerDied(_how_it_ended(process.returncode, last_words))
@@ -157,7 +167,7 @@ async def _start_and_meet(
             raise
         finally:
             ended.cancel()
-        return Running(connection[1], connection[0], process, last_words, listening, is_group=True)
+        return RunningTrainer(connection[1], connection[0], process, last_words, listening, is_group=True)
     finally:
         rendezvous.close()
 
@@ -186,7 +196,7 @@ async def _spawned(
 def _how_it_ended(status: int | None, last_words: Sequence[str]) -> str:
     if status is None:
         return "trainer ended"
-    how = how_it_ended(status)
+    how = describe_exit(status)
     log.warning("trainer ended", how=how, last_words=" | ".join(last_words)[-_LONGEST_QUOTE:])
     # The trainer's output may contain local data, so it stays in the site's log.
     return f"trainer {how}; the worker's log has its last output"

@@ -15,15 +15,15 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.worker.config import LaunchConfig, ScriptConfig
-from raflora.worker.gpu_sharing.turn import LOAD, DeviceRequest, OnWait, Turns
+from raflora.worker.gpu_sharing.turn import LOAD, DeviceRequest, DeviceScheduler, OnWait
 from raflora.worker.supervision.process import (
     DEFAULT_COMMAND,
-    Running,
+    RunningTrainer,
     TaskFailed,
     TrainerDied,
-    start_alone,
     start_group,
     start_script,
+    start_single,
 )
 from raflora.worker.trainer_protocol import (
     Answer,
@@ -45,7 +45,7 @@ from raflora.worker.trainer_protocol import (
 )
 
 MAX_LOAD_SECONDS = 6 * 3600.0  # the base model may have to be downloaded over a slow link first
-MAX_OWN_SECONDS = 7 * 86_400.0  # for personalization training, which no other site waits for
+MAX_PERSONALIZATION_SECONDS = 7 * 86_400.0  # for personalization training, which no other site waits for
 STOP_SECONDS = 20.0  # grace period between a Stop request and killing the trainer: one step of a slow model
 SCRIPT_ENDS_SECONDS = 600.0  # time for a script that the worker started to save its results at the end
 
@@ -56,7 +56,7 @@ OnProgress = Callable[[ProgressMade], None]
 log = structlog.get_logger()
 
 
-def _alone(kind: str, seconds: float) -> None:
+def _ignore_wait(kind: str, seconds: float) -> None:
     """Ignore the wait for a device. Without a task there is no lease to report it to."""
 
 
@@ -73,15 +73,15 @@ class TrainerProcess:
         command: Sequence[str] = DEFAULT_COMMAND,
         launch: LaunchConfig = LaunchConfig(),
         script: ScriptConfig = ScriptConfig(),
-        turns: Turns | None = None,
+        turns: DeviceScheduler | None = None,
     ) -> None:
         """Create the supervisor. A `script` replaces `command`. Without `turns`, the device is not time-shared."""
-        self.turns = turns or Turns()
+        self.turns = turns or DeviceScheduler()
         self._max_task_seconds = max_task_seconds
         self._script = script
         self._command = tuple(command)
         self._launch = launch
-        self._running: Running | None = None
+        self._running: RunningTrainer | None = None
         self._order: Load | None = None
         self._loaded: Loaded | None = None
         self._is_over = False
@@ -102,7 +102,7 @@ class TrainerProcess:
         return self._loaded
 
     @asynccontextmanager
-    async def turn(self, kind: str, seconds_left: float = 0.0, on_wait: OnWait = _alone) -> AsyncIterator[None]:
+    async def turn(self, kind: str, seconds_left: float = 0.0, on_wait: OnWait = _ignore_wait) -> AsyncIterator[None]:
         """Wait for the time-shared device and hold it for one piece of work. The deadline affects the queue order."""
         federation = self._order.federation if self._order else ""
         async with self.turns.acquire(DeviceRequest(kind, federation, seconds_left), on_wait, self.stop):
@@ -119,7 +119,7 @@ class TrainerProcess:
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:
         """Profile training steps. The trainer loads the base model itself, and is stopped after a failure."""
         if self._running is None:
-            self._running = await start_alone(self._command, self.turns.descriptors)
+            self._running = await start_single(self._command, self.turns.descriptors)
         try:
             return await self._send_request(request, DryRunDone, on_progress)
         except TaskFailed:
@@ -135,7 +135,7 @@ class TrainerProcess:
         running = self._running
         if running is None or not self._script.script:
             return
-        await tell(running, ending)
+        await send_end(running, ending)
         if running.process is not None:
             try:
                 async with asyncio.timeout(SCRIPT_ENDS_SECONDS):
@@ -183,19 +183,19 @@ class TrainerProcess:
             raise TaskFailed("model_error", "the base model or its modules changed since this worker joined")
         return loaded
 
-    async def _begin(self) -> Running:
+    async def _begin(self) -> RunningTrainer:
         """Start a trainer without loading anything."""
         if self._script.script:
             running = await start_script(self._script, self._launch)
         elif self._launch.is_group:
             running = await start_group(self._command, self._launch, self.turns.descriptors)
         else:
-            running = await start_alone(self._command, self.turns.descriptors)
+            running = await start_single(self._command, self.turns.descriptors)
         pid = running.process.pid if running.process else 0
         log.info("trainer started", pid=pid, is_group=self._launch.is_group)
         return running
 
-    async def _give_up(self, running: Running, request: Request) -> None:  # noqa: ARG002 (used by a subclass)
+    async def _give_up(self, running: RunningTrainer, request: Request) -> None:  # noqa: ARG002 (used by a subclass)
         """Handle a request that timed out."""
         await self.stop()
 
@@ -207,7 +207,7 @@ class TrainerProcess:
         limit_seconds = self._limit_of(request)
         try:
             async with asyncio.timeout(limit_seconds):
-                answer = await _converse(running, request, on_progress)
+                answer = await _exchange(running, request, on_progress)
         except TimeoutError:
             await self._give_up(running, request)
             what = type(request).__name__.lower()
@@ -232,15 +232,15 @@ class TrainerProcess:
         if isinstance(request, Load | DryRun):
             return MAX_LOAD_SECONDS
         is_personalization = isinstance(request, Train) and request.keeps_steps
-        return MAX_OWN_SECONDS if is_personalization else self._max_task_seconds
+        return MAX_PERSONALIZATION_SECONDS if is_personalization else self._max_task_seconds
 
-    async def _interrupt(self, running: Running, request: Request) -> None:
+    async def _interrupt(self, running: RunningTrainer, request: Request) -> None:
         """Tell the trainer to drop its current work, and kill it unless it confirms in time."""
         has_dropped = False
         try:
             if not isinstance(request, Load) and not self._is_over:
                 async with asyncio.timeout(STOP_SECONDS):
-                    answer = await _converse(running, Stop(), _ignore)
+                    answer = await _exchange(running, Stop(), _ignore)
                 has_dropped = not (isinstance(answer, Failed) and answer.fatal)
         except (TimeoutError, TrainerDied) as error:
             log.warning("the trainer did not stop its task and is killed", why=str(error) or "no answer in time")
@@ -249,14 +249,14 @@ class TrainerProcess:
                 await self.stop()
 
 
-async def tell(running: Running, ending: End) -> None:
+async def send_end(running: RunningTrainer, ending: End) -> None:
     """Send the End message, if the script is still listening."""
     with contextlib.suppress(ConnectionError):
         running.stdin.write(to_line(ending))
         await running.stdin.drain()
 
 
-async def _converse(running: Running, request: Request, on_progress: OnProgress) -> Answer:
+async def _exchange(running: RunningTrainer, request: Request, on_progress: OnProgress) -> Answer:
     """Send a request and read until a message other than a progress report arrives. Raises TrainerDied."""
     try:
         running.stdin.write(to_line(request))

@@ -9,7 +9,7 @@ from raflora.worker.messages import Task, TaskKind
 from raflora.worker.trainer_protocol import ProgressMade
 
 
-class Meter:
+class WorkerMetrics:
     """A collector of task progress for Prometheus scrapes. Each value is replaced atomically."""
 
     def __init__(self, clock: Callable[[], float] = monotonic, *, tells_loss: bool = True) -> None:

@@ -28,7 +28,7 @@ def trackers_of(config: WorkerConfig, client_id: str) -> Trackers:
             "use tracking.tensorboard, which writes to a local folder, or remove [tracking]"
         )
     check_installed(tracking)
-    settings = shown_beside(config)
+    settings = run_parameters(config)
     name = tracking.run_name or client_id
     if tracking.is_used:
         what = "train/loss of each step; metrics, seconds, examples, round and rank of each task"
@@ -36,14 +36,14 @@ def trackers_of(config: WorkerConfig, client_id: str) -> Trackers:
     return Trackers.of(tracking, Run("raflora", name, config.state_dir, settings))
 
 
-def shown_beside(config: WorkerConfig) -> dict[str, str]:
+def run_parameters(config: WorkerConfig) -> dict[str, str]:
     """Return the run parameters. A local model path is reduced to its folder name, to keep the location private."""
     path = config.model.path
     name = Path(path).name if Path(path).expanduser().is_dir() else public_name(path)
     return {"model": name, "rank": str(config.rank), "quantization": config.model.quantization}
 
 
-class Course:
+class CurveLogger:
     """A logger of training curves on one axis: this worker's optimizer steps, counted across all rounds."""
 
     def __init__(self, trackers: Trackers) -> None:

@@ -16,7 +16,7 @@ from raflora.common.errors import RafloraError
 Result = TypeVar("Result")
 _GIB = 1 << 30
 # Substrings of the plain RuntimeErrors with which torch, Triton and the CUDA libraries report a lack of memory.
-_SIGNS = (
+_OUT_OF_MEMORY_TEXTS = (
     "DefaultCPUAllocator",
     "std::bad_alloc",
     "out of memory",
@@ -60,7 +60,7 @@ class MicroBatch:
             # Free memory outside the except block: the exception's frames keep the tensors alive.
             free_memory()
             if size == 1:
-                raise OutOfMemory(_one_is_too_many(doing, device))
+                raise OutOfMemory(_out_of_memory_message(doing, device))
             smaller = largest_divisor(batch_size, at_most=size // 2)
             log.warning(
                 "out of memory; again with fewer examples at once",
@@ -73,7 +73,7 @@ class MicroBatch:
             self.at_most = size = smaller
 
 
-def loaded(load: Callable[[], Result], *, lora_rank: int, device: str) -> Result:
+def load_within_memory(load: Callable[[], Result], *, lora_rank: int, device: str) -> Result:
     """Return the result of `load`. Raises OutOfMemory if the model with LoRA of this rank does not fit in memory."""
     try:
         return load()
@@ -101,7 +101,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(error, torch.OutOfMemoryError):
         return True
-    return isinstance(error, RuntimeError) and any(sign in str(error) for sign in _SIGNS)
+    return isinstance(error, RuntimeError) and any(sign in str(error) for sign in _OUT_OF_MEMORY_TEXTS)
 
 
 def free_memory() -> None:
@@ -112,7 +112,7 @@ def free_memory() -> None:
         torch.cuda.empty_cache()
 
 
-def _one_is_too_many(doing: str, device: str) -> str:
+def _out_of_memory_message(doing: str, device: str) -> str:
     return (
         f"{doing}: even one example at a time does not fit into the memory of {device}{_memory_of(device)}; "
         'set a smaller rank, model.quantization = "4bit", model.gradient_checkpointing = true or '

@@ -6,7 +6,7 @@ transformers 5.26 and later downloads them through its dependency `kernels`, and
 import sys
 from typing import Any
 
-from raflora.common.settings import chooses_hub_kernels, no_hub_kernels, unsay_hub_kernels
+from raflora.common.settings import chooses_hub_kernels, no_hub_kernels, unset_hub_kernels
 
 
 def refuse_hub_code() -> None:
@@ -18,7 +18,7 @@ def refuse_hub_code() -> None:
         sys.modules.setdefault("kernels", None)  # type: ignore[arg-type] # None makes the import fail
 
 
-def leave_it_to_the_script() -> None:
+def disable_script_hub_kernels() -> None:
     """Disable hub kernels for a custom script unless USE_HUB_KERNELS is set; the script may still import `kernels`."""
     if not chooses_hub_kernels():
         no_hub_kernels()
@@ -26,12 +26,12 @@ def leave_it_to_the_script() -> None:
         del sys.modules["kernels"]
 
 
-def leave_hub_kernels(model: Any) -> None:
+def disable_model_hub_kernels(model: Any) -> None:
     """Disable hub kernels on a model that a custom script has already loaded, unless the user chose them."""
     loaded = [module for module in getattr(model, "modules", tuple)() if getattr(module, "use_kernels", False)]
     if chooses_hub_kernels() or any(getattr(module, "kernel_config", None) is not None for module in loaded):
         return
-    unsay_hub_kernels()
+    unset_hub_kernels()
     for module in loaded:
         if hasattr(module, "reset_kernels"):  # before transformers 5.26, kernels are on only if the user enabled them
             module.use_kernels = False

@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_part import (
     RECORD,
-    Recalling,
-    check_recall,
-    equally_long,
+    CachedActivationCollator,
+    batches_by_length,
+    check_cached_forward,
     layers_of,
     run_frozen,
 )
@@ -28,7 +28,7 @@ from raflora.worker.trainer.tasks.task import Collator, ModelError, Preparation
 
 MAX_BYTES = 4 << 30  # size limit of the cached activations
 _PIXELS = "pixel_values"
-_TELL_SECONDS = 10.0  # interval between progress log lines; filling the cache can take minutes
+_LOG_SECONDS = 10.0  # interval between progress log lines; filling the cache can take minutes
 
 log = structlog.get_logger()
 
@@ -45,28 +45,28 @@ def keep_frozen(
         log.warning("nothing to keep", why="LoRA is on the first layer (adapter.target_modules, the operator's)")
         return preparation, data
     kept: dict[int, NDArray[np.float32]] = {}
-    train, test = (_kept(model, preparation.collator, examples, kept) for examples in (data.train, data.test))
+    train, test = (_cache_examples(model, preparation.collator, examples, kept) for examples in (data.train, data.test))
     log.info("frozen layers were run once", records=len(kept), bytes=sum(states.nbytes for states in kept.values()))
-    recalling = Recalling(model, preparation.collator, kept)
-    check_recall(model, preparation.collator, (data.train or data.test)[0])
-    return _Recalling(preparation, recalling), replace(data, train=train, test=test)
+    recalling = CachedActivationCollator(model, preparation.collator, kept)
+    check_cached_forward(model, preparation.collator, (data.train or data.test)[0])
+    return _CachedPreparation(preparation, recalling), replace(data, train=train, test=test)
 
 
-def numbered(examples: Sequence[Example], numbers: Iterable[int]) -> Sequence[Example]:
+def with_cache_indices(examples: Sequence[Example], numbers: Iterable[int]) -> Sequence[Example]:
     """Return the examples with their cache indices. Images become placeholders, since only their shape is needed."""
     if isinstance(examples, Dataset):
         with_numbers: Any = examples.add_column(RECORD, list(numbers))
         return with_numbers  # type: ignore[no-any-return]
-    return [{**_light(example), RECORD: number} for example, number in zip(examples, numbers, strict=True)]
+    return [{**_without_pixels(example), RECORD: number} for example, number in zip(examples, numbers, strict=True)]
 
 
-def _kept(
+def _cache_examples(
     model: AdaptedModel, collator: Collator, examples: Sequence[Example], kept: dict[int, NDArray[np.float32]]
 ) -> Sequence[Example]:
     """Add the examples' activations to the cache and return the examples with their cache indices."""
     first, logged_at = len(kept), -math.inf
-    for batch in equally_long(examples):
-        if time.monotonic() - logged_at >= _TELL_SECONDS:
+    for batch in batches_by_length(examples):
+        if time.monotonic() - logged_at >= _LOG_SECONDS:
             logged_at = time.monotonic()
             log.info("running the frozen layers once for each record", done=len(kept) - first, records=len(examples))
         states = run_frozen(model, collator([examples[number] for number in batch]))
@@ -76,15 +76,15 @@ def _kept(
                 f"more than {MAX_BYTES >> 20}; set it to false, or lower data.max_examples"
             )
         kept.update(zip((first + number for number in batch), states, strict=True))
-    return numbered(examples, range(first, first + len(examples)))
+    return with_cache_indices(examples, range(first, first + len(examples)))
 
 
-def _light(example: Example) -> Mapping[str, Any]:
+def _without_pixels(example: Example) -> Mapping[str, Any]:
     pixels = example.get(_PIXELS)
     return example if pixels is None else {**example, _PIXELS: pixels.new_zeros(1).expand(pixels.shape)}
 
 
-class _Recalling:
+class _CachedPreparation:
     """A task's preparation whose collator supplies the cached activations."""
 
     def __init__(self, preparation: Preparation, collator: Collator) -> None:

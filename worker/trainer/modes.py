@@ -8,7 +8,7 @@ from torch import nn
 
 
 @contextmanager
-def asked(model: nn.Module) -> Iterator[None]:
+def evaluation_mode(model: nn.Module) -> Iterator[None]:
     """Put the model in evaluation mode without gradients within the context, then restore every layer's mode."""
     modes = [(module, module.training) for module in model.modules()]
     # Use a trainable parameter's device, because frozen weights may be offloaded.

@@ -30,11 +30,11 @@ from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.fitting import MicroBatch, free_memory, is_out_of_memory, loaded
+from raflora.worker.trainer.fitting import MicroBatch, free_memory, is_out_of_memory, load_within_memory
 from raflora.worker.trainer.hub_code import refuse_hub_code
-from raflora.worker.trainer.measuring.learnt import tell_if_nothing
+from raflora.worker.trainer.measuring.learnt import warn_if_unchanged
 from raflora.worker.trainer.model.handed_out import read_remainder, read_slice
-from raflora.worker.trainer.progress import Progress, Say, Stopped, memory_bytes
+from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
@@ -59,7 +59,7 @@ from raflora.worker.trainer_protocol import (
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.distributed.group import Group
-    from raflora.worker.trainer.measuring.dry_run import Bench
+    from raflora.worker.trainer.measuring.dry_run import DryRunSetup
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.tasks.data import LocalData
     from raflora.worker.trainer.tasks.task import Preparation
@@ -125,12 +125,12 @@ def main() -> int:
 class _Trainer:
     """The request handler, which processes one request at a time."""
 
-    def __init__(self, say: Say, stopping: threading.Event, group: "Group | None" = None) -> None:
+    def __init__(self, say: SendAnswer, stopping: threading.Event, group: "Group | None" = None) -> None:
         self._say = say
         self._stopping = stopping
         self._group = group  # None for single-process training
         self._session: _Session | None = None
-        self._bench: tuple[str, ModelOrder, Bench] | None = None  # a dry run's settings, model request and model
+        self._bench: tuple[str, ModelOrder, DryRunSetup] | None = None  # a dry run's settings, model request and model
 
     def answer(self, line: bytes) -> Answer:
         """Handle a request and return its final answer, or Failed on any error. Progress is reported meanwhile."""
@@ -172,22 +172,22 @@ class _Trainer:
     def _synchronized(self, work: Callable[[Given], Result]) -> Callable[[Given], Result]:
         """Wrap `work` so that, in a process group, a failure in one process fails it in all of them."""
         group = self._group
-        return work if group is None else lambda given: group.together(lambda: work(given), _word_of)
+        return work if group is None else lambda given: group.together(lambda: work(given), _reason_of)
 
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.tasks.earlier_labels import prepare_data  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.reading import reading_of  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.reading import preprocessing_digests  # noqa: PLC0415
 
-        config, asked = launched.as_launched(config, self._group)
-        model = loaded(
-            lambda: load_model(config.model, request.order, launched.division_of(asked, self._group)),
+        config, asked = launched.process_settings(config, self._group)
+        model = load_within_memory(
+            lambda: load_model(config.model, request.order, launched.sharding_of(asked, self._group)),
             lora_rank=request.order.lora_rank,
             device=config.model.device,
         )
-        launched.tell_what_was_asked(asked, model, self._group)
+        launched.log_ignored_options(asked, model, self._group)
         preparation, data = prepare_data(config, model, request.order.seed)
         if config.model.keep_frozen:
             from raflora.worker.trainer.keeping import keep_frozen  # noqa: PLC0415
@@ -206,7 +206,7 @@ class _Trainer:
             device=str(model.device),
             memory_bytes=memory_bytes(model.device),
             num_test_examples=len(data.test),
-            reading=reading_of(model, config.data.image_size),
+            reading=preprocessing_digests(model, config.data.image_size),
         )
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
@@ -222,11 +222,11 @@ class _Trainer:
         return config
 
     def _dry_run(self, request: DryRun) -> DryRunDone:
-        from raflora.worker.trainer.measuring.dry_run import load_bench, measure  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.dry_run import load_dry_run_setup, measure  # noqa: PLC0415
 
         if self._bench is None or self._bench[:2] != (request.config_json, request.order):
             config = self._reset(request.config_json)
-            self._bench = request.config_json, request.order, load_bench(config, request.order)
+            self._bench = request.config_json, request.order, load_dry_run_setup(config, request.order)
         bench = self._bench[2]
         step = measure(bench, request, Progress(self._say, "measuring", self._stopping))
         return DryRunDone(
@@ -239,7 +239,7 @@ class _Trainer:
         )
 
     def _train(self, request: Train) -> Trained:
-        from raflora.worker.trainer.distributed.group import ALONE  # noqa: PLC0415
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter, read_update  # noqa: PLC0415
 
@@ -259,7 +259,7 @@ class _Trainer:
                 collator=session.preparation.collator,
                 memory_batch=micro_batch,
                 report=progress,
-                group=self._group or ALONE,
+                group=self._group or SINGLE_PROCESS,
                 **options,
             )
 
@@ -280,7 +280,7 @@ class _Trainer:
         reach("result.writing")
         if self._group is None or self._group.is_first:
             given = read_slice(request, session.model.spec)
-            tell_if_nothing(given, adapter, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
+            warn_if_unchanged(given, adapter, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
             Path(request.update_path).write_bytes(content)
         reach("result.written")
         metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
@@ -288,9 +288,9 @@ class _Trainer:
         return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, progress.total_steps)
 
     def _evaluate(self, request: Evaluate) -> Evaluated:
-        from raflora.worker.trainer.distributed.group import ALONE  # noqa: PLC0415
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.measuring.evaluation import (  # noqa: PLC0415
-            Pace,
+            EvaluationOptions,
             TestData,
             evaluate_by,
             outcomes_by,
@@ -303,14 +303,14 @@ class _Trainer:
         def at_once(micro_batch: int) -> Evaluated:
             # Until memory runs out, let each evaluation method choose its own batch size.
             limit = micro_batch if session.evaluating.at_most else session.config.batch_size
-            pace = Pace(limit, progress, self._group or ALONE)
+            pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS)
             if request.by_record:
                 return outcomes_by(request.plan, session.model, tests, pace)
             return Evaluated(*evaluate_by(request.plan, session.model, tests, pace))
 
         evaluated, _ = session.evaluating.fit(
             self._synchronized(at_once),
-            batch_size=Pace(session.config.batch_size, progress).batch,
+            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
             doing=f"evaluating at LoRA rank {request.lora_rank}",
             device=str(session.model.device),
         )
@@ -333,7 +333,7 @@ class _Trainer:
         return self._session
 
 
-def _word_of(error: Exception) -> str:
+def _reason_of(error: Exception) -> str:
     """Return the failure reason to report to the other processes of the group."""
     if is_out_of_memory(error):
         return "out_of_memory"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 PROGRESS_SECONDS = 0.2  # minimum interval between progress reports
 
-Say = Callable[[Answer], None]
+SendAnswer = Callable[[Answer], None]
 
 
 class Stopped(RafloraError):
@@ -30,7 +30,7 @@ class Progress:
     """A rate-limited progress reporter, which raises Stopped once the agent has canceled the task."""
 
     def __init__(
-        self, say: Say, activity: str, stopping: threading.Event, device: "torch.device | None" = None
+        self, say: SendAnswer, activity: str, stopping: threading.Event, device: "torch.device | None" = None
     ) -> None:
         self._say = say
         self._activity = activity

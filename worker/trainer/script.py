@@ -9,14 +9,14 @@ import sys
 from pathlib import Path
 
 from raflora.common.settings import share_cores
-from raflora.worker.trainer.hub_code import leave_it_to_the_script
+from raflora.worker.trainer.hub_code import disable_script_hub_kernels
 
 
 def run() -> None:
     """Run the script as `python train.py ARGUMENT...` would."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group; the agent stops the script
     share_cores()
-    leave_it_to_the_script()
+    disable_script_hub_kernels()
     script = sys.argv[1]
     sys.argv = sys.argv[1:]
     sys.path.insert(0, str(Path(script).absolute().parent))

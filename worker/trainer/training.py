@@ -25,8 +25,8 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.distributed.group import ALONE, Group
-from raflora.worker.trainer.distributed.group_training import for_group, own_batch, share_of
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
+from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
 from raflora.worker.trainer.tasks.data import Example
@@ -64,7 +64,7 @@ class Pruning:
     penalty: float
 
 
-class LastTrainer:
+class TrainerCache:
     """A one-entry cache of a model's Trainer, reused if only the data, seed and learning rate change.
 
     Creating a Trainer takes as long as several steps of a small model, which matters with many small simulated clients.
@@ -97,8 +97,8 @@ def train(
     report: Report,
     pruning: Pruning | None = None,
     decays: bool = False,
-    group: Group = ALONE,
-    last: LastTrainer | None = None,
+    group: Group = SINGLE_PROCESS,
+    last: TrainerCache | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place. Raises Diverged.
 
@@ -111,7 +111,7 @@ def train(
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
     set_dropout(model, plan.lora_dropout)
-    per_process = own_batch(plan.batch_size, group.size)
+    per_process = per_process_batch(plan.batch_size, group.size)
     part = largest_divisor(per_process, at_most=memory_batch or per_process)
     duration = {"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}
     settings = {
@@ -131,11 +131,11 @@ def train(
     if trainer is None:
         arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=rate)
         kind = for_group(model.task.trainer_class, group)
-        trainer = _trainer(model, arguments, collator, [_Watch(report)], kind, train_dataset=examples)
+        trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=examples)
     else:
         trainer.begin_anew(model.live, examples, seed=seed, learning_rate=rate)
-        trainer.remove_callback(_Watch)
-        trainer.add_callback(_Watch(report))
+        trainer.remove_callback(_ProgressCallback)
+        trainer.add_callback(_ProgressCallback(report))
     trainer.extra_loss = None
     if pruning is not None and shrunk_rank(model.rank, pruning.share) > 0:
         trainer.extra_loss = lambda: _pruning_loss(model, pruning)
@@ -165,7 +165,7 @@ def evaluate(
     collator: Collator,
     memory_batch: int | None,
     report: Report,
-    group: Group = ALONE,
+    group: Group = SINGLE_PROCESS,
     look: Callable[[EvalPrediction], None] = lambda _: None,
 ) -> WorkOutcome:
     """Return the live adapter's `eval_loss` and the task's metrics on these examples. Raises Diverged.
@@ -181,21 +181,23 @@ def evaluate(
 
     most = model.task.evaluation_batch
     arguments = _arguments(model, per_device_eval_batch_size=min(memory_batch or most, most))
-    trainer = _trainer(model, arguments, collator, [_Watch(report)], eval_dataset=mine, compute_metrics=measure)
+    trainer = _trainer(
+        model, arguments, collator, [_ProgressCallback(report)], eval_dataset=mine, compute_metrics=measure
+    )
     started = time.monotonic()
     found = _run(trainer, trainer.evaluate)
     seconds = time.monotonic() - started
     found["eval_loss"] = share.mean(found["eval_loss"])
     if not math.isfinite(found["eval_loss"]):
         raise Diverged(f"the evaluation loss is {found['eval_loss']}")
-    measured = {name for name in found if name.startswith("eval_")} - SPEED
+    measured = {name for name in found if name.startswith("eval_")} - TIMING_METRICS
     metrics = {name.removeprefix("eval_"): float(found[name]) for name in measured}
     metrics["eval_loss"] = metrics.pop("loss")
     return WorkOutcome(metrics, seconds)
 
 
 # Timing metrics that the Trainer adds to the task's metrics.
-SPEED = {
+TIMING_METRICS = {
     "eval_runtime",
     "eval_samples_per_second",
     "eval_steps_per_second",
@@ -203,7 +205,7 @@ SPEED = {
 }
 
 
-class _Watch(TrainerCallback):
+class _ProgressCallback(TrainerCallback):
     """A callback that reports progress and raises Diverged at the first non-finite loss."""
 
     def __init__(self, report: Report) -> None:

@@ -3,7 +3,7 @@
 from collections import deque
 
 from raflora.common.errors import ConfigError
-from raflora.common.transport.channel import IMPATIENT, Keepalive, Tls, addresses_of, is_loopback
+from raflora.common.transport.channel import FAILOVER_KEEPALIVE, Keepalive, Tls, addresses_of, is_loopback
 from raflora.worker.config import CoordinatorAddress
 
 
@@ -12,7 +12,7 @@ class Addresses:
 
     def __init__(self, text: str) -> None:
         self._all = deque(addresses_of(text))
-        self.keepalive = IMPATIENT if self.has_others else Keepalive()
+        self.keepalive = FAILOVER_KEEPALIVE if self.has_others else Keepalive()
 
     @property
     def current(self) -> str:

@@ -24,25 +24,25 @@ from raflora.common.transport.chunk_message import Chunk, message_of, read_chunk
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.reachability import ContactStep, probe
 from raflora.common.transport.transfer import CHUNK_BYTES, pieces_from
-from raflora.common.transport.wire_errors import OWN_ERROR, meaning_of
+from raflora.common.transport.wire_errors import OWN_ERROR, error_from_status
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc
 from raflora.v1 import identity_pb2, identity_pb2_grpc
-from raflora.worker.auth.certificates import Issued
+from raflora.worker.auth.certificates import IssuedCertificate
 from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import (
     Blob,
-    Enrolment,
     Evaluation,
+    HandshakeResult,
+    JoinDetails,
+    JoinResult,
     MaskedTask,
     Outcome,
-    Place,
-    Polled,
+    PollResult,
     Progress,
     Task,
     Update,
-    Welcome,
 )
 from raflora.worker.transport import wire_messages as wire
 from raflora.worker.transport.address import Addresses, tls_of
@@ -71,7 +71,7 @@ class Credentials:
     session: str = field(default_factory=lambda: secrets.token_hex(8))
 
 
-class _Line:
+class _Connection:
     """A gRPC channel with the certificates that were current when it was opened, and a count of its active calls."""
 
     def __init__(self, address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> None:
@@ -111,7 +111,7 @@ class CoordinatorClient:
         self._number_bytes = 0  # bytes per value if uploads use byte planes; 0: chunks are sent uncompressed
         self._wire_dtype = ""
         self._tls = join_token or tls_of(where)
-        self._connection = _Line(self.address, self._tls, self._addresses.keepalive)
+        self._connection = _Connection(self.address, self._tls, self._addresses.keepalive)
 
     @property
     def address(self) -> str:
@@ -137,24 +137,24 @@ class CoordinatorClient:
 
         Raises ConfigError, and keeps the old channel, if the files cannot be read.
         """
-        before, self._connection = self._connection, _Line(self.address, self._tls, self._addresses.keepalive)
+        before, self._connection = self._connection, _Connection(self.address, self._tls, self._addresses.keepalive)
         before.is_replaced = True
         if not before.calls:
             await before.channel.close()
 
-    async def enrol(self, request: bytes, worker: str) -> Issued:
+    async def enrol(self, request: bytes, worker: str) -> IssuedCertificate:
         """Request the first certificate for this signing request. Raises BadJoinToken."""
         message = identity_pb2.EnrolRequest(signing_request=request, worker=worker)
         answer = await self._answer(self._connection.identity.Enrol(message, timeout=self._rpc_seconds))
-        return Issued(answer.certificate, answer.authority)
+        return IssuedCertificate(answer.certificate, answer.authority)
 
-    async def renew(self, request: bytes) -> Issued:
+    async def renew(self, request: bytes) -> IssuedCertificate:
         """Request a renewed certificate. Raises Revoked or NotAuthenticated."""
         message = identity_pb2.RenewRequest(signing_request=request)
         answer = await self._answer(self._connection.identity.Renew(message, timeout=self._rpc_seconds))
-        return Issued(answer.certificate, answer.authority)
+        return IssuedCertificate(answer.certificate, answer.authority)
 
-    async def handshake(self, *, is_joining: bool = True) -> Welcome:
+    async def handshake(self, *, is_joining: bool = True) -> HandshakeResult:
         """Negotiate the protocol version and learn which model to load. Raises ProtocolTooOld.
 
         With `is_joining`, the operator sees this worker as loading until it has joined.
@@ -166,16 +166,16 @@ class CoordinatorClient:
             client_id=self._me["client_id"] if is_joining else "",
         )
         answer = await self._answer(self._connection.federation.Handshake(request, timeout=self._rpc_seconds))
-        return wire.welcome_of(answer)
+        return wire.handshake_result_of(answer)
 
-    async def join(self, enrolment: Enrolment) -> Place:
+    async def join(self, enrolment: JoinDetails) -> JoinResult:
         """Join the federation. Raises BaseModelMismatch, SpecMismatch, IdentityConflict or Evicted."""
         request = wire.join_request(enrolment, self._me, self._software_version)
         answer = await self._answer(self._connection.federation.Join(request, timeout=self._rpc_seconds))
         self._wire_dtype = answer.wire_dtype
-        return wire.place_of(answer)
+        return wire.join_result_of(answer)
 
-    async def poll_task(self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False) -> Polled:
+    async def poll_task(self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False) -> PollResult:
         """Long-poll for a task."""
         request = pb.PollTaskRequest(
             **self._me, wait_seconds=wait_seconds, session=self._session, wants_result=wants_result
@@ -184,7 +184,7 @@ class CoordinatorClient:
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
         )
         tasks = (wire.task_of(answer.task),) if answer.HasField("task") else ()
-        return Polled(tasks, answer.finished, answer.status_sentence, wire.result_of(answer))
+        return PollResult(tasks, answer.finished, answer.status_sentence, wire.result_of(answer))
 
     async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
         """Renew a lease and return whether the work should continue."""
@@ -261,7 +261,7 @@ class CoordinatorClient:
         seconds = _stream_seconds(min(blob.size_bytes - offset, MAX_CALL_BYTES))
         async with self._calling() as line:
             call = line.upload_adapter(metadata=metadata, timeout=seconds)
-            ending = Ending(call)
+            ending = UploadStatus(call)
             try:
                 await write(call, chunks_to_send(source, offset, MAX_CALL_BYTES, self._number_bytes))
                 return (await call).committed_bytes
@@ -335,7 +335,7 @@ class CoordinatorClient:
             return await call
 
     @asynccontextmanager
-    async def _calling(self) -> AsyncIterator[_Line]:
+    async def _calling(self) -> AsyncIterator[_Connection]:
         """Yield the current channel and translate gRPC errors. The last call on a replaced channel closes it."""
         line = self._connection
         line.calls += 1
@@ -352,9 +352,9 @@ class CoordinatorClient:
             if line.is_replaced and not line.calls:
                 await line.channel.close()
 
-    async def _translate(self, error: grpc.aio.AioRpcError, line: _Line) -> RafloraError:
+    async def _translate(self, error: grpc.aio.AioRpcError, line: _Connection) -> RafloraError:
         trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
-        translated = meaning_of(error.code().name, error.details() or "no details", trailing, self.address)
+        translated = error_from_status(error.code().name, error.details() or "no details", trailing, self.address)
         if REASON_KEY in trailing or not isinstance(translated, Unavailable) or proxy_for(self.address):
             return translated
         # gRPC reports little about certificate errors, and nothing when the server rejects ours. Without TLS, only a
@@ -377,7 +377,7 @@ def chunks_to_send(source: BufferedIOBase, offset: int, most_bytes: int, number_
         yield chunk if planes is None else Chunk(planes, is_planes=True)
 
 
-class Ending:
+class UploadStatus:
     """The status with which the server ended an upload call.
 
     If a chunk is being written at that moment, gRPC replaces the status with an internal error of its own, before or
@@ -389,13 +389,13 @@ class Ending:
         call.add_done_callback(self._note)
 
     def _note(self, call: UploadCall) -> None:
-        code, details = _at_once(call.code()), _at_once(call.details())
+        code, details = _run_synchronously(call.code()), _run_synchronously(call.details())
         if (code, details) != (grpc.StatusCode.INTERNAL, OWN_ERROR):
-            metadata = _at_once(call.initial_metadata()), _at_once(call.trailing_metadata())
+            metadata = _run_synchronously(call.initial_metadata()), _run_synchronously(call.trailing_metadata())
             self.told = grpc.aio.AioRpcError(code, *metadata, details)
 
 
-def _at_once(known: Coroutine[Any, Any, Answer]) -> Answer:
+def _run_synchronously(known: Coroutine[Any, Any, Answer]) -> Answer:
     """Run a coroutine that never suspends. By the next event loop iteration, its result might have changed."""
     try:
         known.send(None)

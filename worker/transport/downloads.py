@@ -16,11 +16,11 @@ import structlog
 from raflora.common.errors import CorruptTransfer, Unavailable
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.prefetch import OneBehind
-from raflora.common.transport.transfer import Expected, PartFile, check_digest
+from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
 from raflora.worker.messages import Blob
 from raflora.worker.transport.client import CoordinatorClient
 from raflora.worker.transport.object_store import Transfers
-from raflora.worker.transport.retry import Contact
+from raflora.worker.transport.retry import Retrier
 
 SLICES, REMAINDERS = "slices", "remainders"  # subfolders of the state folder
 KEPT_SLICES = 2
@@ -36,11 +36,11 @@ def file_of(folder: Path, digest: str) -> Path:
     return folder / f"{digest}{_WHOLE}"
 
 
-class Slices:
+class SliceCache:
     """A cache folder of slices or remainders. `what` names its contents in messages."""
 
     def __init__(
-        self, folder: Path, client: CoordinatorClient | Transfers, contact: Contact, what: str = "rank slice"
+        self, folder: Path, client: CoordinatorClient | Transfers, contact: Retrier, what: str = "rank slice"
     ) -> None:
         self._what = what
         self._folder = folder
@@ -63,7 +63,7 @@ class Slices:
         raise CorruptTransfer(f"{self._what} {blob.digest[:12]}: damaged {MAX_CORRUPT_DOWNLOADS} times in a row")
 
     async def _complete(self, blob: Blob, target: Path) -> None:
-        expected = Expected(blob.digest, blob.size_bytes, whose=f"{self._what} {blob.digest[:12]}")
+        expected = ExpectedBlob(blob.digest, blob.size_bytes, whose=f"{self._what} {blob.digest[:12]}")
         part = await _opened(target.with_suffix(_PART), expected)
         thread = ThreadPoolExecutor(1, thread_name_prefix="slice")
         disk = OneBehind(thread)  # runs all file operations; hashes and writes a chunk while the next one arrives
@@ -75,7 +75,7 @@ class Slices:
             reach("download.completed")
         finally:
             # A second cancellation does not wait for this, but the file is never closed while the thread writes it.
-            await asyncio.shield(_wind_up(part, disk, thread))
+            await asyncio.shield(_clean_up(part, disk, thread))
 
     async def _continue(self, part: PartFile, disk: OneBehind, blob: Blob) -> None:
         """Resume the download with one call. Raises Unavailable if the stream ends early."""
@@ -108,7 +108,7 @@ class Slices:
             reach("download.dropped")
 
 
-async def _opened(path: Path, expected: Expected) -> PartFile:
+async def _opened(path: Path, expected: ExpectedBlob) -> PartFile:
     """Open the partial file in a thread. The file is closed again if the task is canceled meanwhile."""
     opening = asyncio.ensure_future(asyncio.to_thread(PartFile, path, expected, is_durable=False))
     try:
@@ -118,7 +118,7 @@ async def _opened(path: Path, expected: Expected) -> PartFile:
         raise
 
 
-async def _wind_up(part: PartFile, disk: OneBehind, thread: ThreadPoolExecutor) -> None:
+async def _clean_up(part: PartFile, disk: OneBehind, thread: ThreadPoolExecutor) -> None:
     await disk.abandon()
     thread.shutdown(wait=False)
     await asyncio.to_thread(_end, part)

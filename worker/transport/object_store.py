@@ -19,8 +19,8 @@ from raflora.worker.messages import Blob
 from raflora.worker.transport.client import CoordinatorClient
 from raflora.worker.transport.presigned_urls import Piece, StoreFailed, put_piece, read_piece
 
-REST_SECONDS = 30.0  # delay before the object store is tried again after a failure; doubles with each failure
-MAX_REST_SECONDS = 600.0
+BACKOFF_SECONDS = 30.0  # delay before the object store is tried again after a failure; doubles with each failure
+MAX_BACKOFF_SECONDS = 600.0
 
 log = structlog.get_logger()
 
@@ -32,7 +32,7 @@ class Transfers:
         """Create the router. `store` is the only origin that may be contacted; empty disables the object store."""
         self._client = client
         self._store = store.lower().rstrip("/")
-        self._retry_at, self._backoff_seconds = 0.0, REST_SECONDS
+        self._retry_at, self._backoff_seconds = 0.0, BACKOFF_SECONDS
         self._last_digest = (
             ""  # digest last read from the store; a second request from offset 0 means that it was corrupt
         )
@@ -98,12 +98,12 @@ class Transfers:
     def _fall_back(self, error: RafloraError) -> None:
         if not isinstance(error, TooBusy):  # an overload is transient, so it needs no backoff
             self._retry_at = time.monotonic() + self._backoff_seconds
-            self._backoff_seconds = min(2 * self._backoff_seconds, MAX_REST_SECONDS)
+            self._backoff_seconds = min(2 * self._backoff_seconds, MAX_BACKOFF_SECONDS)
         sentence = "adapters and updates go through the coordinator, not through its object store"
         self._log_once(log.warning, sentence, why=str(error))
 
     def _note_success(self) -> None:
-        self._backoff_seconds = REST_SECONDS
+        self._backoff_seconds = BACKOFF_SECONDS
         what = "adapters come from" if self._client.wants_planes else "adapters and updates go through"
         self._log_once(log.info, f"{what} the object store", store=self._store)
 

@@ -18,7 +18,7 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 from raflora.common.errors import RafloraError
 from raflora.common.transport.transfer import CHUNK_BYTES, pieces_of
 
-SILENT_SECONDS = 10.0  # socket timeout for the store, after which the transfer falls back to the coordinator
+TIMEOUT_SECONDS = 10.0  # socket timeout for the store, after which the transfer falls back to the coordinator
 _SLOWEST_BYTES_PER_SECOND = 64 << 10
 _SENT_AT_ONCE_BYTES = 64 << 10
 _EXISTS = 412  # HTTP Precondition Failed: the object already exists
@@ -43,7 +43,7 @@ _opener = build_opener(_NoRedirects)  # uses the proxy set in the environment
 def read_piece(address: str, offset: int, size_bytes: int) -> Generator[bytes]:
     """Yield `size_bytes` of an object, starting at `offset`, in chunks."""
     request = Request(address, headers={"Range": f"bytes={offset}-{offset + size_bytes - 1}"})  # noqa: S310 - checked
-    with _named_failures(), _opener.open(request, timeout=SILENT_SECONDS) as answer:
+    with _named_failures(), _opener.open(request, timeout=TIMEOUT_SECONDS) as answer:
         yield from _bytes_of(answer, size_bytes)
 
 
@@ -63,18 +63,18 @@ def put_piece(address: str, piece: Piece) -> None:
     request = Request(address, _chunks_of(piece), {**length, "If-None-Match": "*"}, method="PUT")  # noqa: S310 - checked
     with _named_failures():
         try:
-            _opener.open(request, timeout=SILENT_SECONDS).close()
+            _opener.open(request, timeout=TIMEOUT_SECONDS).close()
         except HTTPError as error:
             if error.code != _EXISTS:  # 412 means that an earlier attempt succeeded and its response was lost
                 raise
             error.close()
 
 
-def knock(store: str) -> None:
+def check_reachable(store: str) -> None:
     """Check that the store is reachable with an unsigned HEAD request. Any HTTP response counts as success."""
     with _named_failures():
         try:
-            _opener.open(Request(store, method="HEAD"), timeout=SILENT_SECONDS).close()  # noqa: S310 - the settings allow only http(s)
+            _opener.open(Request(store, method="HEAD"), timeout=TIMEOUT_SECONDS).close()  # noqa: S310 - the settings allow only http(s)
         except HTTPError as error:
             error.close()
 
@@ -103,7 +103,7 @@ def _chunks_of(piece: Piece) -> Generator[bytes]:
 
 
 def _deadline(size_bytes: int) -> float:
-    return time.monotonic() + SILENT_SECONDS + size_bytes / _SLOWEST_BYTES_PER_SECOND
+    return time.monotonic() + TIMEOUT_SECONDS + size_bytes / _SLOWEST_BYTES_PER_SECOND
 
 
 def _bytes_of(answer: HTTPResponse, left: int) -> Generator[bytes]:

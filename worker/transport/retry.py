@@ -20,7 +20,7 @@ FIRST_PAUSE_SECONDS = 0.5
 LONGEST_PAUSE_SECONDS = 30.0
 REMIND_SECONDS = 30.0
 _DOUBLINGS = 10  # more than enough to get from the first delay to the longest
-_LOOK = "; `raflora doctor --config FILE`, with this worker's settings, looks for the cause"
+_DOCTOR_HINT = "; `raflora doctor --config FILE`, with this worker's settings, looks for the cause"
 
 Answer = TypeVar("Answer")
 
@@ -43,7 +43,7 @@ def pause_seconds(failures: int, chance: float) -> float:
     return FIRST_PAUSE_SECONDS + chance * (longest - FIRST_PAUSE_SECONDS)
 
 
-class Contact:
+class Retrier:
     """A retrier that reports the coordinator's reachability in the log and in the state folder's liveness file."""
 
     def __init__(self, state_dir: Path, clock: Clock) -> None:
@@ -67,7 +67,7 @@ class Contact:
         self._why, self._has_answered = str(error), isinstance(error, TooBusy)
         if self._lost_since is None:
             self._lost_since = self._clock.now()
-            self._remind(_LOOK if type(error) is Unavailable else "")
+            self._remind(_DOCTOR_HINT if type(error) is Unavailable else "")
         elif self._until_reminder() <= 0:
             self._remind()
 
@@ -82,7 +82,7 @@ class Contact:
             try:
                 answer = await (operation() if self._lost_since is None else self._reminding(operation))
             except RafloraError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     self.made()
                     raise
                 self.lost(error)
@@ -120,6 +120,6 @@ class Contact:
         log.warning(f"{self._why}; trying again{advice}")
 
 
-def may_pass(error: RafloraError) -> bool:
+def is_transient(error: RafloraError) -> bool:
     """Return whether an error is transient: no response, an overloaded coordinator, or an unspecified error."""
     return isinstance(error, Unavailable | TooBusy) or type(error) is RafloraError

@@ -10,7 +10,7 @@ from raflora.common.system.failpoints import reach
 from raflora.worker.messages import Blob, Outcome, Update
 from raflora.worker.transport.client import CoordinatorClient
 from raflora.worker.transport.object_store import Transfers
-from raflora.worker.transport.retry import Contact
+from raflora.worker.transport.retry import Retrier
 
 MAX_DAMAGED_UPLOADS = 3
 MAX_STALLS = 5  # consecutive answered calls that did not advance the durable offset
@@ -27,7 +27,7 @@ class Upload:
     lease_token: int
 
 
-async def send(upload: Upload, client: CoordinatorClient, contact: Contact, transfers: Transfers | None = None) -> None:
+async def send(upload: Upload, client: CoordinatorClient, contact: Retrier, transfers: Transfers | None = None) -> None:
     """Upload a file and return once the coordinator has stored every byte durably. Lost connections are retried.
 
     With `transfers`, the bytes may go directly to the object store.
@@ -83,7 +83,7 @@ async def _begun(upload: Upload, client: CoordinatorClient, transfers: Transfers
     return await transfers.upload(upload.path, upload.blob, committed)
 
 
-async def submit(update: Update, path: Path, client: CoordinatorClient, contact: Contact) -> Outcome:
+async def submit(update: Update, path: Path, client: CoordinatorClient, contact: Retrier) -> Outcome:
     """Submit an uploaded update. If the coordinator lacks the file after a failover, upload it again."""
     for _ in range(MAX_STALLS):
         try:

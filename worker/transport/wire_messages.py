@@ -12,24 +12,24 @@ from raflora.common.transport.chunk_message import Chunk, chunk_in
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.messages import (
     Blob,
-    Enrolment,
+    FinalAdapter,
+    HandshakeResult,
+    JoinDetails,
+    JoinResult,
     MaskedMember,
     MaskedTask,
     ModelRequest,
     Outcome,
-    Place,
     RankProfile,
-    Result,
     Task,
     TaskKind,
-    Welcome,
 )
 from raflora.worker.trainer_protocol import EvaluationPlan
 
 
-def welcome_of(answer: pb.HandshakeResponse) -> Welcome:
+def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
     """Convert a handshake response."""
-    return Welcome(
+    return HandshakeResult(
         protocol=answer.protocol,
         federation=answer.federation,
         model=ModelRequest(
@@ -54,7 +54,7 @@ def welcome_of(answer: pb.HandshakeResponse) -> Welcome:
     )
 
 
-def join_request(enrolment: Enrolment, me: Mapping[str, str], software_version: str) -> pb.JoinRequest:
+def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version: str) -> pb.JoinRequest:
     """Build a join request. `me` holds the client id and the enrollment key."""
     return pb.JoinRequest(
         protocol=enrolment.protocol,
@@ -72,18 +72,18 @@ def join_request(enrolment: Enrolment, me: Mapping[str, str], software_version: 
     )
 
 
-def result_of(answer: pb.PollTaskResponse) -> Result | None:
+def result_of(answer: pb.PollTaskResponse) -> FinalAdapter | None:
     """Return the final adapter in a poll response, if there is one."""
     if not answer.HasField("result"):
         return None
     result = answer.result
     remainder = _blob_of(result.remainder) if result.HasField("remainder") else None
-    return Result(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling)
+    return FinalAdapter(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling)
 
 
-def place_of(answer: pb.JoinResponse) -> Place:
+def join_result_of(answer: pb.JoinResponse) -> JoinResult:
     """Convert a join response."""
-    return Place(
+    return JoinResult(
         lora_rank=answer.lora_rank,
         manifest_digest=answer.manifest_digest,
         heartbeat_seconds=answer.heartbeat_seconds,

@@ -18,7 +18,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs, to_single
-from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
+from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.stacking import owned, shares_of, stacked_average
 
@@ -35,7 +35,7 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     lora_B, lora_A = mean_factors(previous, updates, weights)
     left, right = stacked_average(updates, num_examples)
     residual = Factors(to_single(np.vstack([right, lora_A])), to_single(np.hstack([left, -lora_B])))
-    return as_they_are(lora_B, lora_A, base_change=residual)
+    return without_decomposition(lora_B, lora_A, base_change=residual)
 
 
 def _make(options: MethodOptions) -> Method:

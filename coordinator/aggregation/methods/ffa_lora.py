@@ -17,7 +17,7 @@ import numpy as np
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
-from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
+from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.stacking import owned, shares_of
 
@@ -33,7 +33,7 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
         _check_frozen(previous, update)
     weights = owned([update.rank for update in updates], shares_of(num_examples), previous.rank)
     lora_B, _ = mean_factors(previous, updates, weights)
-    return as_they_are(lora_B, previous.lora_A.astype(np.float64))
+    return without_decomposition(lora_B, previous.lora_A.astype(np.float64))
 
 
 def _check_frozen(previous: Factors, update: Factors) -> None:

@@ -19,7 +19,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs, to_single
-from raflora.coordinator.aggregation.factor_means import as_they_are
+from raflora.coordinator.aggregation.factor_means import without_decomposition
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.stacking import stacked_average
@@ -35,7 +35,7 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     check_inputs(previous, updates, num_examples)
     left, right = stacked_average(updates, num_examples)
     into_base = Factors(to_single(right), to_single(left))
-    return as_they_are(np.zeros(previous.lora_B.shape), _fresh_rows(previous), base_change=into_base)
+    return without_decomposition(np.zeros(previous.lora_B.shape), _fresh_rows(previous), base_change=into_base)
 
 
 def _fresh_rows(previous: Factors) -> Matrix:

@@ -20,7 +20,7 @@ import numpy as np
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors, shrunk_rank
 from raflora.coordinator.aggregation.checks import check_inputs
-from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
+from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
 from raflora.coordinator.aggregation.low_rank import product_singular_values
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.stacking import owned
@@ -34,7 +34,9 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     norms = np.array([_norm_of_product(update) for update in updates])
     total = norms.sum()
     shares = norms / total if total > 0.0 else norms
-    return as_they_are(*mean_factors(previous, updates, owned([u.rank for u in updates], shares, previous.rank)))
+    return without_decomposition(
+        *mean_factors(previous, updates, owned([u.rank for u in updates], shares, previous.rank))
+    )
 
 
 def pruned_rank(before: Adapter, after: Adapter, prune_share: float) -> int:

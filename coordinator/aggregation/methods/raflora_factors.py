@@ -21,7 +21,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
-from raflora.coordinator.aggregation.factor_means import moved
+from raflora.coordinator.aggregation.factor_means import apply_changes
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import RAFLORA, weight_rule
 from raflora.coordinator.aggregation.stacking import WeightRule
@@ -36,7 +36,7 @@ def merge(rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_e
         rank = update.rank
         lora_B[:, :rank] += weight[:rank] * (update.lora_B.astype(np.float64) - previous.lora_B[:, :rank])
         lora_A[:rank] += weight[:rank, None] * (update.lora_A.astype(np.float64) - previous.lora_A[:rank])
-    return moved(previous, lora_B, lora_A)
+    return apply_changes(previous, lora_B, lora_A)
 
 
 def _make(options: MethodOptions) -> Method:

@@ -16,7 +16,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.checks import check_inputs
-from raflora.coordinator.aggregation.factor_means import as_they_are, mean_factors
+from raflora.coordinator.aggregation.factor_means import mean_factors, without_decomposition
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.stacking import owned, shares_of
@@ -36,7 +36,7 @@ def merge(previous: Factors, updates: Sequence[Factors], num_examples: Sequence[
     """Aggregate one module with replication."""
     check_inputs(previous, updates, num_examples)
     weights = replication_weights([update.rank for update in updates], num_examples, previous.rank)
-    return as_they_are(*mean_factors(previous, updates, weights))
+    return without_decomposition(*mean_factors(previous, updates, weights))
 
 
 def _make(options: MethodOptions) -> Method:

@@ -7,7 +7,7 @@ import numpy as np
 
 from raflora.coordinator.aggregation.certificate import MergeCertificate
 from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, captured_share, completed, truncate_product
-from raflora.coordinator.aggregation.svd.stack import Stack, Weighted
+from raflora.coordinator.aggregation.svd.stack import Stack, WeightedPart
 from raflora.coordinator.aggregation.svd.subspace import PROBES, leading_triplets
 
 _MIN_RATIO = 4.0  # stacked directions over the rank; below this, decomposing the full stack is faster
@@ -21,7 +21,7 @@ def is_large(directions: int, shape: tuple[int, int], rank: int) -> bool:
 
 
 def truncate_stack(
-    entries: Sequence[Weighted], reserve: Matrix, *, kept_bytes: int, check: Callable[[], None]
+    entries: Sequence[WeightedPart], reserve: Matrix, *, kept_bytes: int, check: Callable[[], None]
 ) -> LowRank:
     """Return the best rank-len(reserve) approximation of the weighted sum of the entries' products.
 
@@ -47,7 +47,7 @@ def _by_product(stack: Stack, reserve: Matrix) -> LowRank:
     return LowRank(result.left, result.right, result.energy_lost, certificate)
 
 
-def _generator(entries: Sequence[Weighted]) -> np.random.Generator:
+def _generator(entries: Sequence[WeightedPart]) -> np.random.Generator:
     # The seed depends only on the input, so the probes are the same in every process and after every restart.
     shapes = [(*entry.part.shape, entry.part.rank) for entry in entries]
     digest = hashlib.sha256(repr(shapes).encode()).digest()

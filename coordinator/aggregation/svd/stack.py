@@ -21,7 +21,7 @@ KEPT_BYTES = 8 << 20  # the memory budget for blocks from files, covering both t
 
 
 @dataclass(frozen=True)
-class Weighted:
+class WeightedPart:
     """A part of the stack and the weight of each of its directions."""
 
     part: Part
@@ -49,7 +49,7 @@ class _Block:
 class Stack:
     """The operator W. It is not thread-safe, because uncached blocks share one buffer."""
 
-    def __init__(self, entries: Sequence[Weighted], global_rank: int, *, kept_bytes: int) -> None:
+    def __init__(self, entries: Sequence[WeightedPart], global_rank: int, *, kept_bytes: int) -> None:
         self.shape = entries[0].part.shape
         self.directions = sum(map(len, entries))
         self._groups = _grouped(entries)
@@ -118,7 +118,7 @@ class Stack:
             start = end
         return block
 
-    def _note(self, group: Sequence[Weighted], block: _Block) -> None:
+    def _note(self, group: Sequence[WeightedPart], block: _Block) -> None:
         """Accumulate the terms' norms and the weighted mean of lora_A during the first pass."""
         with np.errstate(over="ignore", invalid="ignore"):
             rows = np.einsum("ij,ij->i", block.lora_A, block.lora_A).astype(np.float64)
@@ -142,8 +142,8 @@ _PIECE = 16 << 20
 _NOISE = 4.0  # updates that cancel leave less than this many roundoffs (tests/unit/test_aggregation_iterated.py)
 
 
-def _grouped(entries: Sequence[Weighted]) -> list[list[Weighted]]:
-    groups: list[list[Weighted]] = [[]]
+def _grouped(entries: Sequence[WeightedPart]) -> list[list[WeightedPart]]:
+    groups: list[list[WeightedPart]] = [[]]
     rows = 0
     for entry in entries:
         if groups[-1] and rows + len(entry) > BLOCK_ROWS:
@@ -154,7 +154,7 @@ def _grouped(entries: Sequence[Weighted]) -> list[list[Weighted]]:
     return groups
 
 
-def _rows_of(group: Sequence[Weighted]) -> int:
+def _rows_of(group: Sequence[WeightedPart]) -> int:
     return sum(map(len, group))
 
 

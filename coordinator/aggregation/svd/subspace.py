@@ -34,7 +34,7 @@ _PROBED = 2  # the half pass that also multiplies probes
 PROBES = 8  # random columns in the first search; they detect what the start misses and what truncation removes
 # PROBES random columns have a squared overlap below _MET / N with a given direction in N dimensions once in 4 million.
 _MET = 0.1
-_LOOK = 2  # the maximum number of half passes in one search
+_SEARCH_PASSES = 2  # the maximum number of half passes in one search
 _STALE = 0.1  # a search is outdated once the triplets have gained this fraction of the outside energy that it estimated
 _REFUSED = 1e-2  # a residual above this fraction of the last value rules out convergence, whatever the prediction
 _ROUNDOFF = float(np.finfo(np.float32).eps)
@@ -144,7 +144,7 @@ class _Iteration:
     @property
     def is_over(self) -> bool:
         """Whether the iteration has converged or another half pass would exceed the budget."""
-        needed = _LOOK + 1 if self._is_settled else 1
+        needed = _SEARCH_PASSES + 1 if self._is_settled else 1
         return self.is_converged or self._steps + self._extra_passes + needed > MAX_HALF_PASSES
 
     @property

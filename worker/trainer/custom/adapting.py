@@ -11,8 +11,8 @@ from peft import PeftModel
 from torch import nn
 
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import beyond_lora, start_that_changes_base
-from raflora.worker.trainer.model.adapter import LiveAdapter, lora_layers, put_lora, spec_of, take_form
+from raflora.worker.peft_format import beyond_lora, init_that_changes_base
+from raflora.worker.trainer.model.adapter import LiveAdapter, lora_layers, put_lora, resize_adapter, spec_of
 from raflora.worker.trainer.model.base_model import digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.beside import place_core
 from raflora.worker.trainer.model.targets import refuse_tied, resolve_heads, resolve_targets
@@ -50,7 +50,7 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
         live, heads = given, _checked_heads(given, order)
     name = _adapter_of(live)
     if given is not None:
-        _tell_what_is_not_used(given, name)
+        _warn_unused_weights(given, name)
     adapted = LiveAdapter(
         live=live,
         device=device_of(live),
@@ -59,7 +59,7 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
         adapter_name=name,
     )
     if order.trains_core:
-        take_form(adapted, order.lora_rank, trains_core=True)
+        resize_adapter(adapted, order.lora_rank, trains_core=True)
     if order.core_beside:
         for layer in lora_layers(live).values():  # so that an optimizer created before the first round includes it
             place_core(layer, order.core_beside, adapted.device)
@@ -113,7 +113,7 @@ def _adapter_of(live: PeftModel) -> str:
     more = beyond_lora(config)
     if kind != "LORA" or more:
         raise ModelError(f"the PEFT model's adapter is {kind} {', '.join(more)}; a federation supports only plain LoRA")
-    if start := start_that_changes_base(config):
+    if start := init_that_changes_base(config):
         raise ModelError(
             f"the PEFT model's adapter uses init_lora_weights={start!r}, which modified the base model, but all sites "
             "need the same base model; reload it with init_lora_weights=True, or join without PEFT"
@@ -124,7 +124,7 @@ def _adapter_of(live: PeftModel) -> str:
     return str(names[0])
 
 
-def _tell_what_is_not_used(given: PeftModel, name: str) -> None:
+def _warn_unused_weights(given: PeftModel, name: str) -> None:
     """Warn about adapter weights and trainable parameters that the federation does not use."""
     if any(bool(layer.lora_B[name].weight.any()) for layer in lora_layers(given).values()):
         log.warning(
@@ -159,7 +159,7 @@ def _checked_heads(given: PeftModel, order: ModelOrder) -> tuple[str, ...]:
     for head in heads:
         refuse_tied(f"modules_to_save {head!r}", head, base)
     layers = set(lora_layers(given))
-    expected = set(resolve_targets(_BeforePeft(base), order))
+    expected = set(resolve_targets(_UnadaptedView(base), order))
     if layers != expected:
         missing, more = sorted(expected - layers), sorted(layers - expected)
         raise ModelError(
@@ -170,7 +170,7 @@ def _checked_heads(given: PeftModel, order: ModelOrder) -> tuple[str, ...]:
     return heads
 
 
-class _BeforePeft:
+class _UnadaptedView:
     """A view of an adapted model in which every PEFT layer appears as the original layer that it wraps."""
 
     def __init__(self, base: torch.nn.Module) -> None:

@@ -10,13 +10,13 @@ from typing import Any
 
 from raflora.common.telemetry.metric_names import SHARES
 from raflora.worker.trainer.custom.measured import Metrics
-from raflora.worker.trainer.custom.planned import changed
+from raflora.worker.trainer.custom.planned import override_attributes
 
-_MOST_RECORDS = 2000  # a metric may take milliseconds per record
-_MAY_DIFFER = 1e-4  # tolerance between a metric and the mean of its per-record values
+_MAX_RECORDS = 2000  # a metric may take milliseconds per record
+_TOLERANCE = 1e-4  # tolerance between a metric and the mean of its per-record values
 
 
-class Records:
+class PredictionRecorder:
     """A wrapper around `compute_metrics` that keeps the most recent predictions."""
 
     def __init__(self, compute_metrics: Any) -> None:
@@ -31,7 +31,7 @@ class Records:
     def outcomes(self, metrics: Metrics) -> Sequence[float]:
         """Return each record's score, or () if no metric in SHARES is a mean over records."""
         labels = () if self._found is None else self._found.label_ids
-        if isinstance(labels, tuple) or not 1 < len(labels) <= _MOST_RECORDS:
+        if isinstance(labels, tuple) or not 1 < len(labels) <= _MAX_RECORDS:
             return ()
         try:
             rows = [self._compute_metrics(_one(self._found, row)) for row in range(len(labels))]
@@ -39,19 +39,19 @@ class Records:
             return ()
         for name in sorted(SHARES & metrics.keys()):
             found = [float(row[name]) for row in rows if name in row]
-            if len(found) == len(rows) and isclose(fsum(found) / len(found), metrics[name], abs_tol=_MAY_DIFFER):
+            if len(found) == len(rows) and isclose(fsum(found) / len(found), metrics[name], abs_tol=_TOLERANCE):
                 return found
         return ()
 
 
 @contextmanager
-def by_record(trainer: Any) -> Iterator[Records]:
+def recording_predictions(trainer: Any) -> Iterator[PredictionRecorder]:
     """Record the trainer's predictions within the context."""
-    records = Records(trainer.compute_metrics)
+    records = PredictionRecorder(trainer.compute_metrics)
     if trainer.compute_metrics is None or trainer.args.batch_eval_metrics:
         yield records
         return
-    with changed(trainer, {"compute_metrics": records}):
+    with override_attributes(trainer, {"compute_metrics": records}):
         yield records
 
 

@@ -29,33 +29,33 @@ from raflora.worker.trainer_protocol import (
 )
 
 _GOODBYE = b"!"  # sent on the lifeline socket: the script is leaving permanently
-_AGENT_ENDS_SECONDS = 20.0  # how long to wait for the agent to exit; it first returns its task
+_AGENT_EXIT_SECONDS = 20.0  # how long to wait for the agent to exit; it first returns its task
 _NOTEBOOK = "a notebook"
 
 
 @dataclass(eq=False)
-class Order:
+class PendingRequest:
     """A request from the agent, and whether the agent has stopped waiting for the answer."""
 
     request: Request
     is_over: bool = False
 
 
-class Orders(Protocol):
+class AgentChannel(Protocol):
     """The channel on which a site receives requests and sends answers."""
 
     is_first: bool  # whether this is process 0 of a multi-process script; only that process writes files
 
-    def next(self) -> Order:
+    def next(self) -> PendingRequest:
         """Block until the next request arrives. Return an End if the agent has exited."""
 
-    def answer(self, order: Order, answer: Answer) -> bool:
+    def answer(self, order: PendingRequest, answer: Answer) -> bool:
         """Answer a request and return whether the agent was still waiting for the answer."""
 
-    def tell(self, order: Order, progress: ProgressMade) -> None:
+    def tell(self, order: PendingRequest, progress: ProgressMade) -> None:
         """Report progress on a request."""
 
-    def is_wanted(self, order: Order) -> bool:
+    def is_wanted(self, order: PendingRequest) -> bool:
         """Return whether the agent is still waiting for the answer."""
 
     def close(self, *, for_good: bool) -> None:
@@ -74,18 +74,20 @@ class Connection:
         self._lifeline = lifeline
         self._agent = agent
         self._send_lock = threading.Lock()
-        self._newest: Order | None = None
-        self._orders: queue.Queue[Order | None] = queue.Queue()  # the current request and earlier, canceled ones
+        self._newest: PendingRequest | None = None
+        self._orders: queue.Queue[PendingRequest | None] = (
+            queue.Queue()
+        )  # the current request and earlier, canceled ones
         self._end = End(Unavailable.reason, "this site's agent has exited; see its last log lines for the cause")
         threading.Thread(target=self._read, name="raflora", daemon=True).start()
 
-    def next(self) -> Order:
+    def next(self) -> PendingRequest:
         """Block until the next request arrives. Return an End if the agent has exited."""
         while (order := self.next_within(None)) is None:
             pass
         return order
 
-    def next_within(self, seconds: float | None) -> Order | None:
+    def next_within(self, seconds: float | None) -> PendingRequest | None:
         """Like `next`, but return None if no request arrives within `seconds`."""
         try:
             while (order := self._orders.get(timeout=seconds)) is not None:
@@ -93,9 +95,9 @@ class Connection:
                     return order
         except queue.Empty:
             return None
-        return Order(self._end, is_over=True)
+        return PendingRequest(self._end, is_over=True)
 
-    def answer(self, order: Order, answer: Answer) -> bool:
+    def answer(self, order: PendingRequest, answer: Answer) -> bool:
         """Answer a request and return whether the agent was still waiting for the answer."""
         with self._send_lock:
             if order.is_over:
@@ -103,13 +105,13 @@ class Connection:
             order.is_over = True
             return self._send(answer)
 
-    def tell(self, order: Order, progress: ProgressMade) -> None:
+    def tell(self, order: PendingRequest, progress: ProgressMade) -> None:
         """Report progress on a request."""
         with self._send_lock:
             if not order.is_over:
                 self._send(progress)
 
-    def is_wanted(self, order: Order) -> bool:
+    def is_wanted(self, order: PendingRequest) -> bool:
         """Return whether the agent is still waiting for the answer."""
         return not order.is_over
 
@@ -124,7 +126,7 @@ class Connection:
         self._line.close()
         if self._agent is not None:
             with suppress(subprocess.TimeoutExpired):
-                self._agent.wait(_AGENT_ENDS_SECONDS)
+                self._agent.wait(_AGENT_EXIT_SECONDS)
 
     def _send(self, answer: Answer) -> bool:
         try:
@@ -150,7 +152,7 @@ class Connection:
             self._end = request
             self._orders.put(None)
         else:
-            self._newest = Order(request)
+            self._newest = PendingRequest(request)
             self._orders.put(self._newest)
 
     def _cancel_request(self) -> None:

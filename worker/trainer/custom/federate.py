@@ -15,17 +15,17 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.custom.by_record import by_record
-from raflora.worker.trainer.custom.join import Round, joined
-from raflora.worker.trainer.custom.measured import OUTCOMES, Measured, Metrics
-from raflora.worker.trainer.custom.planned import planned, set_aside
-from raflora.worker.trainer.custom.private import check_trainer, privately
+from raflora.worker.trainer.custom.by_record import recording_predictions
+from raflora.worker.trainer.custom.join import Round, join_with_privacy_check
+from raflora.worker.trainer.custom.measured import OUTCOMES, EvaluationResult, Metrics
+from raflora.worker.trainer.custom.planned import applying_plan, overridden_settings
+from raflora.worker.trainer.custom.private import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.fitting import MicroBatch
-from raflora.worker.trainer.training import SPEED
+from raflora.worker.trainer.training import TIMING_METRICS
 
 log = logging.getLogger(__name__)  # not structlog, so warnings reach the terminal without any logging setup
 
-_UNFIT = re.compile("[^a-z0-9_]")  # characters that are not allowed in a metric name
+_INVALID_CHARACTERS = re.compile("[^a-z0-9_]")  # characters that are not allowed in a metric name
 _LONGEST_NAME = 63
 
 
@@ -64,36 +64,36 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
     """
     _check(trainer)
     num_test_examples = _count(trainer.eval_dataset)
-    site = joined(
+    site = join_with_privacy_check(
         settings,
         trainer.model,
         partial(check_trainer, trainer),
         num_examples=_count(trainer.train_dataset),
-        evaluate=(lambda: _measured(trainer)) if num_test_examples else None,
+        evaluate=(lambda: _evaluate(trainer)) if num_test_examples else None,
         num_test_examples=num_test_examples,
     )
-    with site, _little_garbage():
+    with site, _frozen_gc():
         trainer.model = trainer.model_wrapped = site.model  # so that save_model() writes the adapter
         if (trainer.args.gradient_checkpointing_kwargs or {}).get("use_reentrant"):
             site.model.enable_input_require_grads()  # otherwise no gradient reaches the adapter
         dataset, memory, is_first, seen = trainer.train_dataset, MicroBatch(), True, 0
         for round in site:
             if is_first:
-                _tell_what_is_set_aside(trainer, round.plan)
-                _tell_who_chooses_examples(trainer, round.plan)
+                _warn_overridden(trainer, round.plan)
+                _warn_custom_sampling(trainer, round.plan)
             trainer.train_dataset = _part_of(dataset, round.examples or _order_from(trainer, seen))
-            result = _trained(trainer, round, memory, _Watch(round, warns=is_first))
+            result = _train_round(trainer, round, memory, _RoundCallback(round, warns=is_first))
             is_first, seen = False, seen + result.global_step * round.plan.batch_size
             if round.is_wanted:
                 loss = float(result.training_loss)
                 round.submit(metrics={"train_loss": loss} if isfinite(loss) else {})
 
 
-def _trained(trainer: Any, round: Round, memory: MicroBatch, callback: "_Watch") -> Any:
+def _train_round(trainer: Any, round: Round, memory: MicroBatch, callback: "_RoundCallback") -> Any:
     """Train one round according to its plan and return the result of `trainer.train()`."""
 
     def train(at_most: int) -> Any:
-        with planned(trainer, round.plan, at_most), privately(trainer, round.privacy):
+        with applying_plan(trainer, round.plan, at_most), applying_dp_sgd(trainer, round.privacy):
             return trainer.train()
 
     def restart(at_most: int) -> Any:
@@ -111,8 +111,8 @@ def _trained(trainer: Any, round: Round, memory: MicroBatch, callback: "_Watch")
         trainer.remove_callback(callback)
 
 
-def _tell_what_is_set_aside(trainer: Any, plan: TrainingPlan) -> None:
-    if overridden := set_aside(trainer, plan):
+def _warn_overridden(trainer: Any, plan: TrainingPlan) -> None:
+    if overridden := overridden_settings(trainer, plan):
         batches = f"{plan.local_steps} steps of {plan.batch_size} examples"
         length = batches if plan.local_steps else f"{plan.local_epochs:g} epochs in batches of {plan.batch_size}"
         log.warning(
@@ -131,7 +131,7 @@ def _order_from(trainer: Any, seen: int) -> tuple[int, ...]:
     return (*range(seen % count, count), *range(seen % count))
 
 
-def _tell_who_chooses_examples(trainer: Any, plan: TrainingPlan) -> None:
+def _warn_custom_sampling(trainer: Any, plan: TrainingPlan) -> None:
     """Warn about custom sampling: it restarts every round, so a fixed order would never reach the later examples."""
     if not plan.local_steps or plan.local_steps * plan.batch_size >= len(trainer.train_dataset):
         return
@@ -185,15 +185,17 @@ def _count(dataset: Any) -> int:
     return len(dataset) if isinstance(dataset, Sized) else 0
 
 
-def _measured(trainer: Any) -> Measured:
+def _evaluate(trainer: Any) -> EvaluationResult:
     """Evaluate and return the trainer's metrics without timings, plus a function that computes per-record outcomes."""
-    with by_record(trainer) as records:
+    with recording_predictions(trainer) as records:
         metrics = _metrics_of(trainer.evaluate())
     return {**metrics, OUTCOMES: lambda: records.outcomes(metrics)}
 
 
 def _metrics_of(found: Mapping[str, Any]) -> Metrics:
-    measured = {name: value for name, value in found.items() if name not in SPEED and isinstance(value, int | float)}
+    measured = {
+        name: value for name, value in found.items() if name not in TIMING_METRICS and isinstance(value, int | float)
+    }
     return {metric_name(name): float(value) for name, value in measured.items()}
 
 
@@ -202,13 +204,13 @@ def metric_name(name: str) -> str:
 
     The loss, and names that would not start with a letter, keep the `eval_` prefix.
     """
-    fit = _UNFIT.sub("_", name.lower())
+    fit = _INVALID_CHARACTERS.sub("_", name.lower())
     short = fit.removeprefix("eval_")
     return (short if short[:1].isalpha() and short != "loss" else fit)[:_LONGEST_NAME]
 
 
 @contextmanager
-def _little_garbage() -> Iterator[None]:
+def _frozen_gc() -> Iterator[None]:
     """Exclude existing objects from garbage collection within the context.
 
     The Trainer runs a collection every round, and scanning the objects of all libraries takes a quarter of a second.
@@ -224,7 +226,7 @@ def _little_garbage() -> Iterator[None]:
         gc.unfreeze()
 
 
-class _Watch(TrainerCallback):
+class _RoundCallback(TrainerCallback):
     """A callback that reports a round's progress and stops training when the round is no longer wanted."""
 
     def __init__(self, round: Round, *, warns: bool) -> None:

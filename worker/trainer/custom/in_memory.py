@@ -15,7 +15,7 @@ from raflora.worker.trainer.model.adapter import LiveAdapter, lora_layers
 log = logging.getLogger(__name__)
 
 
-def tell_if_changed(model: LiveAdapter, folder: Path) -> None:
+def warn_if_modified(model: LiveAdapter, folder: Path) -> None:
     """Warn if the weights differ from the files: the adapter would later be loaded onto a different base model."""
     layers = lora_layers(model.live)
     for name in sorted({min(layers), max(layers)}):

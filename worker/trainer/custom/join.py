@@ -18,16 +18,16 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base
-from raflora.worker.trainer.custom.connection import Order, Orders, error_of
-from raflora.worker.trainer.custom.in_memory import tell_if_changed
-from raflora.worker.trainer.custom.measured import Measured, Metrics, checked, outcomes_in
-from raflora.worker.trainer.custom.together import connected
+from raflora.worker.trainer.custom.connection import AgentChannel, PendingRequest, error_of
+from raflora.worker.trainer.custom.in_memory import warn_if_modified
+from raflora.worker.trainer.custom.measured import EvaluationResult, Metrics, outcomes_in, validate_metrics
+from raflora.worker.trainer.custom.together import open_channel
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
-from raflora.worker.trainer.hub_code import leave_hub_kernels
-from raflora.worker.trainer.measuring.learnt import tell_if_nothing
+from raflora.worker.trainer.hub_code import disable_model_hub_kernels
+from raflora.worker.trainer.measuring.learnt import warn_if_unchanged
 from raflora.worker.trainer.model.adapter import (
     LiveAdapter,
-    let_learn,
+    make_trainable,
     read_adapter,
     read_update,
     set_dropout,
@@ -55,7 +55,7 @@ def join(
     model: Any,
     *,
     num_examples: int,
-    evaluate: Callable[[], Measured] | None = None,
+    evaluate: Callable[[], EvaluationResult] | None = None,
     num_test_examples: int = 0,
 ) -> "Site":
     """Join a federation with a custom training loop.
@@ -99,7 +99,7 @@ def join(
         True
         True
     """
-    return joined(
+    return join_with_privacy_check(
         settings,
         model,
         _refuse_privacy,
@@ -109,13 +109,13 @@ def join(
     )
 
 
-def joined(
+def join_with_privacy_check(
     settings: "str | PathLike[str]",
     model: Any,
     check_privacy: Callable[[], None],
     *,
     num_examples: int,
-    evaluate: Callable[[], Measured] | None,
+    evaluate: Callable[[], EvaluationResult] | None,
     num_test_examples: int,
 ) -> "Site":
     """Join like `join`, for callers that implement `Round.privacy`. `check_privacy` raises NotPrivate if they can't."""
@@ -123,9 +123,9 @@ def joined(
         raise InvalidRequest(f"join: num_examples {num_examples}; at least 1 is expected")
     if (evaluate is None) != (num_test_examples < 1):
         raise InvalidRequest("join: evaluate and num_test_examples require each other; pass both or neither")
-    leave_hub_kernels(model)
+    disable_model_hub_kernels(model)
     site = Site(
-        connected(str(Path(settings))),
+        open_channel(str(Path(settings))),
         model,
         check_privacy,
         evaluate=evaluate,
@@ -169,7 +169,7 @@ class Round:
         round 2: rank 4, 3 steps
     """
 
-    def __init__(self, site: "Site", order: Order, request: Train, given: Adapter) -> None:
+    def __init__(self, site: "Site", order: PendingRequest, request: Train, given: Adapter) -> None:
         self.number = request.round
         self.plan: TrainingPlan = request.plan
         self.rank = request.lora_rank
@@ -249,7 +249,7 @@ class Round:
             raise InvalidRequest(
                 f"round {self.number}: num_examples {examples}; 1 to {declared}, the value passed to join, is expected"
             )
-        valid_metrics = checked(metrics or {})
+        valid_metrics = validate_metrics(metrics or {})
         self._is_done = True
         return self._site._send(self, examples, valid_metrics)
 
@@ -288,11 +288,11 @@ class Site:
 
     def __init__(
         self,
-        connection: Orders,
+        connection: AgentChannel,
         model: Any,
         check_privacy: Callable[[], None],
         *,
-        evaluate: Callable[[], Measured] | None,
+        evaluate: Callable[[], EvaluationResult] | None,
         num_examples: int,
         num_test_examples: int,
     ) -> None:
@@ -382,7 +382,7 @@ class Site:
             raise InvalidRequest(f"the agent began with {type(order.request).__name__}; Load was expected")
         self._load(order, order.request)
 
-    def _load(self, order: Order, request: Load) -> None:
+    def _load(self, order: PendingRequest, request: Load) -> None:
         if self._loaded is None or self._order != request.order:
             try:
                 self._loaded, self._order = self._add_lora(request), request.order
@@ -402,7 +402,7 @@ class Site:
         digest, folder = digest_of_base(self._given, config.model.path)
         self._adapter = adapter = adapt(self._given, request.order)
         if folder is not None:
-            tell_if_changed(adapter, folder)
+            warn_if_modified(adapter, folder)
         return Loaded(
             base_model_digest=digest,
             modules=tuple((m.name, m.out_features, m.in_features) for m in adapter.spec.modules),
@@ -422,10 +422,10 @@ class Site:
         trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
         write_adapter(adapter, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core)
 
-    def _begin(self, order: Order, request: Train) -> Round:
+    def _begin(self, order: PendingRequest, request: Train) -> Round:
         self._load_adapter(request)
         set_dropout(self._live, request.plan.lora_dropout)
-        let_learn(self._live, freezes_lora_A=request.plan.freezes_lora_A)
+        make_trainable(self._live, freezes_lora_A=request.plan.freezes_lora_A)
         self._live.live.train()
         self._round = Round(self, order, request, read_adapter(self._live))
         return self._round
@@ -440,7 +440,7 @@ class Site:
             warnings.warn(f"round {round.number} was not submitted: {error}; lower the learning rate", stacklevel=3)
             return False
         if self._connection.is_first and not round._order.is_over:
-            tell_if_nothing(round._given, adapter, round.plan, round_number=round.number, advice=_WHAT_TO_CHECK)
+            warn_if_unchanged(round._given, adapter, round.plan, round_number=round.number, advice=_WHAT_TO_CHECK)
             Path(request.update_path).write_bytes(content)
         seconds = time.monotonic() - round._began
         trained = Trained(num_examples, seconds, metrics, is_private=round.privacy is not None)
@@ -451,7 +451,7 @@ class Site:
         )
         return False
 
-    def _run_evaluation(self, order: Order, request: Evaluate) -> None:
+    def _run_evaluation(self, order: PendingRequest, request: Evaluate) -> None:
         if self._evaluate is None:
             self._connection.answer(order, Failed("no_test_data", "this site's training script has no evaluation"))
             return

@@ -10,18 +10,18 @@ from raflora.common.telemetry.metric_names import SHARES
 
 Metrics = Mapping[str, float]
 Outcomes: TypeAlias = Sequence[float]
-Measured: TypeAlias = Mapping[str, float | Outcomes | Callable[[], Outcomes]]
+EvaluationResult: TypeAlias = Mapping[str, float | Outcomes | Callable[[], Outcomes]]
 
 OUTCOMES = "outcomes"  # key for the per-record scores from 0 to 1, or for a function that computes them
 _METRIC_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")  # the names that the coordinator accepts
 
 
-def outcomes_in(measured: Measured, count: int, *, is_asked: bool) -> tuple[Metrics, tuple[float, ...]]:
+def outcomes_in(measured: EvaluationResult, count: int, *, is_asked: bool) -> tuple[Metrics, tuple[float, ...]]:
     """Return the metrics and, if `is_asked`, the per-record outcomes. Raises InvalidRequest or NotFinite."""
     found = measured.get(OUTCOMES)
     if found is None or isinstance(found, int | float):  # a scalar named "outcomes" is an ordinary metric
-        return checked(measured), ()
-    metrics = checked({name: value for name, value in measured.items() if name != OUTCOMES})
+        return validate_metrics(measured), ()
+    metrics = validate_metrics({name: value for name, value in measured.items() if name != OUTCOMES})
     if not is_asked:
         return metrics, ()
     given = found() if callable(found) else found
@@ -36,7 +36,7 @@ def outcomes_in(measured: Measured, count: int, *, is_asked: bool) -> tuple[Metr
     return metrics, outcomes
 
 
-def checked(metrics: Mapping[str, Any]) -> dict[str, float]:
+def validate_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Convert the metrics to floats. Raises InvalidRequest or NotFinite if the coordinator would reject one."""
     numbers = {}
     for name, value in metrics.items():

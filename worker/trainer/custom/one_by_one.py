@@ -13,13 +13,13 @@ from transformers import set_seed
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.training import MAX_SEED
 
-_MAY_DIFFER = 1e-3  # relative difference allowed between two passes: the summation order on GPUs varies
-_MAY_BE_SHARED = 0.1  # fraction of a batch's gradient that its records need not explain: padding has a small effect
+_TOLERANCE = 1e-3  # relative difference allowed between two passes: the summation order on GPUs varies
+_MAX_UNEXPLAINED = 0.1  # fraction of a batch's gradient that its records need not explain: padding has a small effect
 
 Gradients = Mapping[torch.Tensor, torch.Tensor]  # by parameter, in float32
 
 
-class OneByOne:
+class RecordGradients:
     """Per-record gradients of a trainer's dataset. Create this object before `training_step` is replaced."""
 
     def __init__(self, trainer: Any) -> None:
@@ -88,7 +88,7 @@ class OneByOne:
         try:
             separate = torch.stack([self._flat_gradient(model, number) for number in (0, len(self) - 1)])
             batched = self._flat_gradient(model, 0, len(self) - 1)
-            if _unexplained(batched, separate) <= _MAY_BE_SHARED:
+            if _unexplained(batched, separate) <= _MAX_UNEXPLAINED:
                 return
             is_random = _differ(separate[0], self._flat_gradient(model, 0, seed_offset=1))
         finally:
@@ -108,7 +108,7 @@ class OneByOne:
 
 
 def _differ(one: torch.Tensor, other: torch.Tensor) -> bool:
-    return float((one - other).norm()) > _MAY_DIFFER * float(one.norm())
+    return float((one - other).norm()) > _TOLERANCE * float(one.norm())
 
 
 def _unexplained(whole: torch.Tensor, parts: torch.Tensor) -> float:

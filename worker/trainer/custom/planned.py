@@ -18,18 +18,18 @@ from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
 # Reset values for the state that trl's generating trainers keep between rounds: completions and their weights' step.
-_OF_GENERATION = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": -1}
+_GENERATION_STATE = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": -1}
 
 
 @contextmanager
-def planned(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[None]:
+def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[None]:
     """Make `trainer.train()` follow the plan within the context, with at most `at_most` examples per device at once.
 
     The optimizer is recreated, as in every round.
     """
     seed = plan.seed % MAX_SEED
     with ExitStack() as stack:
-        stack.callback(_take_batch, trainer)  # runs last, after the trainer's own arguments are restored
+        stack.callback(_sync_batch_size, trainer)  # runs last, after the trainer's own arguments are restored
         for target, values in (
             (trainer.args, _arguments(trainer.args, plan, at_most)),
             # This option would shrink the batch; `federate` finds a micro-batch size that fits instead.
@@ -39,19 +39,19 @@ def planned(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[None]:
             # The Trainer copies data_seed here on creation; otherwise every round would start with the same examples.
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
-            stack.enter_context(changed(target, values))
-        _take_batch(trainer)
+            stack.enter_context(override_attributes(target, values))
+        _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model
         if hasattr(trainer.args, "steps_per_generation"):
-            vars(trainer).update({name: value for name, value in _OF_GENERATION.items() if hasattr(trainer, name)})
+            vars(trainer).update({name: value for name, value in _GENERATION_STATE.items() if hasattr(trainer, name)})
         if trainer.args.gradient_accumulation_steps > 1 and trainer.loss_is_scaled_for_ga is None:
             trainer.loss_is_scaled_for_ga = _is_of_whole_batch(trainer)
         set_seed(seed)  # seeds samplers and dropout, as the Trainer's constructor does
         yield
 
 
-def set_aside(trainer: Any, plan: TrainingPlan) -> list[str]:
+def overridden_settings(trainer: Any, plan: TrainingPlan) -> list[str]:
     """List the trainer's non-default settings that the plan overrides, with their current values."""
     args = trainer.args
     usual = {f.name: f.default if f.default_factory is MISSING else f.default_factory() for f in fields(args)}
@@ -67,7 +67,7 @@ def set_aside(trainer: Any, plan: TrainingPlan) -> list[str]:
 
 
 @contextmanager
-def changed(thing: Any, values: Mapping[str, Any]) -> Iterator[None]:
+def override_attributes(thing: Any, values: Mapping[str, Any]) -> Iterator[None]:
     """Set attributes on an object within the context, then restore its previous instance or class attributes."""
     before = {name: vars(thing)[name] for name in values if name in vars(thing)}
     for name, value in values.items():
@@ -142,7 +142,7 @@ def _is_of_whole_batch(trainer: Any) -> bool | None:
     return None if one == 0 else not isclose(one, other, rel_tol=0.01)
 
 
-def _take_batch(trainer: Any) -> None:
+def _sync_batch_size(trainer: Any) -> None:
     trainer._train_batch_size = trainer.args.train_batch_size  # the Trainer caches this value on creation
 
 

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from transformers import Trainer
 
-from raflora.worker.trainer.custom.one_by_one import OneByOne
-from raflora.worker.trainer.custom.planned import changed
+from raflora.worker.trainer.custom.one_by_one import RecordGradients
+from raflora.worker.trainer.custom.planned import override_attributes
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
 
-_WHO_IS_IN_A_BATCH = ("get_train_dataloader", "_get_train_sampler")  # Trainer methods that select a batch's records
+_SAMPLING_METHODS = ("get_train_dataloader", "_get_train_sampler")  # Trainer methods that select a batch's records
 _STEPS_IN_BACKWARD = ("lomo", "layerwise")  # substrings of the names of optimizers that step during the backward pass
 
 
@@ -42,13 +42,13 @@ def _obstacles(trainer: Any) -> Iterator[str]:
     optimizer = str(getattr(args.optim, "value", args.optim))
     if any(word in optimizer for word in _STEPS_IN_BACKWARD):
         yield f"the optimizer {optimizer!r} applies gradients before noise is added; choose another optim"
-    for name in _WHO_IS_IN_A_BATCH:
+    for name in _SAMPLING_METHODS:
         if getattr(getattr(trainer, name), "__func__", None) is not getattr(Trainer, name):
             yield f"{type(trainer).__name__}.{name} selects batches, but DP-SGD must sample them; remove the override"
 
 
 @contextmanager
-def privately(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes = os.urandom) -> Iterator[None]:
+def applying_dp_sgd(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes = os.urandom) -> Iterator[None]:
     """Make `trainer.train()` run the DP-SGD steps recorded in the site's privacy ledger, within the context.
 
     Has no effect if `privacy` is None. Raises NotPrivate.
@@ -56,8 +56,8 @@ def privately(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes =
     if privacy is None:
         yield
         return
-    records = OneByOne(trainer)
-    steps = _Steps(trainer, records, Mechanism(privacy, len(records), random_bytes))
+    records = RecordGradients(trainer)
+    steps = _DpTrainingStep(trainer, records, Mechanism(privacy, len(records), random_bytes))
     methods = {
         "training_step": steps.take,
         "get_train_dataloader": lambda: [()] * privacy.steps,  # each step samples its own records
@@ -68,7 +68,7 @@ def privately(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes =
         "max_grad_norm": 0.0,  # gradients are already clipped per record
         "auto_find_batch_size": False,  # a restart would run steps that the ledger has not recorded
     }
-    with changed(trainer, methods), changed(trainer.args, plan):
+    with override_attributes(trainer, methods), override_attributes(trainer.args, plan):
         yield
     if steps.made != trainer.state.global_step:
         raise NotPrivate(
@@ -77,10 +77,10 @@ def privately(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes =
         )
 
 
-class _Steps:
+class _DpTrainingStep:
     """A DP-SGD replacement for a trainer's `training_step`."""
 
-    def __init__(self, trainer: Any, records: OneByOne, mechanism: Mechanism) -> None:
+    def __init__(self, trainer: Any, records: RecordGradients, mechanism: Mechanism) -> None:
         self._trainer = trainer
         self._records = records
         self._mechanism = mechanism

@@ -8,16 +8,16 @@ from torch import distributed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.settings import number_of_processes
-from raflora.worker.trainer.custom.connection import Connection, Order, Orders, connect
+from raflora.worker.trainer.custom.connection import AgentChannel, Connection, PendingRequest, connect
 from raflora.worker.trainer_protocol import Answer, End, ProgressMade, request_from_line, to_line
 
 _ALIVE_SECONDS = 30.0  # longest interval between broadcasts of process 0, so that the others do not time out
 
 
-def connected(settings: str) -> Orders:
+def open_channel(settings: str) -> AgentChannel:
     """Connect to this site's agent from any process. Raises InvalidRequest if the process group is not initialized."""
     if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
-        return Together(connect(settings) if distributed.get_rank() == 0 else None)
+        return GroupChannel(connect(settings) if distributed.get_rank() == 0 else None)
     if (processes := number_of_processes()) > 1:
         raise InvalidRequest(
             f"this is one of {processes} processes, but their process group is not initialized; join after "
@@ -26,7 +26,7 @@ def connected(settings: str) -> Orders:
     return connect(settings)
 
 
-class Together:
+class GroupChannel:
     """An `AgentChannel` for a process group. Every process must make the same calls in the same order."""
 
     def __init__(self, first: Connection | None) -> None:
@@ -35,28 +35,28 @@ class Together:
         on_gpu = distributed.get_backend() == "nccl"
         self._device = torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
 
-    def next(self) -> Order:
+    def next(self) -> PendingRequest:
         """Block until process 0 broadcasts the next request."""
         while True:
             order = None if self._first is None else self._first.next_within(_ALIVE_SECONDS)
             line = self._broadcast(b"" if order is None else to_line(order.request))
             if line:
                 request = request_from_line(line)
-                return order or Order(request, is_over=isinstance(request, End))
+                return order or PendingRequest(request, is_over=isinstance(request, End))
 
-    def answer(self, order: Order, answer: Answer) -> bool:
+    def answer(self, order: PendingRequest, answer: Answer) -> bool:
         """Send the answer of process 0. The answers of the other processes are discarded."""
         if self._first is not None:
             return self._first.answer(order, answer)
         order.is_over = True
         return True
 
-    def tell(self, order: Order, progress: ProgressMade) -> None:
+    def tell(self, order: PendingRequest, progress: ProgressMade) -> None:
         """Report the progress of process 0."""
         if self._first is not None:
             self._first.tell(order, progress)
 
-    def is_wanted(self, _: Order) -> bool:
+    def is_wanted(self, _: PendingRequest) -> bool:
         """Return True: if one process left a round early, the others would wait for it forever."""
         return True
 

@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor
 from raflora.worker.distributed.sharing import FullyShard, Zero3
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.shard_units import kept_by_name, shared_parameters, units_of
-from raflora.worker.trainer.distributed.zero3 import divide_by_deepspeed
+from raflora.worker.trainer.distributed.zero3 import shard_with_deepspeed
 from raflora.worker.trainer.model.base_model import is_quantized
 from raflora.worker.trainer.tasks.task import ModelError
 
@@ -31,7 +31,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Division:
+class Sharding:
     """The process group over which the frozen weights are sharded, and the sharding method."""
 
     group: Group
@@ -50,25 +50,25 @@ def check_shardable(base: Any, group: Group) -> None:
         raise ModelError(f"launch: torch {torch.__version__} is too old to shard a base model; install 2.13 or newer")
 
 
-def shard_base(live: PeftModel, adapted: Sequence[str], device: torch.device, division: Division) -> None:
+def shard_base(live: PeftModel, adapted: Sequence[str], device: torch.device, division: Sharding) -> None:
     """Shard the frozen weights, which start on the CPU, over the group and move each shard to its final device.
 
     `adapted` names the layers with LoRA. Trainable parameters move to the device unsharded. During the move, only one
     unit is unsharded at a time. Raises ModelError if the site's settings name modules that the base model lacks.
     """
-    base, kept = live.get_base_model(), _kept_whole(live)
+    base, kept = live.get_base_model(), _replicated_parameters(live)
     if isinstance(division.how, Zero3):
-        divided = divide_by_deepspeed(base, kept, device, division.how, division.group)
+        divided = shard_with_deepspeed(base, kept, device, division.how, division.group)
     else:
         kept |= kept_by_name(base, division.how) | shared_parameters(base)
         units = units_of(base, division.how.wrap, adapted, kept)
-        divided = _divide([base, *units], kept, device, division.how, division.group)
+        divided = _shard_units([base, *units], kept, device, division.how, division.group)
     for tensor in (*kept, *base.buffers()):  # fully_shard moves buffers, but DeepSpeed does not
         tensor.data = tensor.data.to(device)
     log.info("the frozen base is sharded", processes=division.group.size, **divided)
 
 
-def _divide(
+def _shard_units(
     units: list[Any], kept: set[nn.Parameter], device: torch.device, how: FullyShard, group: Group
 ) -> dict[str, Any]:
     """Shard the root module, `units[0]`, and the units inside it. Return a summary for the log."""
@@ -96,7 +96,7 @@ def _mesh(device: torch.device, how: FullyShard, group: Group) -> DeviceMesh:
     return DeviceMesh(device.type, places, mesh_dim_names=("machines", "processes"))
 
 
-def _kept_whole(live: PeftModel) -> set[nn.Parameter]:
+def _replicated_parameters(live: PeftModel) -> set[nn.Parameter]:
     """Return the parameters to replicate: trainable ones, and the modules_to_save that PEFT copies per adapter."""
     copied = [module for module in live.modules() if isinstance(module, ModulesToSaveWrapper)]
     return {p for p in live.parameters() if p.requires_grad} | {p for module in copied for p in module.parameters()}

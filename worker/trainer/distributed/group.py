@@ -22,19 +22,19 @@ import torch
 from torch import distributed
 
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.settings import Launched
+from raflora.common.settings import LaunchContext
 from raflora.worker.trainer_protocol import Answer, Failed, Loaded, answer_from_line, to_line
 
-MAX_APART_SECONDS = 1800.0  # how far the slowest process may lag behind the fastest before it counts as lost
-_LOOK_SECONDS = 0.02  # polling interval for the next request or an answer
+MAX_LAG_SECONDS = 1800.0  # how far the slowest process may lag behind the fastest before it counts as lost
+_STORE_POLL_SECONDS = 0.02  # polling interval for the next request or an answer
 _POLL_SECONDS = 0.2  # polling interval for a stop
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of linux/prctl.h
 
 _MEMORY, _STOPPED, _FAILED = "out_of_memory", "stopped", "failed"
 _FORWARD = "forward"  # the status of a process that is about to run a forward pass of a sharded base model
-_WORDS = (_STOPPED, _MEMORY, _FAILED, _FORWARD)
+_STATUSES = (_STOPPED, _MEMORY, _FAILED, _FORWARD)
 _END = "end"  # the store key under which a process reports why it stops the group
-_IS_TOLD = "is_told_to_the_group"
+_IS_REPORTED = "is_told_to_the_group"
 
 _C10D: Any = distributed  # torch exports its store classes, but type checkers cannot see them
 
@@ -97,8 +97,8 @@ class Group:
         except (FailedElsewhere, NoMemoryElsewhere, GroupBroken):
             raise  # every process already knows
         except Exception as error:
-            if not getattr(error, _IS_TOLD, False):
-                setattr(error, _IS_TOLD, True)  # calls can be nested; report each error to the others only once
+            if not getattr(error, _IS_REPORTED, False):
+                setattr(error, _IS_REPORTED, True)  # calls can be nested; report each error to the others only once
                 self._check_between_passes(error, word_of(error))
                 self._exchange(word_of(error), 0)
             raise
@@ -121,7 +121,7 @@ class Group:
     def add_up(self, tensor: torch.Tensor) -> None:
         """Sum a tensor over all processes, in place. Call `agree` first."""
         if self.size > 1:
-            _kept(lambda: distributed.all_reduce(tensor))
+            _run_collective(lambda: distributed.all_reduce(tensor))
 
     def gather_rows(self, rows: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
         """Concatenate the rows of all processes in rank order. Row counts may differ; other axes are padded with -100.
@@ -140,7 +140,7 @@ class Group:
         padded[tuple(slice(0, length) for length in rows.shape)] = rows
         mine = torch.from_numpy(np.ascontiguousarray(padded).view(np.uint8).reshape(-1))
         gathered = [torch.empty_like(mine) for _ in range(self.size)]
-        _kept(lambda: distributed.all_gather(gathered, mine))
+        _run_collective(lambda: distributed.all_gather(gathered, mine))
         parts = [other.numpy().view(rows.dtype).reshape(widest) for other in gathered]
         return np.concatenate([part[: int(shapes[rank, 0])] for rank, part in enumerate(parts)])
 
@@ -152,7 +152,7 @@ class Group:
     def next_request(self) -> bytes:
         """Block until the next request is published. Exits the process if the group has ended."""
         self._number += 1
-        return _waited_for(self._store, f"request/{self._number}")
+        return _wait_for_key(self._store, f"request/{self._number}")
 
     def conclude(self, answer: Answer) -> Answer:
         """Publish this process's answer. In process 0, wait for all answers and return the group's combined answer."""
@@ -165,7 +165,7 @@ class Group:
         # If several processes failed, report the original failure rather than one that it triggered.
         failed = [(rank, one) for rank, one in enumerate(answers) if isinstance(one, Failed)]
         if failed:
-            rank, first = min(failed, key=lambda one: _is_hearsay(one[1]))
+            rank, first = min(failed, key=lambda one: _is_secondary(one[1]))
             message = first.message if first.reason == _STOPPED else f"process {rank} of {self.size}: {first.message}"
             return Failed(first.reason, message, fatal=any(one.fatal for _, one in failed))
         if isinstance(answer, Loaded):
@@ -180,7 +180,7 @@ class Group:
         mine = f"{socket.gethostname()} {unique}".encode()
         self._store.set(f"device/{self._number}/{self.rank}", mine)
         keys = [f"device/{self._number}/{rank}" for rank in range(self.size)]
-        taken = [_waited_for(self._store, key, MAX_APART_SECONDS) for key in keys]
+        taken = [_wait_for_key(self._store, key, MAX_LAG_SECONDS) for key in keys]
         others = [rank for rank, one in enumerate(taken) if one == mine and rank != self.rank]
         if others:
             raise ConfigError(
@@ -195,7 +195,7 @@ class Group:
         self._store.set(_END, to_line(report))
 
     def _answer_of(self, rank: int) -> Answer:
-        return answer_from_line(_waited_for(self._store, f"answer/{self._number}/{rank}", MAX_APART_SECONDS))
+        return answer_from_line(_wait_for_key(self._store, f"answer/{self._number}/{rank}", MAX_LAG_SECONDS))
 
     def _check_between_passes(self, error: Exception, word: str) -> None:
         """Raise GroupBroken if the error may have interrupted a pass in which other processes wait for a layer."""
@@ -223,17 +223,17 @@ class Group:
     def _exchange(self, word: str, amount: int) -> dict[str, int]:
         """Exchange statuses. Return the number of processes per status and, under "", the sum of the amounts."""
         if self.size == 1:
-            return {**dict.fromkeys(_WORDS, 0), "": amount}
-        known = word if word in _WORDS else _FAILED
-        counts = torch.tensor([*(int(bool(word) and known == each) for each in _WORDS), amount], dtype=torch.int64)
-        _kept(lambda: distributed.all_reduce(counts))
-        return dict(zip((*_WORDS, ""), counts.tolist(), strict=True))
+            return {**dict.fromkeys(_STATUSES, 0), "": amount}
+        known = word if word in _STATUSES else _FAILED
+        counts = torch.tensor([*(int(bool(word) and known == each) for each in _STATUSES), amount], dtype=torch.int64)
+        _run_collective(lambda: distributed.all_reduce(counts))
+        return dict(zip((*_STATUSES, ""), counts.tolist(), strict=True))
 
 
-ALONE = Group()
+SINGLE_PROCESS = Group()
 
 
-class StopWatch:
+class StopRelay:
     """A relay of stop requests from process 0 to the others. It also exits the process when the group has ended."""
 
     def __init__(self, group: Group, store: Any, stopping: threading.Event) -> None:
@@ -283,7 +283,7 @@ class StopWatch:
                     self._stopping.set()
 
 
-def join_group(launched: Launched, stopping: threading.Event) -> tuple[Group, StopWatch]:
+def join_group(launched: LaunchContext, stopping: threading.Event) -> tuple[Group, StopRelay]:
     """Rendezvous with the other processes. Raises ConfigError, or GroupBroken if they do not arrive."""
     if launched.is_foreign:
         raise ConfigError(
@@ -297,7 +297,7 @@ def join_group(launched: Launched, stopping: threading.Event) -> tuple[Group, St
             launched.host,
             launched.port,
             is_master=serves,
-            timeout=timedelta(seconds=MAX_APART_SECONDS),
+            timeout=timedelta(seconds=MAX_LAG_SECONDS),
             wait_for_workers=False,
             multi_tenant=serves,
         )
@@ -309,17 +309,17 @@ def join_group(launched: Launched, stopping: threading.Event) -> tuple[Group, St
             store=_C10D.PrefixStore("raflora/collectives", own),
             rank=launched.rank,
             world_size=launched.size,
-            timeout=timedelta(seconds=MAX_APART_SECONDS),
+            timeout=timedelta(seconds=MAX_LAG_SECONDS),
         )
         return own, store(serves=False)
 
-    own, watched = _kept(meet)
+    own, watched = _run_collective(meet)
     group = Group(launched.rank, launched.size, launched.local_rank, _C10D.PrefixStore("raflora/requests", own))
     group.is_to_shard = launched.is_sharded
-    return group, StopWatch(group, _C10D.PrefixStore("raflora/requests", watched), stopping)
+    return group, StopRelay(group, _C10D.PrefixStore("raflora/requests", watched), stopping)
 
 
-def own_device(wanted: str, group: Group) -> str:
+def process_device(wanted: str, group: Group) -> str:
     """Return this process's device, given the site's model.device. Raises ConfigError."""
     if group.size == 1:
         return wanted
@@ -336,7 +336,7 @@ def own_device(wanted: str, group: Group) -> str:
     return device
 
 
-def _is_hearsay(failed: Failed) -> bool:
+def _is_secondary(failed: Failed) -> bool:
     return failed.reason == FailedElsewhere.reason or NoMemoryElsewhere.__name__ in failed.message
 
 
@@ -350,7 +350,7 @@ def _same_everywhere(first: Loaded, answers: Sequence[Answer]) -> Answer:
     return first
 
 
-def _kept(work: Callable[[], Result]) -> Result:
+def _run_collective(work: Callable[[], Result]) -> Result:
     """Run a collective operation. Raises GroupBroken if it fails."""
     try:
         return work()
@@ -361,7 +361,7 @@ def _kept(work: Callable[[], Result]) -> Result:
         raise GroupBroken("a process of the group exited or did not respond; the worker's log says more") from None
 
 
-def _waited_for(store: Any, key: str, limit_seconds: float = float("inf")) -> bytes:
+def _wait_for_key(store: Any, key: str, limit_seconds: float = float("inf")) -> bytes:
     """Wait for a key in the store and return its value. Exits the process if the store, and so the group, is gone."""
     # Not store.wait: with a timeout short enough to notice the group's end, it would log a warning on every timeout.
     pause, began = threading.Event(), time.monotonic()
@@ -369,7 +369,7 @@ def _waited_for(store: Any, key: str, limit_seconds: float = float("inf")) -> by
         while not store.check([key]):
             if time.monotonic() - began > limit_seconds:
                 raise GroupBroken(f"a process of the group did not respond within {limit_seconds:g} s")
-            pause.wait(_LOOK_SECONDS)
+            pause.wait(_STORE_POLL_SECONDS)
         return bytes(store.get(key))
     except RuntimeError:
         _end("the group has ended")

@@ -17,12 +17,12 @@ from transformers import EvalPrediction
 from raflora.common.errors import InvalidRequest
 from raflora.worker.trainer.distributed.group import Group
 
-_NONE_OF_IT = "raflora_no_part"  # marks a placeholder batch, which takes part in the step but contributes nothing
+_PLACEHOLDER = "raflora_no_part"  # marks a placeholder batch, which takes part in the step but contributes nothing
 
 Item = TypeVar("Item")
 
 
-class _Numbers:
+class _IndexDataset:
     """A dataset of example indices, so that a process does not prepare the examples of other processes."""
 
     def __init__(self, count: int) -> None:
@@ -47,7 +47,7 @@ class _PartCollator:
         """Collate this process's part, or a one-example placeholder if a short batch leaves it no examples."""
         mine = [numbers[place] for place in part_of(len(numbers), self._group)]
         batch: dict[str, Any] = self._collator([self._examples[number] for number in mine or numbers[:1]])
-        return batch if mine else {**batch, _NONE_OF_IT: True}
+        return batch if mine else {**batch, _PLACEHOLDER: True}
 
 
 class GroupSteps:
@@ -62,7 +62,7 @@ class GroupSteps:
     def get_train_dataloader(self) -> Any:
         """Return a data loader with the single-process batch order that yields this process's part of each batch."""
         examples, collator = self.train_dataset, self.data_collator
-        self.train_dataset = _Numbers(len(examples))
+        self.train_dataset = _IndexDataset(len(examples))
         self.data_collator = _PartCollator(examples, collator, self.group)
         try:
             return super().get_train_dataloader()  # type: ignore[misc] # defined by the Trainer
@@ -71,7 +71,7 @@ class GroupSteps:
 
     def compute_loss(self, model: Any, inputs: Any, *rest: Any, **more: Any) -> Any:
         """Return this part's contribution to the mean loss of the whole batch."""
-        is_none = inputs.pop(_NONE_OF_IT, False)
+        is_none = inputs.pop(_PLACEHOLDER, False)
         found = super().compute_loss(model, inputs, *rest, **more)  # type: ignore[misc] # defined by the Trainer
         if not is_none:
             return found
@@ -94,7 +94,7 @@ class GroupSteps:
         return total
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
-        counted = [batch for batch in batch_samples if _NONE_OF_IT not in batch]
+        counted = [batch for batch in batch_samples if _PLACEHOLDER not in batch]
         mine = super()._get_num_items_in_batch(counted, device)  # type: ignore[misc]
         return torch.tensor(self.group.agree(int(mine or 0)), device=device)
 
@@ -166,7 +166,7 @@ class UnevenBatch(InvalidRequest):
     reason = "uneven_batch"
 
 
-def own_batch(batch_size: int, processes: int) -> int:
+def per_process_batch(batch_size: int, processes: int) -> int:
     """Return the number of examples per process in a batch. Raises UnevenBatch."""
     if batch_size % processes:
         below = batch_size // processes * processes

@@ -5,10 +5,10 @@ from dataclasses import replace
 import structlog
 
 from raflora.worker.config import WorkerConfig
-from raflora.worker.distributed.accelerate_file import asked_of
-from raflora.worker.distributed.sharing import Asked, FullyShard
-from raflora.worker.trainer.distributed.fsdp import Division
-from raflora.worker.trainer.distributed.group import Group, own_device
+from raflora.worker.distributed.accelerate_file import read_launch_options
+from raflora.worker.distributed.sharing import FullyShard, LaunchOptions
+from raflora.worker.trainer.distributed.fsdp import Sharding
+from raflora.worker.trainer.distributed.group import Group, process_device
 from raflora.worker.trainer.model.adapter import AdaptedModel
 
 _MOMENTS_BYTES = 8  # AdamW state per trainable parameter
@@ -18,23 +18,23 @@ _MEGA = 1e6
 log = structlog.get_logger()
 
 
-def as_launched(config: WorkerConfig, group: Group | None) -> tuple[WorkerConfig, Asked]:
+def process_settings(config: WorkerConfig, group: Group | None) -> tuple[WorkerConfig, LaunchOptions]:
     """Return the settings for this process and the options from its launch file. Raises ConfigError."""
     if group is None:
-        return config, Asked()
-    asked = asked_of(config.launch)
+        return config, LaunchOptions()
+    asked = read_launch_options(config.launch)
     if asked.sharding is None and group.is_to_shard:
         asked = replace(asked, sharding=FullyShard())
-    device = own_device(config.model.device, group)
+    device = process_device(config.model.device, group)
     return config.model_copy(update={"model": config.model.model_copy(update={"device": device})}), asked
 
 
-def division_of(asked: Asked, group: Group | None) -> Division | None:
+def sharding_of(asked: LaunchOptions, group: Group | None) -> Sharding | None:
     """Return how the base model is sharded, or None if this process keeps a full copy."""
-    return None if group is None or asked.sharding is None else Division(group, asked.sharding)
+    return None if group is None or asked.sharding is None else Sharding(group, asked.sharding)
 
 
-def tell_what_was_asked(asked: Asked, model: AdaptedModel, group: Group | None) -> None:
+def log_ignored_options(asked: LaunchOptions, model: AdaptedModel, group: Group | None) -> None:
     """Log, in process 0 only, which options of the launch file were not applied and why."""
     if group is None or not group.is_first:
         return
@@ -54,7 +54,7 @@ def tell_what_was_asked(asked: Asked, model: AdaptedModel, group: Group | None) 
         )
 
 
-def saved_bytes(asked: Asked, trained: int, processes: int) -> float:
+def saved_bytes(asked: LaunchOptions, trained: int, processes: int) -> float:
     """Return the bytes per GPU that the ZeRO stage would save if the state of `trained` parameters were sharded."""
     if asked.offloads_optimizer:
         moments = float(_MOMENTS_BYTES * trained)

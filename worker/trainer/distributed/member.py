@@ -12,11 +12,11 @@ from collections.abc import Callable
 from typing import BinaryIO
 
 from raflora.common.errors import RafloraError
-from raflora.common.settings import Launched, take_launch
-from raflora.worker.trainer.distributed.group import Group, StopWatch, join_group
+from raflora.common.settings import LaunchContext, take_launch
+from raflora.worker.trainer.distributed.group import Group, StopRelay, join_group
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, Answer, Failed, Stop, to_line
 
-_LAST_WORDS_SECONDS = 5.0  # delay before exiting, so that process 0 can report the cause before the launcher kills it
+_EXIT_DELAY_SECONDS = 5.0  # delay before exiting, so that process 0 can report the cause before the launcher kills it
 
 Say = Callable[[Answer], None]
 Work = Callable[[bytes], Answer]
@@ -30,26 +30,26 @@ def serve(socket_path: str, worker: Worker) -> int:
     if launched.rank == 0:
         with socket.socket(socket.AF_UNIX) as agent:
             agent.connect(socket_path)
-            return _first(agent, launched, worker, stopping)
+            return _serve_rank_zero(agent, launched, worker, stopping)
     try:
         group, watch = join_group(launched, stopping)
     except RafloraError as error:
         print(f"trainer: process {launched.rank}: {error}", file=sys.stderr)
-        threading.Event().wait(_LAST_WORDS_SECONDS)
+        threading.Event().wait(_EXIT_DELAY_SECONDS)
         return 1
     threading.Thread(target=watch.listen, daemon=True).start()
-    work = worker(_unheard, stopping, group)
+    work = worker(_discard_progress, stopping, group)
     while True:
         line = group.next_request()
         watch.began()
         answer = group.conclude(work(line))
         if isinstance(answer, Failed) and answer.fatal:
             group.give_up(answer)
-            threading.Event().wait(_LAST_WORDS_SECONDS)
+            threading.Event().wait(_EXIT_DELAY_SECONDS)
             return 1
 
 
-def _first(agent: socket.socket, launched: Launched, worker: Worker, stopping: threading.Event) -> int:
+def _serve_rank_zero(agent: socket.socket, launched: LaunchContext, worker: Worker, stopping: threading.Event) -> int:
     lines, send_lock = agent.makefile("rb"), threading.Lock()
 
     def say(answer: Answer) -> None:
@@ -87,7 +87,7 @@ def _concluded(group: Group, answer: Answer) -> Answer:
 class _Requests:
     """The reader of the agent's socket: it forwards a Stop immediately, queues requests, and exits on disconnect."""
 
-    def __init__(self, lines: BinaryIO, watch: StopWatch, stopping: threading.Event) -> None:
+    def __init__(self, lines: BinaryIO, watch: StopRelay, stopping: threading.Event) -> None:
         self._lines = lines
         self._watch = watch
         self._stopping = stopping
@@ -115,5 +115,5 @@ class _Requests:
         os._exit(1)
 
 
-def _unheard(_: Answer) -> None:
+def _discard_progress(_: Answer) -> None:
     """Discard a progress report; only process 0 reports progress."""

@@ -9,14 +9,16 @@ from collections.abc import Collection, Iterable
 
 from torch import nn
 
-from raflora.worker.distributed.sharing import FullyShard, Wrap
+from raflora.worker.distributed.sharing import FullyShard, WrapPolicy
 from raflora.worker.trainer.tasks.task import ModelError
 
 _CONTAINERS = (nn.ModuleList, nn.ModuleDict)  # containers are never called, so no hook could gather their weights
 _SHOWN = 8  # names listed in an error message
 
 
-def units_of(base: nn.Module, wrap: Wrap, adapted: Iterable[str], kept: Collection[nn.Parameter]) -> list[nn.Module]:
+def units_of(
+    base: nn.Module, wrap: WrapPolicy, adapted: Iterable[str], kept: Collection[nn.Parameter]
+) -> list[nn.Module]:
     """Return the units below the root model, inner units first. The `kept` parameters are not sharded.
 
     `adapted` names the layers with LoRA. Raises ModelError if the site names a class that the base model lacks.

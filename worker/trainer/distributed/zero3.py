@@ -15,8 +15,8 @@ import torch
 from pydantic import ValidationError
 from torch import nn
 
-from raflora.common.settings import telling_deepspeed
-from raflora.common.validation import explained
+from raflora.common.settings import deepspeed_environment
+from raflora.common.validation import format_errors
 from raflora.worker.distributed.sharing import Zero3
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.shard_units import parameters_of_head
@@ -26,12 +26,12 @@ _AUTO = "auto"
 _SHARED_MEMORY = "deepspeed_shm_comm"
 
 
-def divide_by_deepspeed(
+def shard_with_deepspeed(
     base: Any, kept: Collection[nn.Parameter], device: torch.device, how: Zero3, group: Group
 ) -> dict[str, Any]:
     """Shard all base model weights except `kept`, and return a summary for the log. Raises ModelError."""
-    environment = partial(telling_deepspeed, device.type, device.index or 0)
-    with environment(), _set_aside(base, kept):
+    environment = partial(deepspeed_environment, device.type, device.index or 0)
+    with environment(), _detached(base, kept):
         config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": _resolved(how, base), "aio": dict(how.aio)}
         try:
             offload = _offload(base, config, device)
@@ -40,7 +40,7 @@ def divide_by_deepspeed(
         except ValidationError as error:  # from DeepSpeed's own validation of the section
             from deepspeed.runtime.zero.config import DeepSpeedZeroConfig  # noqa: PLC0415 # already imported by now
 
-            raise ModelError(explained(error, f"{how.file}: zero_optimization", DeepSpeedZeroConfig)) from None
+            raise ModelError(format_errors(error, f"{how.file}: zero_optimization", DeepSpeedZeroConfig)) from None
         except (ValueError, AssertionError) as error:
             raise ModelError(f"{how.file}: DeepSpeed refuses zero_optimization: {error}") from None
     coordinator = offload.get_param_coordinator()
@@ -102,7 +102,7 @@ def _offload(base: nn.Module, config: dict[str, Any], device: torch.device) -> A
 
 
 @contextmanager
-def _set_aside(base: nn.Module, kept: Collection[nn.Parameter]) -> Iterator[None]:
+def _detached(base: nn.Module, kept: Collection[nn.Parameter]) -> Iterator[None]:
     """Detach the modules that contain only `kept` parameters within the context, so that DeepSpeed skips them.
 
     DeepSpeed hooks into every module that it finds and shards all of that module's parameters.

@@ -18,7 +18,7 @@ from transformers import get_constant_schedule_with_warmup
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.distributed.group import ALONE, Group
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import (
     ExampleGradients,
@@ -34,8 +34,8 @@ from raflora.worker.trainer_protocol import Privacy
 
 _TRIED_EXAMPLES = 3  # batch size of the independence check, if that many examples fit
 LEAST_TRIED = 2  # a smaller batch cannot show whether examples affect each other
-_MAY_DIFFER = {torch.float32: 1e-2}  # tolerance relative to a gradient's norm; other dtypes round more
-_MAY_DIFFER_ROUNDED = 0.2
+_TOLERANCE = {torch.float32: 1e-2}  # tolerance relative to a gradient's norm; other dtypes round more
+_LOW_PRECISION_TOLERANCE = 0.2
 
 
 def training_for(privacy: Privacy | None, data: LocalData) -> Callable[..., WorkOutcome]:
@@ -59,7 +59,7 @@ def train_with_dp_sgd(
     collator: Collator,
     memory_batch: int | None,
     report: Report,
-    group: Group = ALONE,
+    group: Group = SINGLE_PROCESS,
     random_bytes: RandomBytes = os.urandom,
 ) -> WorkOutcome:
     """Train the live adapter in place with DP-SGD. Raises NotPrivate or Diverged.
@@ -77,22 +77,24 @@ def train_with_dp_sgd(
     set_dropout(model, plan.lora_dropout)
     started = time.monotonic()
     with lora_A_frozen(model) if plan.freezes_lora_A else nullcontext(), example_gradients(model.live) as collected:
-        work = Work(model, collator, collected, memory_batch or plan.batch_size)
+        work = ClippedGradients(model, collator, collected, memory_batch or plan.batch_size)
         tried = max(LEAST_TRIED, min(_TRIED_EXAMPLES, memory_batch or plan.batch_size))
         work.try_out([examples[number] for number in range(min(tried, len(examples)))])
-        train_loss = _descend(work, examples, _Order(plan, Mechanism(privacy, len(examples), random_bytes), report))
+        train_loss = _run_steps(
+            work, examples, _StepSettings(plan, Mechanism(privacy, len(examples), random_bytes), report)
+        )
     check_finite(model.live)
     return WorkOutcome({"train_loss": train_loss}, time.monotonic() - started)
 
 
 @dataclass(frozen=True)
-class _Order:
+class _StepSettings:
     plan: TrainingPlan
     mechanism: Mechanism
     report: Report
 
 
-def _descend(work: "Work", examples: Sequence[Example], order: _Order) -> float:
+def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _StepSettings) -> float:
     """Run all steps and return the mean loss of the sampled examples."""
     plan, mechanism, report = order.plan, order.mechanism, order.report
     privacy = mechanism.privacy
@@ -123,7 +125,7 @@ def _descend(work: "Work", examples: Sequence[Example], order: _Order) -> float:
     return losses / max(1, count)
 
 
-class Work:
+class ClippedGradients:
     """The computation of clipped per-example gradients, in micro-batches."""
 
     def __init__(self, model: AdaptedModel, collator: Collator, collected: ExampleGradients, at_once: int) -> None:
@@ -156,7 +158,7 @@ class Work:
         for number, example in enumerate(examples):
             single, _ = self._gradients([example])
             errors = [(batched[p].dense()[number] - single[p].dense()[0]).flatten() for p in batched if p in single]
-            allowed = _MAY_DIFFER.get(self._model.dtype, _MAY_DIFFER_ROUNDED)
+            allowed = _TOLERANCE.get(self._model.dtype, _LOW_PRECISION_TOLERANCE)
             is_same = torch.cat(errors).norm() <= allowed * norms[number] + 1e-6
             if batched.keys() != single.keys() or not bool(is_same):
                 raise NotPrivate(

@@ -158,11 +158,11 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     from peft import PeftModel  # noqa: PLC0415
     from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415
 
-    from raflora.worker.trainer.model.base_model import imitates_bfloat16, is_quantized  # noqa: PLC0415
+    from raflora.worker.trainer.model.base_model import emulates_bfloat16, is_quantized  # noqa: PLC0415
 
     fixed: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
     model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=benchmark.dtype, use_safetensors=True, **fixed)
-    if benchmark.dtype == "auto" and device == "cpu" and not is_quantized(model) and imitates_bfloat16(model.device):
+    if benchmark.dtype == "auto" and device == "cpu" and not is_quantized(model) and emulates_bfloat16(model.device):
         model = model.float()
     if benchmark.base_model:
         model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # the default is GPU 0

@@ -36,7 +36,7 @@ _RESET_PEAK = "5"  # resets the peak resident memory to the current value; see p
 
 
 @dataclass(frozen=True)
-class Bench:
+class DryRunSetup:
     """A base model with LoRA layers, and one example of the maximum input length."""
 
     model: AdaptedModel
@@ -53,18 +53,18 @@ class StepCost:
     seconds: float
 
 
-def load_bench(config: WorkerConfig, order: ModelOrder) -> Bench:
+def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
     """Load the base model as for training, without any data. Raises ModelError."""
     model = load_model(config.model, order)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
-    bench = Bench(model, preparation.collator, longest_example(model, config.data.max_length), clip)
+    bench = DryRunSetup(model, preparation.collator, longest_example(model, config.data.max_length), clip)
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
     _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
     return bench
 
 
-def measure(bench: Bench, run: DryRun, report: Report) -> StepCost:
+def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     """Train `run.steps` batches of `run.micro_batch` examples at `run.lora_rank` and return the cost of a step.
 
     The time is the median after warm-up. Raises InvalidRequest for fewer than WARM_UP_STEPS + 1 steps. Training errors,
@@ -98,7 +98,7 @@ def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, core_b
     write_adapter(model, rank_slice, scaling=1.0, remainder=above, core_beside=core_beside)
 
 
-def _train(bench: Bench, run: DryRun, report: Report) -> int:
+def _train(bench: DryRunSetup, run: DryRun, report: Report) -> int:
     """Run the training steps and return the number of examples per step."""
     arguments: dict[str, Any] = {"collator": bench.collator, "memory_batch": run.micro_batch, "report": report}
     if not bench.clip:
@@ -150,8 +150,8 @@ class _PeakMemory:
             torch.cuda.synchronize(device)
             torch.cuda.reset_peak_memory_stats(device)
         else:
-            _give_back_freed_memory()
-            _forget_peak()
+            _release_freed_memory()
+            _reset_peak()
 
     def peak_bytes(self) -> int:
         """Return the peak so far."""
@@ -160,13 +160,13 @@ class _PeakMemory:
         return _resident_peak_bytes()
 
 
-def _give_back_freed_memory() -> None:
+def _release_freed_memory() -> None:
     """Release freed memory to the OS, or memory from an earlier, larger measurement would still count as resident."""
     if sys.platform.startswith("linux") and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)
 
 
-def _forget_peak() -> None:
+def _reset_peak() -> None:
     try:
         _CLEAR_REFS.write_text(_RESET_PEAK, encoding="ascii")
     except OSError:

@@ -17,12 +17,12 @@ from transformers import EvalPrediction
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.distributed.group import ALONE, Group
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
-from raflora.worker.trainer.measuring.generation import Prompted, Writer, generate, log_likelihoods
+from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.data import LocalData
-from raflora.worker.trainer.tasks.language.answers import choices_of, substance
+from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
 from raflora.worker.trainer.tasks.task import Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan
@@ -43,7 +43,7 @@ class WrongMethod(RafloraError):
 
 
 @runtime_checkable
-class Answering(Protocol):
+class SupportsAnswers(Protocol):
     """The additional interface of a language model's preparation, which splits a record into prompt and answer."""
 
     tokenizer: Any
@@ -79,12 +79,12 @@ class TestData:
 
 
 @dataclass(frozen=True)
-class Pace:
+class EvaluationOptions:
     """The batch size, progress callback and process group of an evaluation."""
 
     memory_batch: int | None
     report: Report  # can abort the evaluation by raising
-    group: Group = ALONE  # each process evaluates a shard, and all get the metrics of the full data
+    group: Group = SINGLE_PROCESS  # each process evaluates a shard, and all get the metrics of the full data
 
     @property
     def batch(self) -> int:
@@ -92,18 +92,20 @@ class Pace:
         return self.memory_batch or _BATCH
 
 
-def evaluate_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: Pace) -> tuple[int, dict[str, float]]:
+def evaluate_by(
+    plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions
+) -> tuple[int, dict[str, float]]:
     """Return the number of evaluated examples and the metrics. The model is left unchanged.
 
     Raises WrongMethod, Diverged or DataError. Exceptions from `pace.report` propagate.
     """
-    work = _Work(plan, model, tests, pace)
+    work = _Evaluation(plan, model, tests, pace)
     if plan.method == LOSS:
         return len(work.chosen(tests.data.test)), work.losses()
     if plan.method not in (GENERATION, CHOICE):
         raise InvalidRequest(f"evaluation method {plan.method!r}: {LOSS}, {GENERATION} or {CHOICE} is expected")
     answering = tests.preparation
-    if not isinstance(answering, Answering):
+    if not isinstance(answering, SupportsAnswers):
         raise WrongMethod(
             f"evaluation method {plan.method!r} does not fit the task {model.task.name!r}: it needs a language model "
             f"(task causal-lm); set evaluation.method = {LOSS!r}"
@@ -113,25 +115,25 @@ def evaluate_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
     return len(rows), measure(work, answering, rows)
 
 
-def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: Pace) -> Evaluated:
+def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:
     """Return a score for each record, by the task's metric other than the loss.
 
     Only `max_examples` is used from the plan. Raises Diverged. Exceptions from `pace.report` propagate.
     """
     seen: list[EvalPrediction] = []
-    metrics = _Work(plan, model, tests, pace).losses(seen.append)
+    metrics = _Evaluation(plan, model, tests, pace).losses(seen.append)
     outcomes = tuple(round(float(outcome), _DIGITS) for outcome in model.task.outcomes(seen[0]))
     return Evaluated(len(outcomes), metrics, outcomes, model.task.num_classes(seen[0]))
 
 
 @dataclass(frozen=True)
-class _Work:
+class _Evaluation:
     """The inputs of one evaluation."""
 
     plan: EvaluationPlan
     model: AdaptedModel
     tests: TestData
-    pace: Pace
+    pace: EvaluationOptions
 
     def chosen(self, items: Sequence[Item]) -> Sequence[Item]:
         """Select up to `max_examples` items. The selection depends only on the seed, so rounds are comparable."""
@@ -155,7 +157,7 @@ class _Work:
         return dict(outcome.metrics)
 
 
-def _by_generation(work: _Work, answering: Answering, rows: Sequence[Row]) -> dict[str, float]:
+def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> dict[str, float]:
     """Return `exact_match` and the losses, which are cheap and reveal a diverged model before it generates text."""
     plan, longest = work.plan, longest_input(work.model.base)
     if plan.max_new_tokens >= longest:
@@ -164,7 +166,7 @@ def _by_generation(work: _Work, answering: Answering, rows: Sequence[Row]) -> di
             "lower evaluation.max_new_tokens"
         )
     local_rows, share = share_of(rows, work.pace.group)
-    expected = [substance(plan.match, answering.response(row)) for row in local_rows]
+    expected = [normalize_answer(plan.match, answering.response(row)) for row in local_rows]
     for row, number in zip(local_rows, expected, strict=True):
         if number is None:
             # The operator's setting is the cause, so the operator gets the error. The record is only logged locally.
@@ -177,15 +179,15 @@ def _by_generation(work: _Work, answering: Answering, rows: Sequence[Row]) -> di
     outputs = generate(
         work.model,
         [answering.prompt(row) for row in local_rows],
-        writer=Writer(answering.tokenizer, plan.max_new_tokens, answering.ends),
+        writer=DecodingOptions(answering.tokenizer, plan.max_new_tokens, answering.ends),
         batch=work.pace.batch,
         report=work.pace.report,
     )
-    right = [substance(plan.match, text) == wanted for text, wanted in zip(outputs, expected, strict=True)]
+    right = [normalize_answer(plan.match, text) == wanted for text, wanted in zip(outputs, expected, strict=True)]
     return metrics | {"exact_match": float(np.mean(share.of_all(right)))}
 
 
-def _by_choice(work: _Work, answering: Answering, rows: Sequence[Row]) -> dict[str, float]:
+def _by_choice(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> dict[str, float]:
     """Return `accuracy` (by answer log-likelihood) and `accuracy_norm` (per character), as lm-eval's acc, acc_norm."""
     local_rows, share = share_of(rows, work.pace.group)
     all_choices = [choices_of(row, work.tests.config) for row in local_rows]
@@ -207,8 +209,8 @@ def _by_choice(work: _Work, answering: Answering, rows: Sequence[Row]) -> dict[s
     return {"accuracy": float(accuracy), "accuracy_norm": float(accuracy_norm)}
 
 
-def _prompted(answering: Answering, row: Row, text: str) -> Prompted:
+def _prompted(answering: SupportsAnswers, row: Row, text: str) -> PromptedAnswer:
     answer = answering.answer(row, text)
     if not answer:
         raise DataError(f"{row.where}: the choice {text!r:.60} holds nothing that the tokenizer knows")
-    return Prompted(answering.prompt(row), answer)
+    return PromptedAnswer(answering.prompt(row), answer)

@@ -14,7 +14,7 @@ import torch
 from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
 
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.modes import asked
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.task import longest_input
 from raflora.worker.trainer.training import Report
 
@@ -22,7 +22,7 @@ Tokens = Sequence[int]
 
 
 @dataclass(frozen=True)
-class Writer:
+class DecodingOptions:
     """The tokenizer and the stopping conditions for generating an answer."""
 
     tokenizer: Any
@@ -31,7 +31,7 @@ class Writer:
 
 
 @dataclass(frozen=True)
-class Prompted:
+class PromptedAnswer:
     """A prompt and a given answer to it."""
 
     prompt: Tokens
@@ -39,7 +39,7 @@ class Prompted:
 
 
 def generate(
-    model: AdaptedModel, prompts: Sequence[Tokens], *, writer: Writer, batch: int, report: Report
+    model: AdaptedModel, prompts: Sequence[Tokens], *, writer: DecodingOptions, batch: int, report: Report
 ) -> list[str]:
     """Generate a text for each prompt by greedy decoding, up to a stop token or `max_new_tokens`.
 
@@ -60,10 +60,10 @@ def generate(
     room = longest_input(model.base) - max_new_tokens
     outputs = [""] * len(prompts)
     batches = _batches([len(prompt) for prompt in prompts], batch)
-    with asked(model.live), _general_settings(model.base):
+    with evaluation_mode(model.live), _default_generation_config(model.base):
         for done, numbers in enumerate(batches):
             ids, mask = _padded([prompts[n][-room:] for n in numbers], pad_id, model.device, on_left=True)
-            criteria = StoppingCriteriaList([_Heard(partial(report, done, len(batches), 0.0))])
+            criteria = StoppingCriteriaList([_TokenCallback(partial(report, done, len(batches), 0.0))])
             out = model.base.generate(
                 input_ids=ids,
                 attention_mask=mask,
@@ -77,13 +77,13 @@ def generate(
     return outputs
 
 
-def log_likelihoods(model: AdaptedModel, given: Sequence[Prompted], *, batch: int, report: Report) -> list[float]:
+def log_likelihoods(model: AdaptedModel, given: Sequence[PromptedAnswer], *, batch: int, report: Report) -> list[float]:
     """Return the natural log of each answer's probability given its prompt. `report` is called after every batch."""
     longest = longest_input(model.base)
     texts = [[*one.prompt, *one.answer][-longest:] for one in given]
     found = [0.0] * len(given)
     batches = _batches([len(text) for text in texts], batch)
-    with asked(model.live):
+    with evaluation_mode(model.live):
         for done, numbers in enumerate(batches):
             ids, mask = _padded([texts[n] for n in numbers], 0, model.device, on_left=False)
             logits = model.base(input_ids=ids, attention_mask=mask, use_cache=False).logits
@@ -96,7 +96,7 @@ def log_likelihoods(model: AdaptedModel, given: Sequence[Prompted], *, batch: in
     return found
 
 
-class _Heard(StoppingCriteria):
+class _TokenCallback(StoppingCriteria):
     """A stopping criterion that never stops generation itself but calls a function, which may raise, on every token."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
@@ -109,7 +109,7 @@ class _Heard(StoppingCriteria):
 
 
 @contextmanager
-def _general_settings(base: Any) -> Iterator[None]:
+def _default_generation_config(base: Any) -> Iterator[None]:
     """Temporarily ignore the checkpoint's generation settings, such as penalties and sampling."""
     original = base.generation_config
     base.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]
@@ -119,7 +119,7 @@ def _general_settings(base: Any) -> Iterator[None]:
         base.generation_config = original
 
 
-def _end_tokens(model: AdaptedModel, writer: Writer) -> list[int]:
+def _end_tokens(model: AdaptedModel, writer: DecodingOptions) -> list[int]:
     """Return the stop tokens: those used in training and those in the checkpoint's generation settings."""
     named = getattr(model.base.generation_config, "eos_token_id", None)
     named = named if isinstance(named, list) else [named]

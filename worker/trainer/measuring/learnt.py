@@ -11,7 +11,7 @@ from raflora.worker.peft_format import to_state
 log = logging.getLogger(__name__)  # standard logging also works in a script that has not configured any
 
 
-def tell_if_nothing(before: Adapter, after: Adapter, plan: TrainingPlan, *, round_number: int, advice: str) -> None:
+def warn_if_unchanged(before: Adapter, after: Adapter, plan: TrainingPlan, *, round_number: int, advice: str) -> None:
     """Warn if training changed no parameter. The coordinator cannot detect this and weights the update as usual.
 
     The comparison is in float32, because a tiny change is still a change even if a 16-bit upload loses it. With a

@@ -16,20 +16,20 @@ from torch import nn
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
-from raflora.common.lora.core_matrix import core_spec, with_idle_cores
+from raflora.common.lora.core_matrix import core_spec, with_zero_cores
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
-from raflora.worker.trainer.distributed.fsdp import Division, check_shardable, shard_base
+from raflora.worker.trainer.distributed.fsdp import Sharding, check_shardable, shard_base
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
     is_quantized,
     load_base,
     resolve_folder,
-    turn_to,
+    set_current_gpu,
 )
-from raflora.worker.trainer.model.beside import Removable, add_cores, rest_cores, taught_cores
+from raflora.worker.trainer.model.beside import Removable, add_cores, freeze_cores, trained_cores
 from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
@@ -90,7 +90,7 @@ class AdaptedModel(LiveAdapter):
         return computing_dtype(self.live)
 
 
-def load_model(config: ModelConfig, order: ModelOrder, division: Division | None = None) -> AdaptedModel:
+def load_model(config: ModelConfig, order: ModelOrder, division: Sharding | None = None) -> AdaptedModel:
     """Load the base model and add LoRA layers of `order.lora_rank`. With `division`, shard the frozen weights.
 
     Raises ModelError or InvalidRequest.
@@ -100,7 +100,7 @@ def load_model(config: ModelConfig, order: ModelOrder, division: Division | None
     digest = digest_of_weights(folder)
     device = device_of(config)
     if device.type == "cuda":
-        turn_to(device)
+        set_current_gpu(device)
     base = load_base(folder, config, order)
     if division is not None:
         check_shardable(base, division.group)
@@ -131,7 +131,7 @@ def load_model(config: ModelConfig, order: ModelOrder, division: Division | None
     elif not is_quantized(base):
         live.to(device)
     if order.trains_core:
-        take_form(adapted, order.lora_rank, trains_core=True)
+        resize_adapter(adapted, order.lora_rank, trains_core=True)
     return adapted
 
 
@@ -188,7 +188,7 @@ def write_adapter(
         raise AdapterMismatch("the model has lost its LoRA layers since it was adapted: merge a copy of it instead")
     layers, name = model.layers, model.adapter_name
     if adapter.rank != model.rank or bool(live_cores(layers, name)) == bool(adapter.modules):
-        take_form(model, adapter.rank, trains_core=not adapter.modules)
+        resize_adapter(model, adapter.rank, trains_core=not adapter.modules)
     for layer in layers.values():
         layer.scaling[name] = scaling
     config: Any = model.live.peft_config[name]  # PEFT saves the scaling from this config
@@ -199,7 +199,7 @@ def write_adapter(
             parameter.copy_(torch.from_numpy(np.array(state[key])))  # copied because torch needs a writable array
     while model.remainder:
         model.remainder.pop().remove()
-    rest_cores(layers)
+    freeze_cores(layers)
     if core_beside:
         to = (model.device, computing_dtype(model.live))
         model.remainder += add_cores(layers, adapter.modules, remainder, adapter_name=name, to=to)
@@ -215,7 +215,7 @@ def read_adapter(model: LiveAdapter) -> Adapter:
     has_cores = bool(live_cores(model.layers, model.adapter_name))
     trained = peft_format.from_state(arrays, core_spec(model.spec, model.rank) if has_cores else model.spec)
     beside = {
-        name: core.detach().to("cpu", torch.float32).numpy() for name, core in taught_cores(model.remainder).items()
+        name: core.detach().to("cpu", torch.float32).numpy() for name, core in trained_cores(model.remainder).items()
     }
     return Adapter(trained.modules, {**trained.tensors, **beside}) if beside else trained
 
@@ -223,8 +223,8 @@ def read_adapter(model: LiveAdapter) -> Adapter:
 def read_update(model: LiveAdapter, *, core_beside: int) -> Adapter:
     """Return the update to upload. If `core_beside` requires core matrices and none were trained, add no-op ones."""
     adapter = read_adapter(model)
-    is_core_missing = core_beside > 0 and not taught_cores(model.remainder)
-    return with_idle_cores(adapter, core_beside) if is_core_missing else adapter
+    is_core_missing = core_beside > 0 and not trained_cores(model.remainder)
+    return with_zero_cores(adapter, core_beside) if is_core_missing else adapter
 
 
 def set_dropout(model: LiveAdapter, lora_dropout: float) -> None:
@@ -241,7 +241,7 @@ def live_factors(model: LiveAdapter) -> list[tuple[nn.Parameter, nn.Parameter]]:
     return [(layer.lora_A[name].weight, layer.lora_B[name].weight) for layer in layers]
 
 
-def let_learn(model: LiveAdapter, *, freezes_lora_A: bool = False) -> None:
+def make_trainable(model: LiveAdapter, *, freezes_lora_A: bool = False) -> None:
     """Unfreeze everything that is aggregated. PEFT loads adapters frozen, and some initializations freeze a factor."""
     cores = live_cores(model.layers, model.adapter_name)
     for core in cores.values():
@@ -300,7 +300,7 @@ def _parameters_of(model: LiveAdapter) -> dict[str, torch.Tensor]:
     return found
 
 
-def take_form(model: LiveAdapter, rank: int, *, trains_core: bool) -> None:
+def resize_adapter(model: LiveAdapter, rank: int, *, trains_core: bool) -> None:
     """Give the live adapter new factors or core matrices of this rank, to be filled in. The base model is unchanged."""
     # Replace them in place. PEFT matches layers by their original form, so it may find none for a second adapter.
     name = model.adapter_name

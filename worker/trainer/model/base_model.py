@@ -20,7 +20,7 @@ from huggingface_hub import snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from transformers import AutoConfig, BitsAndBytesConfig
 
-from raflora.worker.config import ModelConfig, nothing_at
+from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.trainer.fitting import is_out_of_memory
 from raflora.worker.trainer.model.leftovers import settings_for
@@ -64,7 +64,7 @@ def device_of(config: ModelConfig) -> torch.device:
     return device
 
 
-def turn_to(gpu: torch.device) -> None:
+def set_current_gpu(gpu: torch.device) -> None:
     """Make `gpu` the current CUDA device. Raises ModelError if torch cannot compute on it."""
     try:
         # Triton, which computes a language model's loss, runs on the current GPU regardless of where its tensors are.
@@ -82,10 +82,10 @@ def turn_to(gpu: torch.device) -> None:
 
 def half_precision_of(device: torch.device) -> str:
     """Return the 16-bit dtype to compute in, or float32 on a CPU that supports none."""
-    return "bfloat16" if not imitates_bfloat16(device) else "float16" if device.type == "cuda" else "float32"
+    return "bfloat16" if not emulates_bfloat16(device) else "float16" if device.type == "cuda" else "float32"
 
 
-def imitates_bfloat16(device: torch.device) -> bool:
+def emulates_bfloat16(device: torch.device) -> bool:
     """Return whether the device emulates bfloat16, which is many times slower than other dtypes.
 
     This applies to GPUs before Ampere (T4, RTX 20) and to CPUs without torch kernels for it (most without AVX-512).
@@ -112,13 +112,13 @@ def resolve_folder(config: ModelConfig) -> Path:
     except LocalEntryNotFoundError:
         why = "offline is set" if config.offline else "the hub was not reached"
         raise ModelError(
-            f"{config.path}: neither a folder nor in the local hub cache, and {why}: {nothing_at(config.path)}"
+            f"{config.path}: neither a folder nor in the local hub cache, and {why}: {not_found_hint(config.path)}"
         ) from None
     except HFValidationError:
-        raise ModelError(f"{config.path}: neither a folder nor a hub id: {nothing_at(config.path)}") from None
+        raise ModelError(f"{config.path}: neither a folder nor a hub id: {not_found_hint(config.path)}") from None
     except (HfHubHTTPError, OSError) as error:
         raise ModelError(
-            f"{config.path}: neither a folder nor an accessible hub model: {nothing_at(config.path)}; {error}"
+            f"{config.path}: neither a folder nor an accessible hub model: {not_found_hint(config.path)}; {error}"
         ) from None
     return Path(snapshot)
 
@@ -214,7 +214,7 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
     Raises ModelError if the model cannot be loaded, or if weights would be initialized at random.
     """
     base, new = from_checkpoint(folder, config, order.task, order.labels, **_dtype_and_bits(folder, config, order))
-    _check_quantisation(base, config)
+    _check_quantization(base, config)
     _check_frozen_head(base, folder, config, order)
     saved = tuple(order.modules_to_save)
     uninitialized = not_under(new, saved)
@@ -240,7 +240,7 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
         if hasattr(layer, _REPACKING):
             setattr(layer, _REPACKING, False)
         if hasattr(layer, _STATISTICS):
-            layer.register_forward_pre_hook(_as_evaluated)
+            layer.register_forward_pre_hook(_force_eval_mode)
     return base.float() if _is_too_slow(base, config) else base
 
 
@@ -249,14 +249,14 @@ def _is_too_slow(base: Any, config: ModelConfig) -> bool:
     device = device_of(config)
     if device.type != "cpu" or is_quantized(base):
         return False
-    if base.dtype == torch.bfloat16 and imitates_bfloat16(device):
+    if base.dtype == torch.bfloat16 and emulates_bfloat16(device):
         if config.dtype == "auto":
             return True
         log.warning("this processor is many times faster in float32", set='model.dtype = "auto"')
     return bool(base.dtype == torch.float16)
 
 
-def _as_evaluated(layer: Any, _: Any) -> None:
+def _force_eval_mode(layer: Any, _: Any) -> None:
     """Keep a layer in evaluation mode. Otherwise it would update its running statistics, which are never uploaded."""
     layer.eval()
 
@@ -277,7 +277,7 @@ def is_quantized(base: Any) -> bool:
     return bool(getattr(base, "is_quantized", False))
 
 
-def _check_quantisation(base: Any, config: ModelConfig) -> None:
+def _check_quantization(base: Any, config: ModelConfig) -> None:
     quantizer = getattr(base, "hf_quantizer", None)
     if quantizer is not None and not quantizer.is_trainable:
         kind = quantizer.quantization_config.quant_method
@@ -299,7 +299,9 @@ def _dtype_and_bits(folder: Path, config: ModelConfig, order: ModelOrder) -> dic
             f'model.quantization = "{config.quantization}" needs bitsandbytes ({error}): '
             'pip install "raflora[quantized]", or quantization = "none"'
         ) from None
-    skipped = [re.escape(name) for name in _unquantised(folder, config, order)]  # transformers takes them as patterns
+    skipped = [
+        re.escape(name) for name in _unquantized_layers(folder, config, order)
+    ]  # transformers takes them as patterns
     dtype = half_precision_of(device) if config.dtype == "auto" else config.dtype  # for the unquantized weights
     four: dict[str, Any] = {**_FOUR_BITS, "bnb_4bit_compute_dtype": dtype}
     in_bits = {"load_in_8bit": True} if config.quantization == "8bit" else four
@@ -314,7 +316,7 @@ def _is_quantized_checkpoint(folder: Path) -> bool:
         return False  # loading the model reports the problem
 
 
-def _unquantised(folder: Path, config: ModelConfig, order: ModelOrder) -> list[str]:
+def _unquantized_layers(folder: Path, config: ModelConfig, order: ModelOrder) -> list[str]:
     """Return the layers to leave unquantized, the head and the fully trained modules, using a model without weights."""
     auto_class = task_named(order.task).auto_class
     try:

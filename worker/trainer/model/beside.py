@@ -19,7 +19,7 @@ from raflora.common.lora.remainder import Remainder
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 
-Place: TypeAlias = tuple[torch.device, torch.dtype]
+DeviceAndDtype: TypeAlias = tuple[torch.device, torch.dtype]
 
 
 class Removable(Protocol):
@@ -33,7 +33,7 @@ class CoreBeside:
     """The zero-initialized core matrix of one layer, between that layer's frozen directions."""
 
     def __init__(
-        self, name: str, layer: Any, own: Factors, rest: Factors | None, *, adapter_name: str, to: Place
+        self, name: str, layer: Any, own: Factors, rest: Factors | None, *, adapter_name: str, to: DeviceAndDtype
     ) -> None:
         """Attach the core matrix to `layer`. `own` is the rank slice, and `rest` is its remainder."""
 
@@ -88,7 +88,7 @@ def add_cores(
     remainder: Remainder,
     *,
     adapter_name: str,
-    to: Place,
+    to: DeviceAndDtype,
 ) -> list[Removable]:
     """Add the remainder and a trainable core matrix to each PEFT layer of the slice `own`, and return the handles."""
     return [
@@ -107,14 +107,14 @@ def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
     return found.weight
 
 
-def rest_cores(layers: Mapping[str, Any]) -> None:
+def freeze_cores(layers: Mapping[str, Any]) -> None:
     """Freeze the layers' existing core matrices while they are not in use."""
     for layer in layers.values():
         if (placed := getattr(layer, _PLACE, None)) is not None:
             placed.requires_grad_(False)
 
 
-def taught_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
+def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
     """Return the trained core matrices by wire name. The result is empty if only slices are trained."""
     return {name_of_core(each.name): each.learnt for each in added if isinstance(each, CoreBeside)}
 

@@ -12,7 +12,7 @@ from raflora.common.lora.adapter import Array, ModuleShape
 from raflora.common.lora.core_matrix import directions, name_of_core
 
 
-class Fixed(nn.Module):
+class FrozenLinear(nn.Module):
     """Frozen directions that stand in for a Linear layer in PEFT."""
 
     weight: torch.Tensor  # [out, in]
@@ -32,7 +32,7 @@ class Core(nn.Module):
 
     def __init__(self, out: Array, where: torch.Tensor) -> None:
         super().__init__()
-        self.out = Fixed(out, where)
+        self.out = FrozenLinear(out, where)
         self.core = nn.Linear(out.shape[1], out.shape[1], bias=False, device=where.device)
         nn.init.zeros_(self.core.weight)
         self.register_state_dict_post_hook(_as_lora_B)  # type: ignore[no-untyped-call]
@@ -56,7 +56,7 @@ def put_core(layer: Any, module: ModuleShape, rank: int, *, adapter_name: str, w
     The directions get the device and dtype of `where`, which is also the compute dtype of the frozen weights.
     """
     fixed = directions(module, rank)
-    layer.lora_A[adapter_name] = Fixed(fixed.lora_A, where)
+    layer.lora_A[adapter_name] = FrozenLinear(fixed.lora_A, where)
     layer.lora_B[adapter_name] = Core(fixed.lora_B, where)
 
 

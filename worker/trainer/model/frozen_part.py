@@ -16,7 +16,7 @@ from torch import nn
 
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.needed_tokens import NeededTokens
-from raflora.worker.trainer.modes import asked, computing_dtype
+from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 
@@ -26,7 +26,7 @@ _MAY_DIFFER = 1e-2  # relative to the largest logit; allows rounding in any dtyp
 _BATCH_TOKENS = 2048  # per pass through the frozen layers; larger batches are no faster on a CPU
 
 
-class Kept(Protocol):
+class CachedActivations(Protocol):
     """The output of the frozen layers for every record, in any kind of storage."""
 
     def __getitem__(self, number: int, /) -> NDArray[np.float32]:
@@ -93,14 +93,14 @@ def run_frozen(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.flo
     """Return the input of the first trained layer for a batch, [examples, tokens, hidden]."""
 
     def stop(_: nn.Module, given: tuple[Any, ...]) -> None:
-        raise _Reached(given[0])
+        raise _StopForward(given[0])
 
     handle = layers_of(model).first.register_forward_pre_hook(stop)
     on_device = {key: value.to(model.device) for key, value in inputs.items() if key != "labels"}
     try:
-        with asked(model.live):
+        with evaluation_mode(model.live):
             model.live(**on_device)
-    except _Reached as reached:
+    except _StopForward as reached:
         states: NDArray[np.float32] = reached.states.float().cpu().numpy()
         return states
     finally:
@@ -108,7 +108,7 @@ def run_frozen(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.flo
     raise ModelError(f"{type(model.base).__name__}: its layers do not run in order, so their outputs cannot be cached")
 
 
-def equally_long(examples: Sequence[Example]) -> Iterator[list[int]]:
+def batches_by_length(examples: Sequence[Example]) -> Iterator[list[int]]:
     """Yield batches of indices of equally long examples, so that no padding affects the activations."""
     by_length: dict[int, list[int]] = {}
     for number, example in enumerate(examples):
@@ -119,12 +119,12 @@ def equally_long(examples: Sequence[Example]) -> Iterator[list[int]]:
             yield numbers[start : start + size]
 
 
-def check_recall(model: AdaptedModel, collator: Collator, example: Example) -> None:
+def check_cached_forward(model: AdaptedModel, collator: Collator, example: Example) -> None:
     """Raise ModelError if cached activations change the logits. The cache hooks must already be installed."""
     batch = {key: value.to(model.device) for key, value in collator([example]).items() if key != "labels"}
     states = torch.from_numpy(run_frozen(model, batch)).to(model.device)
     try:
-        with asked(model.live):
+        with evaluation_mode(model.live):
             uncached, kept = (model.live(**batch, **more).logits.float() for more in ({}, {STATES: states}))
         off = float((uncached - kept).abs().max() / uncached.abs().max())
     except (TypeError, ValueError, RuntimeError) as error:
@@ -136,14 +136,14 @@ def check_recall(model: AdaptedModel, collator: Collator, example: Example) -> N
         )
 
 
-class Recalling:
+class CachedActivationCollator:
     """A wrapper around a task's collator that adds cached activations to each batch and makes the model use them."""
 
-    def __init__(self, model: AdaptedModel, collator: Collator, kept: Kept) -> None:
+    def __init__(self, model: AdaptedModel, collator: Collator, kept: CachedActivations) -> None:
         self.tokenizer = getattr(collator, "tokenizer", None)  # required by trl
         self._collator = collator
         self._kept = kept
-        _Recall(model)
+        _CacheHooks(model)
 
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
         """Return the task's batch with the cached activations added."""
@@ -157,7 +157,7 @@ class Recalling:
         return batch | {STATES: padded}
 
 
-class _Recall:
+class _CacheHooks:
     """Hooks that make the embeddings and frozen layers return a batch's cached activations, if it has any."""
 
     def __init__(self, model: AdaptedModel) -> None:
@@ -192,7 +192,7 @@ class _Recall:
         self._needed.end()
 
 
-class _Reached(Exception):  # not an error: it ends the forward pass early
+class _StopForward(Exception):  # not an error: it ends the forward pass early
     def __init__(self, states: torch.Tensor) -> None:
         super().__init__()
         self.states = states

@@ -22,7 +22,7 @@ from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.fitting import free_memory
 from raflora.worker.trainer.model.base_model import digest_of_weights, from_checkpoint, not_under, resolve_folder
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
-from raflora.worker.trainer.tasks.task import ModelError, pad_by_end, tokenizer_in
+from raflora.worker.trainer.tasks.task import ModelError, pad_with_eos, tokenizer_in
 
 MAX_SHARD_SIZE = "5GB"  # a size that model hubs and file systems accept
 _CONFIG, _TOKENIZER_CONFIG = "config.json", "tokenizer_config.json"
@@ -37,7 +37,7 @@ _SHOWN = 5  # names in an error message
 
 
 @dataclass(frozen=True)
-class MergeOrder:
+class MergeRequest:
     """The adapter and the base model to merge."""
 
     model: ModelConfig  # the base model; dtype "auto" keeps the dtype of its files
@@ -49,14 +49,14 @@ class MergeOrder:
 
 
 @dataclass(frozen=True)
-class _Written:
+class _SavedModel:
     """The dtype and tensor digests of a merged model at the time it was saved."""
 
     dtype: torch.dtype
     digests: Mapping[str, frozenset[str]]  # per tensor, in its own dtype and in the model's dtype
 
 
-def merge(order: MergeOrder, into: Path) -> str:
+def merge(order: MergeRequest, into: Path) -> str:
     """Write the merged model to an empty folder, verify it by loading it, and return its dtype.
 
     Raises ModelError if the base model is not the federation's, is quantized or cannot be merged into, or if the
@@ -64,13 +64,13 @@ def merge(order: MergeOrder, into: Path) -> str:
     """
     folder = resolve_folder(order.model)
     _check_base(folder, order)
-    written = _write_sum(order, folder, into)
+    written = _write_merged(order, folder, into)
     for weights in into.glob("*.safetensors"):  # these are created readable only by their owner
         weights.chmod((into / _CONFIG).stat().st_mode)
     free_memory()  # so that only one copy of the model has to fit in memory
     _check_written(order, into, written)
-    _copy_companions(folder, into)
-    _let_pad(into)
+    _copy_auxiliary_files(folder, into)
+    _set_pad_token(into)
     return str(written.dtype).removeprefix("torch.")
 
 
@@ -83,7 +83,7 @@ def named_answer_ends(model: ModelConfig) -> dict[str, int]:
     return {str(tokenizer.convert_ids_to_tokens(token)): token for token in answer_ends(tokenizer)}
 
 
-def _check_base(folder: Path, order: MergeOrder) -> None:
+def _check_base(folder: Path, order: MergeRequest) -> None:
     try:
         config = json.loads((folder / _CONFIG).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
@@ -101,7 +101,7 @@ def _check_base(folder: Path, order: MergeOrder) -> None:
         )
 
 
-def _write_sum(order: MergeOrder, folder: Path, into: Path) -> _Written:
+def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
     base = _load_base(folder, order)
     _check_untied(base, folder, order)
     try:
@@ -116,12 +116,12 @@ def _write_sum(order: MergeOrder, folder: Path, into: Path) -> _Written:
         raise ModelError(
             f"{order.model.path}: the merged weights are not finite in {base.dtype}: {error}; use --dtype float32"
         ) from None
-    _complete(merged, folder)
+    _set_special_tokens(merged, folder)
     merged.save_pretrained(into, max_shard_size=MAX_SHARD_SIZE)
-    return _Written(merged.dtype, {name: _digests(t, merged.dtype) for name, t in merged.state_dict().items()})
+    return _SavedModel(merged.dtype, {name: _digests(t, merged.dtype) for name, t in merged.state_dict().items()})
 
 
-def _check_written(order: MergeOrder, into: Path, written: _Written) -> None:
+def _check_written(order: MergeRequest, into: Path, written: _SavedModel) -> None:
     """Load the folder as a user would, and raise ModelError if the result differs from the saved model.
 
     transformers saves tied weights only once, and renames, splits or concatenates other weights along the way.
@@ -147,7 +147,7 @@ def _digests(tensor: torch.Tensor, dtype: torch.dtype) -> frozenset[str]:
     return frozenset(hashlib.sha256(content.data).hexdigest() for content in flat)
 
 
-def _load_base(folder: Path, order: MergeOrder) -> Any:
+def _load_base(folder: Path, order: MergeRequest) -> Any:
     base, new = from_checkpoint(folder, order.model, order.task, order.labels, dtype=order.model.dtype)
     uninitialized = not_under(new, order.modules_to_save)
     if uninitialized:
@@ -157,7 +157,7 @@ def _load_base(folder: Path, order: MergeOrder) -> Any:
     return base.eval()
 
 
-def _check_untied(base: Any, folder: Path, order: MergeOrder) -> None:
+def _check_untied(base: Any, folder: Path, order: MergeRequest) -> None:
     """Verify that the adapter changes no tied weight, since a merge cannot change only one of the tied layers."""
     adapter, _ = read_peft_folder(order.adapter)
     changed = {*(f"{name}.weight" for name in adapter.modules), *adapter.tensors}
@@ -185,7 +185,7 @@ def _check_taken(live: PeftModel, adapter: Path) -> None:
         )
 
 
-def _complete(merged: Any, folder: Path) -> None:
+def _set_special_tokens(merged: Any, folder: Path) -> None:
     """Record the stop tokens or the padding token that training used in the model's configuration."""
     try:
         tokenizer = tokenizer_in(folder)
@@ -197,10 +197,10 @@ def _complete(merged: Any, folder: Path) -> None:
         if missing := [token for token in answer_ends(tokenizer) if token not in ends]:
             merged.generation_config.eos_token_id = [*ends, *missing]
     elif tokenizer.eos_token is not None:
-        pad_by_end(tokenizer, merged.config)
+        pad_with_eos(tokenizer, merged.config)
 
 
-def _let_pad(into: Path) -> None:
+def _set_pad_token(into: Path) -> None:
     """Set the padding token from training in the copied tokenizer, which cannot batch texts without one."""
     try:
         tokenizer = tokenizer_in(into)
@@ -213,7 +213,7 @@ def _let_pad(into: Path) -> None:
     path.write_text(json.dumps({**settings, "pad_token": tokenizer.eos_token}, indent=2) + "\n", encoding="utf-8")
 
 
-def _copy_companions(folder: Path, into: Path) -> None:
+def _copy_auxiliary_files(folder: Path, into: Path) -> None:
     written = {path.name for path in into.iterdir()}
     for path in sorted(folder.iterdir()):
         is_wanted = any(fnmatchcase(path.name, pattern) for pattern in _COPIED)

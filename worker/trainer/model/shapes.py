@@ -15,7 +15,7 @@ from torch import nn
 from transformers import AutoConfig
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
-from raflora.worker.config import ModelConfig, nothing_at
+from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.trainer.model.targets import is_transposed, layers_of_the_base, resolve_heads, resolve_targets
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.task import ModelError
@@ -98,8 +98,8 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
         ) from None
     except (OSError, ValueError, KeyError, RuntimeError, TypeError) as error:
         if isinstance(error.__cause__, HFValidationError):
-            raise ModelError(f"{config.path}: neither a folder nor a hub id: {nothing_at(config.path)}") from None
-        nowhere = "" if path.is_dir() else f"{nothing_at(config.path)}; "
+            raise ModelError(f"{config.path}: neither a folder nor a hub id: {not_found_hint(config.path)}") from None
+        nowhere = "" if path.is_dir() else f"{not_found_hint(config.path)}; "
         raise ModelError(
             f"{config.path}: no config.json that {order.task} can use, in a folder or on the hub: {nowhere}{error}"
         ) from None

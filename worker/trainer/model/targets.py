@@ -41,7 +41,7 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
     for target in order.target_modules:
         found = _matching(target, of_base) if _WILD & set(target) else _named(target, inside, base)
         if not found:
-            raise ModelError(_nothing_is_called(target, base, inside))
+            raise ModelError(_no_match_message(target, base, inside))
         chosen |= found
     if not chosen:
         raise ModelError(f"target_modules: at least one is needed, or {ALL_LINEAR!r}")
@@ -124,7 +124,7 @@ def _not_linear(target: str, name: str, module: nn.Module) -> str:
     return f"{problem}, and only the factors of a matrix product are aggregated; leave it out"
 
 
-def _nothing_is_called(target: str, base: Any, inside: Mapping[str, nn.Module]) -> str:
+def _no_match_message(target: str, base: Any, inside: Mapping[str, nn.Module]) -> str:
     model = type(base).__name__
     tensors = [name for name, _ in base.named_parameters() if _ends_with(name, target)]
     if tensors:

@@ -10,15 +10,15 @@ from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
 
-from raflora.worker.config import DataConfig, nothing_at
+from raflora.worker.config import DataConfig, not_found_hint
 from raflora.worker.readers.names import Columns
-from raflora.worker.readers.parquet_rows import class_named
+from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.readers.verdicts import standing
-from raflora.worker.trainer.tasks.hold_out import Given, Mark, divide, tell_shared
-from raflora.worker.trainer.tasks.images.class_folders import holds_classes, passed_over, pictures_of
-from raflora.worker.trainer.tasks.remarks import tell_passed_over
+from raflora.worker.readers.verdicts import drop_rejected
+from raflora.worker.trainer.tasks.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
+from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
+from raflora.worker.trainer.tasks.remarks import warn_skipped_files
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
@@ -30,26 +30,26 @@ _READ_BESIDE = {
 
 
 @dataclass(frozen=True)
-class Prepared:
+class PreparedExamples:
     """The examples that a task prepared from records."""
 
     examples: Sequence[Example]
     num_records: int  # records in the examples; a task may drop records or pack several into one example
 
 
-class Prepares(Protocol):
+class ExamplePreparer(Protocol):
     """The part of a task's preparation that turns records into examples."""
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Return at least one example for the records. Raises DataError for the first unusable record."""
         ...
 
 
 @runtime_checkable
-class FindsCopies(Protocol):
+class SupportsFingerprints(Protocol):
     """The optional interface of a preparation that detects duplicate records, regardless of their labels."""
 
-    def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's model input, or None for a record that has none."""
         ...
 
@@ -69,7 +69,7 @@ class LocalData:
         return self.num_packed or len(self.train)
 
 
-class ExamplesOnAccess(Sequence[Example]):
+class LazyExamples(Sequence[Example]):
     """A sequence of examples that are prepared on access and cached up to a size limit.
 
     `check` runs a cheap validation of every record up front. Errors that only `prepare` detects are raised on access.
@@ -113,7 +113,7 @@ class ExamplesOnAccess(Sequence[Example]):
         return example
 
 
-def load_data(config: DataConfig, preparation: Prepares, *, seed: int, offline: bool) -> LocalData:
+def load_data(config: DataConfig, preparation: ExamplePreparer, *, seed: int, offline: bool) -> LocalData:
     """Read and prepare all data. Without `config.test`, a test split is held out, chosen only by `seed`.
 
     Without `config.train`, the training split is empty. Raises DataError for the first unusable row.
@@ -122,14 +122,16 @@ def load_data(config: DataConfig, preparation: Prepares, *, seed: int, offline: 
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
     rows = _records(config, config.train, config.train_split, offline=offline) if config.train else []
     rows = _sample(rows, config.max_examples, seed)
-    given: Given = preparation.given if isinstance(preparation, FindsCopies) else lambda rows: [None] * len(rows)
+    given: Fingerprinter = (
+        preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
+    )
     if config.test is not None:
         test = _sample(_records(config, config.test, config.test_split, offline=offline), config.max_examples, seed)
     else:
-        rows, test = divide(rows, config, given, _permutation(len(rows), seed).tolist())
-    train = preparation.examples(rows, is_training=True) if rows else Prepared((), 0)
+        rows, test = split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
+    train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
     if rows and config.test is not None:
-        tell_shared(rows, test, config, given)
+        warn_overlap(rows, test, config, given)
     packed = train.num_records if train.num_records != len(train.examples) else 0
     return LocalData(train.examples, preparation.examples(test, is_training=False).examples, test, packed)
 
@@ -165,7 +167,7 @@ def read_source(
             f"{path}: a file that ends in {', '.join(FILE_KINDS)} is expected; a spreadsheet can be saved as CSV UTF-8"
         )
     elif path.is_dir() and holds_classes(path, tables=FILE_KINDS):
-        rows = _pictures(path, split)
+        rows = _image_rows(path, split)
     else:
         rows = _hub_rows(source, subset, split, offline, asked)
     if not rows:
@@ -179,7 +181,7 @@ def read_source(
 def _records(config: DataConfig, source: str, split: str, *, offline: bool) -> list[Row]:
     """Return the records of a source, without those that an annotation tool rejected."""
     rows = read_source(source, config.subset, split, offline=offline, asked=columns_of(config))
-    return standing(rows, _columns_with_content(config, rows[0].values))
+    return drop_rejected(rows, _columns_with_content(config, rows[0].values))
 
 
 def _columns_with_content(config: DataConfig, present: Collection[str]) -> frozenset[str]:
@@ -196,16 +198,16 @@ def _columns_with_content(config: DataConfig, present: Collection[str]) -> froze
     )
 
 
-def _pictures(folder: Path, split: str) -> list[Row]:
+def _image_rows(folder: Path, split: str) -> list[Row]:
     """Return rows with the columns `image` and `label` for a folder that has one subfolder per class."""
     part, is_slice, _ = split.partition("[")
     try:
-        found = pictures_of(folder, part)
+        found = images_of(folder, part)
         if is_slice:
             found = _sliced(found, part, split)
     except (LookupError, ValueError, AssertionError) as error:
         raise DataError(str(error) or f"{folder}: there is no {split!r}") from None
-    tell_passed_over(passed_over(folder))
+    warn_skipped_files(skipped_files(folder))
     return [Row(str(path), path.parent, {"image": path.name, "label": ClassName(name)}) for path, name in found]
 
 
@@ -240,7 +242,7 @@ def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked:
         found = datasets.load_dataset(source, name=subset, split=split)
     except Exception as error:
         # The library raises its own errors, network errors and built-in errors, which the site need not distinguish.
-        nowhere = "" if Path(source).expanduser().exists() else f"{nothing_at(source)}; "
+        nowhere = "" if Path(source).expanduser().exists() else f"{not_found_hint(source)}; "
         raise DataError(
             f"{source}: neither a file that ends in {', '.join(FILE_KINDS)} nor a dataset that can be loaded: "
             f"{nowhere}{error}"
@@ -253,7 +255,7 @@ def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked:
     class_names = {n: f.names for n, f in inner.items() if isinstance(f, datasets.ClassLabel) and f.names}
     names, rows = Columns(asked).named(tuple(found.column_names)), list[Row]()
     for batch in found.iter(batch_size=_HUB_BATCH_ROWS):
-        cells = (class_named(batch[name], class_names.get(name, ())) for name in found.column_names)
+        cells = (with_class_names(batch[name], class_names.get(name, ())) for name in found.column_names)
         for values in zip(*cells, strict=True):
             where = f"{source} ({split}), row {len(rows) + 1}"
             rows.append(Row(where, Path(), dict(zip(names, values, strict=True))))

@@ -33,13 +33,15 @@ def prepare_data(config: WorkerConfig, model: "AdaptedModel", seed: int) -> "tup
         preparation = model.task.prepare(model.folder, model.base, labels, config.data)
         return preparation, load_data(wanted, preparation, seed=seed, offline=config.model.offline)
 
-    found, numbers = read_as_before(read, model.labels, config.state_dir)
+    found, numbers = read_with_legacy_labels(read, model.labels, config.state_dir)
     if numbers:
         log.warning("labels", why=numbers)
     return found
 
 
-def read_as_before(read: Callable[[Sequence[str]], Read], labels: Sequence[str], state_dir: Path) -> tuple[Read, str]:
+def read_with_legacy_labels(
+    read: Callable[[Sequence[str]], Read], labels: Sequence[str], state_dir: Path
+) -> tuple[Read, str]:
     """Call `read` with the label names, and fall back to class indices if this site has always used them.
 
     Returns the result and a message that explains the indices, which is empty if the names were used. If the fallback

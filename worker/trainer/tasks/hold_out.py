@@ -16,14 +16,16 @@ import structlog
 from numpy.typing import NDArray
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.names import as_read
-from raflora.worker.readers.rows import DataError, Row, is_nothing
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import DataError, Row, is_null
 
 # A key that two records share if one leaks information about the other; None if unknown.
-Mark: TypeAlias = Hashable | None
-Sides: TypeAlias = NDArray[np.bool_]  # [rows], whether a record is in the test split
-Marked = TypeVar("Marked", bound=Hashable)
-Given: TypeAlias = Callable[[Sequence[Row]], Sequence[Mark]]  # fingerprints the model input of each record
+Fingerprint: TypeAlias = Hashable | None
+SplitMask: TypeAlias = NDArray[np.bool_]  # [rows], whether a record is in the test split
+FingerprintT = TypeVar("FingerprintT", bound=Hashable)
+Fingerprinter: TypeAlias = Callable[
+    [Sequence[Row]], Sequence[Fingerprint]
+]  # fingerprints the model input of each record
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff"))
 # Names of columns that identify the subject of a record, with word separators removed.
@@ -39,7 +41,7 @@ _SHOWN = 3  # the maximum number of columns to suggest
 log = structlog.get_logger()
 
 
-def mark_of(*texts: str) -> bytes:
+def text_fingerprint(*texts: str) -> bytes:
     """Return a fingerprint of the texts that ignores whitespace differences, letter case and invisible characters."""
     found = blake2b(digest_size=16)
     for text in texts:
@@ -48,9 +50,9 @@ def mark_of(*texts: str) -> bytes:
     return found.digest()
 
 
-def marks(rows: Sequence[Row], mark: Callable[[Row], Marked]) -> list[Marked | None]:
+def row_fingerprints(rows: Sequence[Row], mark: Callable[[Row], FingerprintT]) -> list[FingerprintT | None]:
     """Return the fingerprint of each record, or None for an unusable one. Its error is reported during preparation."""
-    found = list[Marked | None]()
+    found = list[FingerprintT | None]()
     for row in rows:
         try:
             found.append(mark(row))
@@ -59,14 +61,16 @@ def marks(rows: Sequence[Row], mark: Callable[[Row], Marked]) -> list[Marked | N
     return found
 
 
-def marks_of_answers(asked: Sequence[tuple[bytes, bytes] | None]) -> list[Mark]:
+def answer_fingerprints(asked: Sequence[tuple[bytes, bytes] | None]) -> list[Fingerprint]:
     """Fingerprint question-answer pairs by the question, or by both if the question is a widely shared instruction."""
     count = Counter(pair[0] for pair in asked if pair is not None)
     most = min(_MOST_ANSWERS, len(asked) // 5)
     return [pair if pair is None or count[pair[0]] > most else pair[0] for pair in asked]
 
 
-def divide(rows: list[Row], config: DataConfig, given: Given, order: Sequence[int]) -> tuple[list[Row], list[Row]]:
+def split_rows(
+    rows: list[Row], config: DataConfig, given: Fingerprinter, order: Sequence[int]
+) -> tuple[list[Row], list[Row]]:
     """Return the training and test splits, holding out the first eligible records in `order`. Raises DataError."""
     wanted = max(1, round(len(rows) * config.holdout))
     if wanted >= len(rows):
@@ -75,7 +79,7 @@ def divide(rows: list[Row], config: DataConfig, given: Given, order: Sequence[in
             "provide more data or a test file"
         )
     copies, groups = given(rows), _groups_in(rows, config.group_column)
-    by_group, components = _families(groups), _families(copies, groups)
+    by_group, components = _components(groups), _components(copies, groups)
     if config.group_column is not None and _largest(components) > max(2 * wanted, _largest(by_group)):
         components = by_group  # a text that many groups share would merge those groups
     held = _choose(components, order, wanted)
@@ -89,13 +93,13 @@ def divide(rows: list[Row], config: DataConfig, given: Given, order: Sequence[in
         )
     is_held = np.zeros(len(rows), dtype=bool)
     is_held[held] = True
-    _tell(copies, is_held, wanted)
+    _log_split(copies, is_held, wanted)
     if config.group_column is None:
-        _propose(rows, is_held, config)
+        _suggest_group_column(rows, is_held, config)
     return [row for row, out in zip(rows, is_held, strict=True) if not out], [rows[n] for n in np.flatnonzero(is_held)]
 
 
-def tell_shared(train: Sequence[Row], test: Sequence[Row], config: DataConfig, given: Given) -> None:
+def warn_overlap(train: Sequence[Row], test: Sequence[Row], config: DataConfig, given: Fingerprinter) -> None:
     """Warn if records of a test file overlap with the training data."""
     rows = [*train, *test]
     is_test = np.arange(len(rows)) >= len(train)
@@ -108,7 +112,7 @@ def tell_shared(train: Sequence[Row], test: Sequence[Row], config: DataConfig, g
             why="the evaluation measures memorization; remove them from data.train or data.test",
         )
     if config.group_column is None:
-        _propose(rows, is_test, config)
+        _suggest_group_column(rows, is_test, config)
     elif shared := _on_both_sides(_groups_in(rows, config.group_column), is_test):
         log.warning(
             "test records are of groups that are trained on", records=shared, of=len(test), column=config.group_column
@@ -138,7 +142,7 @@ def _choose(components: Sequence[int], order: Sequence[int], wanted: int) -> lis
     return [record for record, component in enumerate(components) if component in held]
 
 
-def _families(*key_lists: Sequence[Mark]) -> list[int]:
+def _components(*key_lists: Sequence[Fingerprint]) -> list[int]:
     """Return a component ID for each record. Records that share a key, directly or transitively, get the same ID."""
     parent = list(range(len(key_lists[0])))
 
@@ -148,18 +152,18 @@ def _families(*key_lists: Sequence[Mark]) -> list[int]:
         return record
 
     for keys in key_lists:
-        first: dict[Mark, int] = {}
+        first: dict[Fingerprint, int] = {}
         for record, mark in enumerate(keys):
             if mark is not None:
                 parent[root(record)] = root(first.setdefault(mark, record))
     return [root(record) for record in range(len(parent))]
 
 
-def _groups_in(rows: Sequence[Row], column: str | None) -> list[Mark]:
+def _groups_in(rows: Sequence[Row], column: str | None) -> list[Fingerprint]:
     """Return each record's group, if a group column is set. Raises DataError if no record has a group."""
     if column is None:
         return [None] * len(rows)
-    groups: list[Mark] = [_group(row.values.get(column)) for row in rows]
+    groups: list[Fingerprint] = [_group(row.values.get(column)) for row in rows]
     if rows and not any(groups):
         _ = rows[0][column]
     if missing := groups.count(None):
@@ -170,19 +174,19 @@ def _groups_in(rows: Sequence[Row], column: str | None) -> list[Mark]:
 
 
 def _group(value: Any) -> str | None:
-    if is_nothing(value, may_lack=True):
+    if is_null(value, may_lack=True):
         return None
-    return as_read(str(int(value) if isinstance(value, float) and value.is_integer() else value))
+    return normalize_name(str(int(value) if isinstance(value, float) and value.is_integer() else value))
 
 
-def _on_both_sides(keys: Iterable[Mark], is_test: Sides) -> int:
+def _on_both_sides(keys: Iterable[Fingerprint], is_test: SplitMask) -> int:
     """Count the test records that share their key with a training record."""
     pairs = list(zip(keys, is_test, strict=True))
     trained = {mark for mark, out in pairs if not out and mark is not None}
     return sum(1 for mark, out in pairs if out and mark in trained)
 
 
-def _tell(copies: Sequence[Mark], is_held: Sides, wanted: int) -> None:
+def _log_split(copies: Sequence[Fingerprint], is_held: SplitMask, wanted: int) -> None:
     held, total = int(is_held.sum()), len(copies)
     if shared := _on_both_sides(copies, is_held):
         log.warning(
@@ -197,7 +201,7 @@ def _tell(copies: Sequence[Mark], is_held: Sides, wanted: int) -> None:
         log.warning("another share than data.holdout is held out", records=held, wanted=wanted, of=total)
 
 
-def _propose(rows: Sequence[Row], is_test: Sides, config: DataConfig) -> None:
+def _suggest_group_column(rows: Sequence[Row], is_test: SplitMask, config: DataConfig) -> None:
     """Suggest a group column if a column identifies subjects and a subject has records in both splits."""
     read = {value for key, value in config if key.endswith("_column")}
     columns = (str(name) for name in rows[0].values if name not in read)

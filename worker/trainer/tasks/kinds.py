@@ -26,14 +26,14 @@ from transformers import (
 from raflora.common.errors import InvalidRequest
 from raflora.worker.config import CUSTOM, DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.data import Example, ExamplesOnAccess, Prepared
+from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
-from raflora.worker.trainer.tasks.hold_out import Mark, mark_of, marks
-from raflora.worker.trainer.tasks.images.reading import check_picture, picture_mark, picture_size, read_picture
+from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.images.reading import check_image, image_fingerprint, image_size_bytes, read_image
 from raflora.worker.trainer.tasks.images.scaling import scale_to
-from raflora.worker.trainer.tasks.images.sets import Found, Scans, tell_dark
+from raflora.worker.trainer.tasks.images.sets import ImageCell, SharedIntensityRange, warn_low_contrast
 from raflora.worker.trainer.tasks.labels import LabelColumn
-from raflora.worker.trainer.tasks.remarks import tell_cut, tell_missing, tell_unknown
+from raflora.worker.trainer.tasks.remarks import warn_missing_classes, warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
@@ -42,8 +42,8 @@ from raflora.worker.trainer.tasks.task import (
     check_known,
     longest_input,
     num_embeddings,
-    pad_behind,
-    pad_by_end,
+    pad_on_right,
+    pad_with_eos,
     tokenizer_in,
 )
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
@@ -112,8 +112,8 @@ class SequenceClassification(_Classification):
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
         """Load the tokenizer. A model without a padding token pads with its end-of-sequence token."""
         tokenizer = tokenizer_in(folder)
-        pad_by_end(tokenizer, model.config)
-        pad_behind(tokenizer, model)
+        pad_with_eos(tokenizer, model.config)
+        pad_on_right(tokenizer, model)
         return _Texts(tokenizer, model, labels, config)
 
 
@@ -161,7 +161,7 @@ def image_processor_in(folder: Path) -> Any:
         ) from None
 
 
-class _AtOnce(ABC):
+class _EagerPreparation(ABC):
     """A preparation that converts all rows up front, for tasks whose examples are small."""
 
     _names: Sequence[str]  # the class names
@@ -170,13 +170,13 @@ class _AtOnce(ABC):
     def example(self, row: Row) -> Example:
         """Convert one record to model inputs."""
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         found = [self.example(row) for row in rows]
-        tell_missing({self._names[one["labels"]] for one in found}, self._names, is_training=is_training)
-        return Prepared(found, len(rows))
+        warn_missing_classes({self._names[one["labels"]] for one in found}, self._names, is_training=is_training)
+        return PreparedExamples(found, len(rows))
 
 
-class _Texts(_AtOnce):
+class _Texts(_EagerPreparation):
     def __init__(self, tokenizer: Any, model: Any, labels: Sequence[str], config: DataConfig) -> None:
         self._tokenizer = tokenizer
         self._num_known = num_embeddings(model)
@@ -186,9 +186,9 @@ class _Texts(_AtOnce):
         self._num_truncated = 0
         self.collator: Collator = DataCollatorWithPadding(tokenizer)
 
-    def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's texts."""
-        return marks(rows, lambda row: mark_of(*self._read(row)))
+        return row_fingerprints(rows, lambda row: text_fingerprint(*self._read(row)))
 
     def example(self, row: Row) -> Example:
         tokens = self._tokenizer(*self._read(row), truncation=True, max_length=self._max_length)
@@ -196,14 +196,14 @@ class _Texts(_AtOnce):
         self._num_truncated += self._is_truncated(tokens, row)
         return {**tokens, "labels": self._label.number(row)}
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         self._num_truncated = 0
         found = super().examples(rows, is_training=is_training)
         texts = [example["input_ids"] for example in found.examples]
-        tell_cut(num_cut=self._num_truncated, num_records=len(rows), max_length=self._max_length)
+        warn_truncated(num_cut=self._num_truncated, num_records=len(rows), max_length=self._max_length)
         # A tokenizer that covers all characters uses the same token for both.
         if self._tokenizer.unk_token_id != self._tokenizer.eos_token_id:
-            tell_unknown(texts, self._tokenizer.unk_token_id)
+            warn_unknown_tokens(texts, self._tokenizer.unk_token_id)
         return found
 
     def _is_truncated(self, tokens: Any, row: Row) -> bool:
@@ -224,40 +224,40 @@ class _Images:
         self._names, self._label = labels, LabelColumn(config.label_column, labels)
         self._classes: set[str] = set()  # the classes of the records checked so far
         self._column = config.image_column
-        self._deep: list[Found] = []  # images of more than 8 bits whose intensity range is not yet measured
-        self._scans = Scans(config.image_range)
+        self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
+        self._scans = SharedIntensityRange(config.image_range)
         self.collator: Collator = default_data_collator
 
-    def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each image's bytes. An image with a unique size is not read."""
-        sizes = marks(rows, lambda row: picture_size(*self._image_cell(row)))
+        sizes = row_fingerprints(rows, lambda row: image_size_bytes(*self._image_cell(row)))
         size_counts = Counter(sizes)
         return [
-            picture_mark(*self._image_cell(row)) if size is not None and size_counts[size] > 1 else None
+            image_fingerprint(*self._image_cell(row)) if size is not None and size_counts[size] > 1 else None
             for row, size in zip(rows, sizes, strict=True)
         ]
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         self._classes.clear()
         # A large dataset fits in memory as encoded files, but not as decoded pixels.
-        found = ExamplesOnAccess(rows, check=self._check, prepare=self.example)
-        tell_missing(self._classes, self._names, is_training=is_training)
+        found = LazyExamples(rows, check=self._check, prepare=self.example)
+        warn_missing_classes(self._classes, self._names, is_training=is_training)
         self._scans.look_at(self._deep)
         self._deep.clear()
-        tell_dark([self._image_cell(row) for row in rows], self._scans.range)
-        return Prepared(found, len(rows))
+        warn_low_contrast([self._image_cell(row) for row in rows], self._scans.range)
+        return PreparedExamples(found, len(rows))
 
     def _check(self, row: Row) -> None:
         self._classes.add(self._names[self._label.number(row)])
-        if check_picture(*self._image_cell(row)):
+        if check_image(*self._image_cell(row)):
             self._deep.append(self._image_cell(row))
 
     def example(self, row: Row) -> Example:
-        image = read_picture(*self._image_cell(row), mode=self._mode, scale=self._scans.range)
+        image = read_image(*self._image_cell(row), mode=self._mode, scale=self._scans.range)
         pixels = self._processor(images=image, return_tensors="pt")["pixel_values"][0]
         return {"pixel_values": pixels, "labels": self._label.number(row)}
 
-    def _image_cell(self, row: Row) -> Found:
+    def _image_cell(self, row: Row) -> ImageCell:
         """Return the image cell, its location for messages, and a function that resolves a path in the cell."""
         return row[self._column], f"{row.where}: column {self._column!r}", row.file
 
@@ -271,16 +271,16 @@ class _FeatureShape:
         return f"rows of {self.width} numbers, one per token," if self.of_tokens else f"{self.width} numbers"
 
 
-class _Features(_AtOnce):
+class _Features(_EagerPreparation):
     def __init__(self, shape: _FeatureShape, labels: Sequence[str], config: DataConfig) -> None:
         self._shape = shape
         self._names, self._label = labels, LabelColumn(config.label_column, labels)
         self._column = config.feature_column
         self.collator: Collator = collate_features
 
-    def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's feature values."""
-        return marks(rows, lambda row: blake2b(self._numbers(row).tobytes(), digest_size=16).digest())
+        return row_fingerprints(rows, lambda row: blake2b(self._numbers(row).tobytes(), digest_size=16).digest())
 
     def example(self, row: Row) -> Example:
         return {"features": self._numbers(row), "labels": self._label.number(row)}

@@ -12,8 +12,8 @@ from functools import lru_cache
 from math import inf
 from typing import Any, TypeVar
 
-from raflora.worker.readers.names import as_read
-from raflora.worker.readers.rows import ClassName, DataError, Row, is_nothing, listed, unwrapped
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import ClassName, DataError, Row, is_null, parse_literal, unwrapped
 
 Value = TypeVar("Value", bound=Hashable)
 # Matches 1, 01, 1.0, 1e2 and 1,5, but not 1,000, which means a thousand or one depending on the locale.
@@ -40,13 +40,15 @@ class Labels:
     def __init__(self, names: Sequence[str]) -> None:
         self.names = tuple(names)
         self._exact = _places(self.names)
-        self._by_normalized = _places(map(as_read, self.names))
+        self._by_normalized = _places(map(normalize_name, self.names))
         values = [_value_of(name) for name in self.names]
         if None in values:  # next to a label such as 3f4, 1e2 is a code and not 100
-            values = [None if "e" in as_read(name) else value for name, value in zip(self.names, values, strict=True)]
+            values = [
+                None if "e" in normalize_name(name) else value for name, value in zip(self.names, values, strict=True)
+            ]
         self._values = _places(values)
         self._shared = {value for value, count in Counter(values).items() if value is not None and count > 1}
-        self._zeros = _Zeros.of({as_read(self.names[place]): value for value, place in self._values.items()})
+        self._zeros = _Zeros.of({normalize_name(self.names[place]): value for value, place in self._values.items()})
         self._booleans = self._register_booleans()
         self.number_of = lru_cache(_MOST_KEPT)(self._number_of)
 
@@ -58,7 +60,7 @@ class Labels:
         is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
         found = self.number_of(str(value), is_place=is_place, is_number=is_number)
         if found is None and isinstance(value, str) and value.lstrip()[:1] in ("[", "{"):  # CSV cells are strings
-            inner = unwrapped(listed(value))
+            inner = unwrapped(parse_literal(value))
             return None if inner == value else self.named_by(inner, may_be_place=False)
         return found
 
@@ -88,20 +90,20 @@ class Labels:
         if is_number and value in self._shared:
             return None
         exact = self._exact.get(name, self._exact.get(name.strip()))
-        found = self._by_normalized.get(as_read(name)) if exact is None else exact
+        found = self._by_normalized.get(normalize_name(name)) if exact is None else exact
         if found is not None or value is None:
             return found
         if _THOUSANDS.fullmatch(name) and self._number_of(name.replace(".", ""), is_place=is_place) is not None:
             return None
         if self._values:
-            return self._values.get(value) if self._zeros.allow(as_read(name)) else None
+            return self._values.get(value) if self._zeros.allow(normalize_name(name)) else None
         # With the classes true and false, 1 may mean one class as a value and the other class as an index.
         is_clear = is_place and self._booleans.get(value, value) == value
         return int(value) if is_clear and value in range(len(self.names)) else None
 
     def why_not(self, cell: Any) -> str:
         """Return advice for a code that lost digits or differs from a class only in leading zeros, or else ""."""
-        name = as_read(str(unwrapped(cell)))
+        name = normalize_name(str(unwrapped(cell)))
         value = _value_of(name)
         lost_digits = value is None and _NUMBER.fullmatch(name)
         if lost_digits or value in self._shared or (value in self._values and not self._zeros.allow(name)):
@@ -129,7 +131,7 @@ class LabelColumn:
         """Return the row's class index. Raises DataError if the row holds none of the federation's classes."""
         value = row.values.get(self._column)
         found = None
-        if isinstance(value, str) or not is_nothing(value):  # a class may be called "NULL"
+        if isinstance(value, str) or not is_null(value):  # a class may be called "NULL"
             found = self._labels.named_by(value)
         if found is None:
             raise DataError(
@@ -173,8 +175,8 @@ def _digits_of(name: str) -> int:
 
 def _value_of(name: str) -> Decimal | None:
     """Parse an exact number. Return None if `name` is not a number or may have lost digits."""
-    text = as_read(name).replace(",", ".")
-    if not _NUMBER.fullmatch(as_read(name)):
+    text = normalize_name(name).replace(",", ".")
+    if not _NUMBER.fullmatch(normalize_name(name)):
         return None
     value = Decimal(text)
     limit = _CUT_BY_EXCEL if "e" in text else _CUT_IN_FLOATS if "." in text else None

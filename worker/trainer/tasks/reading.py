@@ -16,7 +16,7 @@ from PIL import Image
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.kinds import image_processor_in
-from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, on_that_day
+from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, with_fixed_date
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
 # Article 1 of the Universal Declaration of Human Rights, or its beginning, and texts that tokenizers treat differently.
@@ -53,11 +53,11 @@ _OF_WHOLE_WORDS = ("WordPiece", "WordLevel")
 _CUT = 8  # the length in tokens of a truncated probe, which reveals the truncation side
 _SIDE = 480  # the side length of the probe image, in pixels
 _FRAME = _SIDE // 20  # a border that disappears if the processor crops the image
-_LOOKED_AT = (0.02, 0.3, 0.7)  # sampling positions as fractions of a side, far from color boundaries
+_SAMPLED_POSITIONS = (0.02, 0.3, 0.7)  # sampling positions as fractions of a side, far from color boundaries
 _DIGITS = 16
 
 
-def reading_of(model: AdaptedModel, image_size: int | None = None) -> Mapping[str, str]:
+def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) -> Mapping[str, str]:
     """Return a digest for each preprocessor of the model's task. A task with numeric features has none."""
     if model.task.name == "feature-classification":
         return {}
@@ -66,7 +66,7 @@ def reading_of(model: AdaptedModel, image_size: int | None = None) -> Mapping[st
         processor = image_processor_in(model.folder)
         if image_size is not None:
             scale_to(image_size, processor, model.base)
-        return {"image processor": _digest(_numbers_of_picture(processor, mode))}
+        return {"image processor": _digest(_probe_image_values(processor, mode))}
     tokenizer = tokenizer_in(model.folder)
     found = {"tokenizer": _digest(list(_ids(tokenizer)))}
     if model.task.name == "causal-lm" and tokenizer.chat_template:
@@ -90,16 +90,16 @@ def _ids(tokenizer: Any) -> Iterator[Any]:
 
 def _written(tokenizer: Any) -> str:
     template = tokenizer.get_chat_template()
-    return str(tokenizer.apply_chat_template(list(_CONVERSATION), tokenize=False, **on_that_day(template)))
+    return str(tokenizer.apply_chat_template(list(_CONVERSATION), tokenize=False, **with_fixed_date(template)))
 
 
-def _numbers_of_picture(processor: Any, mode: str) -> Any:
+def _probe_image_values(processor: Any, mode: str) -> Any:
     """Return the shape of the processed probe image and pixel values that do not depend on the resampling method."""
     drawn = np.full((_SIDE, _SIDE, 3), 255, dtype=np.uint8)
     drawn[_FRAME:-_FRAME, _FRAME : _SIDE // 2] = (200, 100, 50)
     drawn[_FRAME:-_FRAME, _SIDE // 2 : -_FRAME] = (20, 160, 240)
     pixels = processor(images=Image.fromarray(drawn).convert(mode), return_tensors="pt")["pixel_values"][0].numpy()
-    rows, columns = ([int(part * side) for part in _LOOKED_AT] for side in pixels.shape[-2:])
+    rows, columns = ([int(part * side) for part in _SAMPLED_POSITIONS] for side in pixels.shape[-2:])
     seen = pixels[..., rows, :][..., columns].astype(np.float64).round(1) + 0.0  # adding 0.0 turns -0.0 into 0.0
     return [pixels.shape, seen.tolist()]
 

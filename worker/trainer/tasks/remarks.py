@@ -15,7 +15,7 @@ _MANY_UNKNOWN = 0.2  # fraction of all tokens
 log = structlog.get_logger()
 
 
-def tell_cut(*, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int) -> None:
+def warn_truncated(*, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int) -> None:
     """Warn about records that exceed the maximum input length."""
     if num_cut or num_left_out:
         log.warning(
@@ -30,7 +30,7 @@ def tell_cut(*, num_cut: int, num_left_out: int = 0, num_records: int, max_lengt
         )
 
 
-def tell_unknown(texts: Iterable[Sequence[int]], unknown: int | None) -> None:
+def warn_unknown_tokens(texts: Iterable[Sequence[int]], unknown: int | None) -> None:
     """Warn if many tokens are unknown to the model, for example because of another language or upper-case letters."""
     if unknown is None:
         return
@@ -47,7 +47,7 @@ def tell_unknown(texts: Iterable[Sequence[int]], unknown: int | None) -> None:
         )
 
 
-def tell_missing(found: Collection[str], known: Sequence[str], *, is_training: bool) -> None:
+def warn_missing_classes(found: Collection[str], known: Sequence[str], *, is_training: bool) -> None:
     """Warn about the federation's classes or entity types that occur in none of this site's records."""
     if missing := [name for name in known if name not in found]:
         log.warning(
@@ -59,7 +59,7 @@ def tell_missing(found: Collection[str], known: Sequence[str], *, is_training: b
         )
 
 
-def tell_passed_over(files: Sequence[Path]) -> None:
+def warn_skipped_files(files: Sequence[Path]) -> None:
     """Warn about files in an image folder that are not images or belong to no class."""
     if files:
         kinds = Counter(path.suffix.lower() or "no extension" for path in files)

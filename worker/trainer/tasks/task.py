@@ -14,7 +14,7 @@ from transformers import AutoTokenizer, EvalPrediction
 from raflora.common.errors import RafloraError
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import Example, Prepared
+from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 
 _UNBOUNDED = 1 << 30
 _POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings
@@ -36,7 +36,7 @@ class Preparation(Protocol):
         """Convert one row to model inputs and `labels`. Raises a DataError that names the file, row and column."""
         ...
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert all rows of a file or dataset. Raises DataError."""
         ...
 
@@ -106,7 +106,7 @@ def check_known(ids: Sequence[int], known: int, where: str) -> None:
         )
 
 
-def pad_by_end(tokenizer: Any, config: Any) -> None:
+def pad_with_eos(tokenizer: Any, config: Any) -> None:
     """Pad with the end-of-sequence token if the tokenizer has no padding token in the model's vocabulary.
 
     The padding token is also set in the model's configuration: some classifiers read the last non-padding token.
@@ -122,7 +122,7 @@ def pad_by_end(tokenizer: Any, config: Any) -> None:
             each.pad_token_id = tokenizer.pad_token_id
 
 
-def pad_behind(tokenizer: Any, model: Any) -> None:
+def pad_on_right(tokenizer: Any, model: Any) -> None:
     """Pad on the right if positions are learned. Left padding would shift a text by an amount that varies by batch."""
     if any(name.rpartition(".")[2] in _POSITIONS for name, _ in model.named_modules()):
         tokenizer.padding_side = "right"

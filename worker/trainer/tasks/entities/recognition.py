@@ -20,26 +20,26 @@ from torch.nn import functional
 from transformers import AutoModelForTokenClassification, DataCollatorForTokenClassification, EvalPrediction
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, listed
-from raflora.worker.trainer.tasks.data import Example, Prepared
+from raflora.worker.readers.rows import DataError, Row, parse_literal
+from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
-from raflora.worker.trainer.tasks.entities.spans import Span, is_cut_out, spans_in
-from raflora.worker.trainer.tasks.hold_out import Mark, mark_of, marks
+from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
+from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.labels import Labels
-from raflora.worker.trainer.tasks.remarks import tell_missing
+from raflora.worker.trainer.tasks.remarks import warn_missing_classes
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
     Preparation,
     longest_input,
-    pad_behind,
-    pad_by_end,
+    pad_on_right,
+    pad_with_eos,
     tokenizer_in,
 )
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 OUTSIDE = "O"
-NOT_LEARNT = -100  # the label of every token but the first of a word
+IGNORE_INDEX = -100  # the label of every token but the first of a word
 # The prefixes of other tagging schemes, mapped to IOB2.
 _LETTERS = {"B": "B", "I": "I", "S": "B", "U": "B", "E": "I", "L": "I", "M": "I"}
 _SHOWN = 60  # characters of a cell shown in a message
@@ -54,7 +54,7 @@ class TokenTrainer(ExactTrainer):
 
     def counted(self, inputs: Any) -> int:
         """Return the number of words that count toward the loss."""
-        return int((inputs["labels"] != NOT_LEARNT).sum())
+        return int((inputs["labels"] != IGNORE_INDEX).sum())
 
     def prediction_step(self, *arguments: Any, **named: Any) -> Any:
         """Return the most likely tag of every token instead of the logits."""
@@ -81,8 +81,8 @@ class TokenClassification:
             raise ModelError(
                 f"{folder}: its tokenizer does not provide token offsets; use a tokenizer with a tokenizer.json"
             )
-        pad_by_end(tokenizer, model.config)
-        pad_behind(tokenizer, model)
+        pad_with_eos(tokenizer, model.config)
+        pad_on_right(tokenizer, model)
         return _Entities(tokenizer, longest_input(model), Labels(labels), config)
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
@@ -120,7 +120,7 @@ class TokenClassification:
         labels = inputs["labels"]
         logits = live(**{name: inputs[name] for name in inputs if name != "labels"}).logits
         losses = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none")  # 0 if ignored
-        return torch.div(losses.sum(dim=1), labels.ne(NOT_LEARNT).sum(dim=1).clamp_min(1))
+        return torch.div(losses.sum(dim=1), labels.ne(IGNORE_INDEX).sum(dim=1).clamp_min(1))
 
 
 class _Entities:
@@ -138,11 +138,11 @@ class _Entities:
         """Return the record as an example, or its first chunk if the record is long."""
         return next(self._pieces(row))
 
-    def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's text."""
-        return marks(rows, lambda row: mark_of(self._read(row)[0]))
+        return row_fingerprints(rows, lambda row: text_fingerprint(self._read(row)[0]))
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert all records, splitting each into chunks that fit the model's input length."""
         self._seen.clear()
         pieces = [piece for row in rows for piece in self._pieces(row)]
@@ -154,9 +154,9 @@ class _Entities:
                 why="offsets count characters from 0, and the end is the first character after the entity",
             )
         kinds = [tag.partition("-")[2] for tag in self._labels.names]
-        found = {kinds[number] for piece in pieces for number in piece["labels"] if number != NOT_LEARNT}
-        tell_missing(found, sorted({*kinds} - {""}), is_training=is_training)
-        return Prepared(pieces, len(rows))
+        found = {kinds[number] for piece in pieces for number in piece["labels"] if number != IGNORE_INDEX}
+        warn_missing_classes(found, sorted({*kinds} - {""}), is_training=is_training)
+        return PreparedExamples(pieces, len(rows))
 
     def _pieces(self, row: Row) -> Iterator[Example]:
         text, words = self._read(row)
@@ -170,7 +170,7 @@ class _Entities:
         )
         for place, ids in enumerate(tokens["input_ids"]):
             begins = (_begin_of(text, *span) for span in tokens["offset_mapping"][place])
-            labels = [numbers.get(begin, NOT_LEARNT) for begin in begins]
+            labels = [numbers.get(begin, IGNORE_INDEX) for begin in begins]
             yield {"input_ids": ids, "attention_mask": tokens["attention_mask"][place], "labels": labels}
 
     def _read(self, row: Row) -> tuple[str, list[Word]]:
@@ -179,7 +179,7 @@ class _Entities:
         if _is_a_text(row, config):
             text = row.text(config.text_column)
             return self._tagged_words(text, spans_in(row, text, config.spans_column))
-        tokens, tags = listed(row[config.tokens_column]), listed(row[config.tags_column])
+        tokens, tags = parse_literal(row[config.tokens_column]), parse_literal(row[config.tags_column])
         if isinstance(tokens, list):
             tokens = [token.get("text") if isinstance(token, Mapping) else str(token) for token in tokens]
         if not (isinstance(tokens, list) and isinstance(tags, list) and len(tokens) == len(tags)) or None in tokens:
@@ -197,7 +197,7 @@ class _Entities:
         if is_unspaced(text):
             return _joined(list(text), _tags_of(text, spans))
         if not is_foreign(text):
-            self._seen.update(is_cut_out(span, text) for span in spans)
+            self._seen.update(splits_word(span, text) for span in spans)
         if text.isascii():
             return text, _words_of(text, spans)
         tokens = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
@@ -253,7 +253,7 @@ def _is_a_text(row: Row, config: DataConfig) -> bool:
     """Return whether a record holds a raw text. Prodigy also exports the tokens, as objects without tags."""
     if config.text_column not in row.values:
         return False
-    tokens = listed(row.values.get(config.tokens_column))
+    tokens = parse_literal(row.values.get(config.tokens_column))
     is_described = isinstance(tokens, list) and all(isinstance(token, Mapping) for token in tokens)
     return config.tokens_column not in row.values or (is_described and config.tags_column not in row.values)
 

@@ -10,8 +10,8 @@ from itertools import accumulate, pairwise
 from typing import Any
 from unicodedata import combining, normalize
 
-from raflora.worker.readers.names import as_read
-from raflora.worker.readers.rows import DataError, Row, is_nothing, listed, unwrapped
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
 
 _KINDS = ("label", "labels", "entity", "entity_group", "type", "tag")  # annotation tools' keys for the entity type
 _BEGINS, _ENDS = ("start", "begin", "start_offset", "start_char"), ("end", "end_offset", "end_char")
@@ -44,10 +44,10 @@ class Span:
 def spans_in(row: Row, text: str, column: str) -> list[Span]:
     """Return a record's entities in text order. Raises DataError."""
     value = row.values.get(column)
-    if column in row.values and is_nothing(value, may_lack=True):
+    if column in row.values and is_null(value, may_lack=True):
         return []
     where = f"{row.where}: column {column!r}"
-    found = sorted(_as_meant([_span(where, span, text) for span in _list_in(row, column)], text, where))
+    found = sorted(_to_character_offsets([_span(where, span, text) for span in _list_in(row, column)], text, where))
     for one, following in pairwise([*found, Span(len(text), len(text), "")]):
         if not 0 <= one.begin < one.end <= following.begin:
             raise DataError(
@@ -57,7 +57,7 @@ def spans_in(row: Row, text: str, column: str) -> list[Span]:
     return found
 
 
-def is_cut_out(span: Span, text: str) -> bool:
+def splits_word(span: Span, text: str) -> bool:
     """Return whether an entity begins or ends inside a word, which is rare unless the offsets are wrong."""
     return any(
         text[max(0, border - 1) : border + 1].isalnum() and 0 < border < len(text) for border in (span.begin, span.end)
@@ -65,7 +65,7 @@ def is_cut_out(span: Span, text: str) -> bool:
 
 
 def _list_in(row: Row, column: str) -> list[Any]:
-    value = listed(row[column])
+    value = parse_literal(row[column])
     if not isinstance(value, list):
         raise DataError(f"{row.where}: column {column!r} holds {value!r:.{_SHOWN}}; a list of entities is expected")
     return value
@@ -94,16 +94,16 @@ def _first(span: Mapping[str, Any], keys: Sequence[str]) -> Any:
 
 
 def _is_in(text: str, words: object) -> bool:
-    return isinstance(words, str) and as_read(words) in as_read(text)
+    return isinstance(words, str) and normalize_name(words) in normalize_name(text)
 
 
-def _as_meant(spans: list[Span], text: str, where: str) -> list[Span]:
+def _to_character_offsets(spans: list[Span], text: str, where: str) -> list[Span]:
     """Convert the spans to character offsets, inferring their unit from the entity text. Raises DataError otherwise."""
     wrong = next((span for span in spans if not _fits(span, text)), None)
     if wrong is None:
         return spans
     fitting = [found for found in _readings(spans, text) if all(_fits(span, text) for span in found)]
-    exact = [found for found in fitting if all(_says_exactly(span, text) for span in found)]
+    exact = [found for found in fitting if all(_matches_exactly(span, text) for span in found)]
     candidates = exact or fitting
     if candidates and all(found == candidates[0] for found in candidates):
         return candidates[0]
@@ -115,10 +115,12 @@ def _as_meant(spans: list[Span], text: str, where: str) -> list[Span]:
 
 
 def _fits(span: Span, text: str) -> bool:
-    return not span.words or (span.begin >= 0 and as_read(span.words) == as_read(text[span.begin : span.end]))
+    return not span.words or (
+        span.begin >= 0 and normalize_name(span.words) == normalize_name(text[span.begin : span.end])
+    )
 
 
-def _says_exactly(span: Span, text: str) -> bool:
+def _matches_exactly(span: Span, text: str) -> bool:
     return not span.words or normalize("NFC", span.words) == normalize("NFC", text[span.begin : span.end])
 
 

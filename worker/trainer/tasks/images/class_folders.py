@@ -7,12 +7,12 @@ from collections.abc import Collection
 from pathlib import Path
 
 # Unsupported formats are included so that the reader reports the first such file and no class is silently dropped.
-_PICTURES = (
+_IMAGE_SUFFIXES = (
     *(".png", ".jpg", ".jpeg", ".jfif", ".jpe", ".tif", ".tiff"),
     *(".webp", ".heic", ".heif", ".avif", ".bmp", ".gif"),
 )
-_OF_SYSTEMS = frozenset({"thumbs.db", "desktop.ini"})
-_PARTS = frozenset({"train", "training", "test", "testing", "validation", "valid", "val", "dev"})
+_SYSTEM_FILES = frozenset({"thumbs.db", "desktop.ini"})
+_SPLITS = frozenset({"train", "training", "test", "testing", "validation", "valid", "val", "dev"})
 
 
 def holds_classes(folder: Path, *, tables: Collection[str]) -> bool:
@@ -20,14 +20,14 @@ def holds_classes(folder: Path, *, tables: Collection[str]) -> bool:
     return bool(_by_folder(folder)) and not any(path.suffix.lower() in tables for path in folder.rglob("*"))
 
 
-def pictures_of(folder: Path, part: str) -> list[tuple[Path, str]]:
+def images_of(folder: Path, part: str) -> list[tuple[Path, str]]:
     """Return the path and class name of every image. If the folder has splits, return only those of `part`.
 
     Raises LookupError if the folder has splits but `part` is not among them.
     """
     found = _by_folder(folder)
     # "train" may also be a class. A split folder contains folders, whereas a class folder contains images.
-    if all(name.lower() in _PARTS and not any(path.parent == folder / name for path in found[name]) for name in found):
+    if all(name.lower() in _SPLITS and not any(path.parent == folder / name for path in found[name]) for name in found):
         split = next((name for name in found if name.lower() == part.lower()), None)
         if split is None:
             raise LookupError(
@@ -38,13 +38,13 @@ def pictures_of(folder: Path, part: str) -> list[tuple[Path, str]]:
     return [(path, name) for name, paths in found.items() for path in paths]
 
 
-def passed_over(folder: Path) -> list[Path]:
+def skipped_files(folder: Path) -> list[Path]:
     """Return the files that have no image extension or are outside the class folders, except for system files."""
     return [
         path
         for path in folder.rglob("*")
-        if (path.suffix.lower() not in _PICTURES or path.parent == folder)
-        and not (path.name[0] == "." or path.name.lower() in _OF_SYSTEMS or path.is_dir())
+        if (path.suffix.lower() not in _IMAGE_SUFFIXES or path.parent == folder)
+        and not (path.name[0] == "." or path.name.lower() in _SYSTEM_FILES or path.is_dir())
     ]
 
 
@@ -53,7 +53,7 @@ def _by_folder(folder: Path) -> dict[str, list[Path]]:
     found = {}
     for inner in sorted(path for path in folder.iterdir() if path.is_dir() and not path.name.startswith(".")):
         # Operating systems leave hidden files with image extensions (._1.jpg), which are not images.
-        below = (path for path in inner.rglob("*") if path.suffix.lower() in _PICTURES and path.name[0] != ".")
+        below = (path for path in inner.rglob("*") if path.suffix.lower() in _IMAGE_SUFFIXES and path.name[0] != ".")
         if paths := sorted(below):
             found[inner.name] = paths
     return found

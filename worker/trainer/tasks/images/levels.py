@@ -30,9 +30,9 @@ class Range:
     white: float = 65_535.0  # the 16-bit maximum
 
 
-def is_deep(image: Image.Image) -> bool:
+def has_high_bit_depth(image: Image.Image) -> bool:
     """Return whether an image has more than 8 bits per channel. Only its header must have been read so far."""
-    return _is_grey(image) or ";16" in _raw_mode(image)
+    return _is_gray(image) or ";16" in _raw_mode(image)
 
 
 def range_of(extremes: Iterable[tuple[float, float]]) -> Range:
@@ -49,16 +49,16 @@ def range_of(extremes: Iterable[tuple[float, float]]) -> Range:
 
 def extremes_of(image: Image.Image, file: BinaryIO) -> tuple[float, float]:
     """Return the darkest and the brightest level of a high-bit-depth image that was read from `file`."""
-    levels = _colours_of(_levels_of(image, file), image)
+    levels = _colors_of(_levels_of(image, file), image)
     return float(levels.min()), float(levels.max())
 
 
 def in_eight_bits(image: Image.Image, file: BinaryIO, scale: Range) -> Image.Image:
     """Convert a high-bit-depth image that was read from `file` to 8 bits. Levels outside `scale` are clipped."""
-    if scale == Range() and not _is_grey(image):
+    if scale == Range() and not _is_gray(image):
         return image  # Pillow's own conversion already uses the full 16-bit range
     levels = _levels_of(image, file)
-    colors = _colours_of(levels, image)
+    colors = _colors_of(levels, image)
     spread = scale.white - scale.black
     seen = (colors - scale.black) * (_MOST / spread) if spread > 0 else np.zeros(colors.shape)
     if getattr(image, "tag_v2", {}).get(_PHOTOMETRIC) == _WHITE_IS_ZERO:
@@ -69,17 +69,17 @@ def in_eight_bits(image: Image.Image, file: BinaryIO, scale: Range) -> Image.Ima
     return Image.fromarray(seen)
 
 
-def _is_grey(image: Image.Image) -> bool:
+def _is_gray(image: Image.Image) -> bool:
     return image.mode.startswith(("I", "F"))
 
 
-def _colours_of(levels: Levels, image: Image.Image) -> Levels:
+def _colors_of(levels: Levels, image: Image.Image) -> Levels:
     """Return the levels without the alpha channel."""
-    return levels if _is_grey(image) or image.mode not in _ALPHA else levels[..., :-1]
+    return levels if _is_gray(image) or image.mode not in _ALPHA else levels[..., :-1]
 
 
 def _levels_of(image: Image.Image, file: BinaryIO) -> Levels:
-    if _is_grey(image):
+    if _is_gray(image):
         return np.nan_to_num(np.asarray(image, dtype=np.float64), posinf=0.0, neginf=0.0)
     file.seek(0)
     lower = Image.open(file, formats=(str(image.format),))

@@ -18,9 +18,9 @@ import numpy as np
 from PIL import ExifTags, Image, UnidentifiedImageError
 
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.images.levels import Range, extremes_of, in_eight_bits, is_deep
+from raflora.worker.trainer.tasks.images.levels import Range, extremes_of, has_high_bit_depth, in_eight_bits
 
-GREY_LEVELS = 255
+GRAY_LEVELS = 255
 _FORMATS = ("PNG", "JPEG", "TIFF")  # deliberately few, to limit the decoders exposed to untrusted files
 _DATA_URL = "data:image/"
 _IN_BASE64 = ("iVBORw0KGgo", "/9j/", "SUkqA", "TU0AK")  # the signatures of PNG, JPEG and TIFF
@@ -28,7 +28,7 @@ _IN_BASE64 = ("iVBORw0KGgo", "/9j/", "SUkqA", "TU0AK")  # the signatures of PNG,
 _IN_HEX = re.compile(r"(?:\\x|0x)(?=89504e47|ffd8ff|49492a00|4d4d002a)", re.IGNORECASE)
 _SHOWN = 60  # characters of a value shown in a message
 # For each EXIF orientation, the transformation that makes the image upright.
-_TURNS = {
+_ORIENTATIONS = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -40,16 +40,16 @@ _TURNS = {
 _DAMAGED = (OSError, ValueError, SyntaxError, struct.error, Image.DecompressionBombError)
 
 
-def check_picture(value: object, where: str, find: Callable[[str], Path]) -> bool:
+def check_image(value: object, where: str, find: Callable[[str], Path]) -> bool:
     """Validate an image's header and return whether the image has more than 8 bits per channel.
 
     `find` resolves a path to a file. Raises DataError if the value is not an image.
     """
     with _source(value, where, find) as source:
-        return not isinstance(source, Image.Image) and is_deep(_opened(source, where))
+        return not isinstance(source, Image.Image) and has_high_bit_depth(_opened(source, where))
 
 
-def read_picture(
+def read_image(
     value: object, where: str, find: Callable[[str], Path], *, mode: str, scale: Range = Range()
 ) -> Image.Image:
     """Return the image upright, in color ("RGB") or grayscale ("L"), with a white background if it is transparent.
@@ -61,9 +61,9 @@ def read_picture(
             return source.convert(mode)
         image = _opened(source, where)
         with _decoding(where):
-            is_high_depth = is_deep(image)
+            is_high_depth = has_high_bit_depth(image)
             image.load()
-            transposition = _turn_of(image)
+            transposition = _orientation_of(image)
             if is_high_depth:
                 image = in_eight_bits(image, source, scale)
     seen = _on_white(image).convert(mode)
@@ -74,19 +74,19 @@ def levels_in(value: object, where: str, find: Callable[[str], Path]) -> tuple[f
     """Return the darkest and the brightest level of an image of more than 8 bits. Raises DataError."""
     with _source(value, where, find) as source, _decoding(where):
         if isinstance(source, Image.Image):
-            return 0.0, float(GREY_LEVELS)
+            return 0.0, float(GRAY_LEVELS)
         image = _opened(source, where)
         image.load()
         return extremes_of(image, source)
 
 
-def picture_size(value: object, where: str, find: Callable[[str], Path]) -> int:
+def image_size_bytes(value: object, where: str, find: Callable[[str], Path]) -> int:
     """Return the size of an image in bytes, without reading it. Raises DataError if there is no image."""
     with _source(value, where, find) as source:
         return source.width * source.height if isinstance(source, Image.Image) else source.seek(0, io.SEEK_END)
 
 
-def picture_mark(value: object, where: str, find: Callable[[str], Path]) -> bytes:
+def image_fingerprint(value: object, where: str, find: Callable[[str], Path]) -> bytes:
     """Return a fingerprint of an image's bytes. Raises DataError if there is no image."""
     with _source(value, where, find) as source:
         content = source.tobytes() + repr(source.size).encode() if isinstance(source, Image.Image) else source.read()
@@ -154,10 +154,10 @@ def _decoding(where: str) -> Iterator[None]:
         raise DataError(f"{where} cannot be decoded as PNG, JPEG or TIFF: {error}") from None
 
 
-def _turn_of(image: Image.Image) -> Image.Transpose | None:
+def _orientation_of(image: Image.Image) -> Image.Transpose | None:
     """Return the transformation that makes the image upright. All other EXIF data, valid or not, is ignored."""
     try:
-        return _TURNS.get(image.getexif().get(ExifTags.Base.Orientation, 1))
+        return _ORIENTATIONS.get(image.getexif().get(ExifTags.Base.Orientation, 1))
     except (*_DAMAGED, TypeError, KeyError):
         return None
 
@@ -180,6 +180,6 @@ def _from_rows(value: object, where: str) -> Image.Image:
         raise DataError(
             f"{where} holds {value!r:.{_SHOWN}}; PNG, JPEG or TIFF bytes, a path or rows of gray values are expected"
         )
-    if not np.all((gray >= 0) & (gray <= GREY_LEVELS) & (gray == np.round(gray))):
-        raise DataError(f"{where} holds gray values that are not whole numbers from 0 to {GREY_LEVELS}")
+    if not np.all((gray >= 0) & (gray <= GRAY_LEVELS) & (gray == np.round(gray))):
+        raise DataError(f"{where} holds gray values that are not whole numbers from 0 to {GRAY_LEVELS}")
     return Image.fromarray(gray.astype(np.uint8))

@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from raflora.worker.trainer.modes import asked
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.task import ModelError
 
 
@@ -17,7 +17,9 @@ def scale_to(pixels: int, processor: Any, model: Any) -> None:
         processor.crop_size = type(processor.crop_size)(**square)
     blank = torch.zeros(1, getattr(model.config, "num_channels", 3), pixels, pixels, device=model.device)
     try:
-        with torch.no_grad() if blank.is_meta else asked(model):  # on the meta device, only shapes are checked
+        with (
+            torch.no_grad() if blank.is_meta else evaluation_mode(model)
+        ):  # on the meta device, only shapes are checked
             model(pixel_values=blank.to(model.dtype))
     except (ValueError, RuntimeError) as error:
         raise ModelError(

@@ -10,19 +10,19 @@ import structlog
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.images.levels import Range, range_of
-from raflora.worker.trainer.tasks.images.reading import GREY_LEVELS, levels_in, read_picture
+from raflora.worker.trainer.tasks.images.reading import GRAY_LEVELS, levels_in, read_image
 
-Found: TypeAlias = tuple[object, str, Callable[[str], Path]]  # an image cell, its location, and a path resolver
+ImageCell: TypeAlias = tuple[object, str, Callable[[str], Path]]  # an image cell, its location, and a path resolver
 
 _MOST_READ = 2000  # images sampled to determine the intensity range
 _MOST_SEEN = 32  # images sampled for the contrast check
-_FEWEST_GREYS = 32  # the minimum spread between dark and bright, out of 256 levels
-_HARDLY_ANY = 0.1  # percent of the pixels ignored at each extreme, such as a spot or a border
+_MIN_CONTRAST = 32  # the minimum spread between dark and bright, out of 256 levels
+_OUTLIER_PERCENT = 0.1  # percent of the pixels ignored at each extreme, such as a spot or a border
 
 log = structlog.get_logger()
 
 
-class Scans:
+class SharedIntensityRange:
     """The shared intensity range of images of more than 8 bits, either configured by the site or measured."""
 
     def __init__(self, wanted: tuple[float, float] | None) -> None:
@@ -30,7 +30,7 @@ class Scans:
         self._is_named = wanted is not None
         self._extremes: list[tuple[float, float]] = []
 
-    def look_at(self, pictures: Sequence[Found]) -> None:
+    def look_at(self, pictures: Sequence[ImageCell]) -> None:
         """Include more images in the measurement, which may change the shared range."""
         if self._is_named or not pictures:
             return
@@ -47,25 +47,25 @@ class Scans:
         )
 
 
-def tell_dark(pictures: Sequence[Found], scale: Range) -> None:
+def warn_low_contrast(pictures: Sequence[ImageCell], scale: Range) -> None:
     """Warn if the images have so little contrast that almost nothing is visible."""
     darkest, brightest = [], []
     for image in _some(pictures, _MOST_SEEN):
         with suppress(DataError):
-            grays = np.asarray(read_picture(*image, mode="L", scale=scale))
-            low, high = np.percentile(grays, [_HARDLY_ANY, 100 - _HARDLY_ANY])
+            grays = np.asarray(read_image(*image, mode="L", scale=scale))
+            low, high = np.percentile(grays, [_OUTLIER_PERCENT, 100 - _OUTLIER_PERCENT])
             darkest.append(low)
             brightest.append(high)
-    if brightest and (spread := max(brightest) - min(darkest)) < _FEWEST_GREYS:
+    if brightest and (spread := max(brightest) - min(darkest)) < _MIN_CONTRAST:
         log.warning(
-            "pictures are nearly black" if max(brightest) < GREY_LEVELS / 2 else "pictures hardly show anything",
+            "pictures are nearly black" if max(brightest) < GRAY_LEVELS / 2 else "pictures hardly show anything",
             greys=round(float(spread)) + 1,
-            of=GREY_LEVELS + 1,
+            of=GRAY_LEVELS + 1,
             looked_at=len(brightest),
             why="their content uses a small part of the intensity range; save them with more contrast",
         )
 
 
-def _some(pictures: Sequence[Found], most: int) -> Sequence[Found]:
+def _some(pictures: Sequence[ImageCell], most: int) -> Sequence[ImageCell]:
     """Return at most `most` evenly spaced images, because files are often sorted."""
     return pictures[:: max(1, -(-len(pictures) // most))]

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, listed
+from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
 _MARK = "####"  # precedes the final answer in GSM8K
@@ -30,7 +30,7 @@ class Choices:
     right: int  # the index of the correct choice
 
 
-def substance(match: str, text: str) -> str | Decimal | None:
+def normalize_answer(match: str, text: str) -> str | Decimal | None:
     """Return the value to compare: the text with whitespace collapsed, or for "last-number" its number, if any."""
     return answered_number(text) if match == LAST_NUMBER else " ".join(text.split())
 
@@ -71,7 +71,7 @@ def _decimal(found: str) -> Decimal:
 
 
 def _texts_and_labels(value: Any, where: str) -> tuple[Sequence[Any], Sequence[Any]]:
-    value, labels = listed(value), ()
+    value, labels = parse_literal(value), ()
     if isinstance(value, Mapping):
         value, labels = value.get("text"), value.get("label")
     if isinstance(value, str) or not isinstance(value, Sequence) or not isinstance(labels, Sequence):

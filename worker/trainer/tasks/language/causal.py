@@ -19,22 +19,22 @@ from trl.data_utils import pack_dataset
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.modes import asked
-from raflora.worker.trainer.tasks.data import Example, Prepared
-from raflora.worker.trainer.tasks.hold_out import Mark, mark_of, marks, marks_of_answers
+from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.hold_out import Fingerprint, answer_fingerprints, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.language.conversations import (
     Conversation,
     Instruction,
     PlainText,
     check_columns,
-    check_reading,
+    check_language_settings,
     columns_not_read,
     format_of,
     is_chat,
     read_record,
 )
 from raflora.worker.trainer.tasks.language.language_trainer import (
-    NOT_LEARNT,
+    IGNORE_INDEX,
     LanguageCollator,
     LanguageTrainer,
     as_dataset,
@@ -44,14 +44,14 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 )
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
-from raflora.worker.trainer.tasks.remarks import tell_cut
+from raflora.worker.trainer.tasks.remarks import warn_truncated
 from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,
     check_known,
     longest_input,
     num_embeddings,
-    pad_by_end,
+    pad_with_eos,
     tokenizer_in,
 )
 
@@ -70,14 +70,16 @@ class CausalLanguageModel:
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
         """Load the tokenizer, and verify that the training code path matches the model's own forward pass."""
-        check_reading(config)
+        check_language_settings(config)
         tokenizer = tokenizer_in(folder)
         if tokenizer.eos_token_id is None:
             raise ModelError(
                 f"{folder}: the tokenizer has no end-of-sequence token, so the model cannot learn where an answer "
                 "ends; set eos_token in tokenizer_config.json to the base model's token"
             )
-        pad_by_end(tokenizer, model.config)  # padding is on the right, where it affects neither attention nor the loss
+        pad_with_eos(
+            tokenizer, model.config
+        )  # padding is on the right, where it affects neither attention nor the loss
         choose_kernels()
         if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
             _check_model(model, config)
@@ -137,11 +139,11 @@ class LanguagePreparation:
             )
         return {"input_ids": ids, "labels": labels}
 
-    def given(self, rows: Sequence[Row]) -> Sequence[Mark]:
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's question, or of its whole text."""
-        return marks_of_answers(marks(rows, self._pair_fingerprints))
+        return answer_fingerprints(row_fingerprints(rows, self._pair_fingerprints))
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> Prepared:
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
         kind = format_of(rows[0], self._config)
         if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
@@ -162,15 +164,15 @@ class LanguagePreparation:
                 num_cut += len(ids) < len(full[0])
                 kept.append({"input_ids": ids, "labels": labels})
         longest, left_out = self._limits.max_length, len(rows) - len(kept)
-        tell_cut(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
+        warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
         if not kept:
             raise DataError(
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
                 f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
             )
         if is_training and self._config.packing:
-            return Prepared(_packed(kept, self._limits.max_length), len(kept))
-        return Prepared(as_dataset(kept), len(kept))
+            return PreparedExamples(_packed(kept, self._limits.max_length), len(kept))
+        return PreparedExamples(as_dataset(kept), len(kept))
 
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the (last) answer, as in training. Raises DataError."""
@@ -192,15 +194,15 @@ class LanguagePreparation:
     def _pair_fingerprints(self, row: Row) -> tuple[bytes, bytes]:
         match read_record(row, self._config, format_of(row, self._config)):
             case Instruction(prompt, response):
-                return mark_of(prompt), mark_of(response)
+                return text_fingerprint(prompt), text_fingerprint(response)
             case PlainText(text):
-                return mark_of(text), b""
+                return text_fingerprint(text), b""
             case Conversation(messages):
                 texts = [
                     [turn.content for turn in messages if (turn.role == ASSISTANT) is is_answer]
                     for is_answer in (False, True)
                 ]
-                return mark_of(*texts[0]), mark_of(*texts[1])
+                return text_fingerprint(*texts[0]), text_fingerprint(*texts[1])
 
     def _truncate(self, ids: list[int], labels: list[int]) -> tuple[list[int], list[int]]:
         return ids[: self._limits.max_length], labels[: self._limits.max_length]
@@ -213,7 +215,7 @@ class LanguagePreparation:
 
 
 def _is_learnt(labels: Sequence[int]) -> bool:
-    return any(label != NOT_LEARNT for label in labels)
+    return any(label != IGNORE_INDEX for label in labels)
 
 
 def _packed(examples: Sequence[Example], max_length: int) -> Any:
@@ -234,7 +236,7 @@ def _check_model(model: Any, config: DataConfig) -> None:
             "target_modules: LoRA on a language model's head (lm_head) is not supported, because the loss bypasses "
             "that layer to save memory; leave it out, or train it fully with modules_to_save"
         )
-    with asked(model):
+    with evaluation_mode(model):
         _check_head(model)
         if config.packing:
             _check_packing(model)

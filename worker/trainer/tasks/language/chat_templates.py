@@ -16,15 +16,15 @@ _TODAYS = "".join(
     for code in ("%d", "%-d", "%b", "%B", "%Y", "%y", "%m", "%a", "%A", "%H", "%I", "%M", "%S", "%p")
 )
 _CLOCK = "strftime_now"  # transformers provides this function to templates and does not accept a replacement
-_STOPPED_CLOCK = f"{{% macro {_CLOCK}(format) %}}{{{{ format{_TODAYS} }}}}{{% endmacro %}}"
+_FIXED_DATE_MACRO = f"{{% macro {_CLOCK}(format) %}}{{{{ format{_TODAYS} }}}}{{% endmacro %}}"
 _ANSWER = "Yes."
 _EXCHANGE = ({"role": "user", "content": "Is it so?"}, {"role": "assistant", "content": _ANSWER})
 REFUSALS = (TemplateError, TypeError, ValueError)  # the errors that rendering can raise
 
 
-def on_that_day(template: str) -> dict[str, str]:
+def with_fixed_date(template: str) -> dict[str, str]:
     """Return arguments for apply_chat_template that render `template` with a fixed date."""
-    pinned = _STOPPED_CLOCK + template if _CLOCK in template else template
+    pinned = _FIXED_DATE_MACRO + template if _CLOCK in template else template
     return {"chat_template": pinned, "date_string": _TODAY.strftime("%d %b %Y")}
 
 
@@ -69,7 +69,7 @@ def turn_marks(tokenizer: Any) -> TurnMarks:
         plain, prompted = (
             str(
                 tokenizer.apply_chat_template(
-                    [_EXCHANGE[0]], **on_that_day(template), tokenize=False, add_generation_prompt=add_prompt
+                    [_EXCHANGE[0]], **with_fixed_date(template), tokenize=False, add_generation_prompt=add_prompt
                 )
             )
             for add_prompt in (False, True)
@@ -88,7 +88,7 @@ def _after_an_answer(tokenizer: Any) -> str:
         return ""
     try:
         template = str(tokenizer.get_chat_template())
-        text = tokenizer.apply_chat_template(list(_EXCHANGE), **on_that_day(template), tokenize=False)
+        text = tokenizer.apply_chat_template(list(_EXCHANGE), **with_fixed_date(template), tokenize=False)
     except REFUSALS:
         return ""
     return str(text).rpartition(_ANSWER)[2] if _ANSWER in text else ""

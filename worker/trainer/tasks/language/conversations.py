@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, is_nothing, unwrapped
+from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.language.answers import choices_of
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, Message, check_weight, read_tools, read_turns
 
@@ -25,7 +25,7 @@ _TOOLS, _WEIGHT = ("tools", "functions"), "weight"  # extra columns in the forma
 _SHOWN = 60  # characters of a value shown in a message
 
 
-class Indistinct(DataError):
+class AmbiguousTemplate(DataError):
     """An error for a chat template in which the assistant's turns cannot be distinguished from the rest."""
 
 
@@ -77,14 +77,14 @@ class ChatTemplate(Protocol):
 
 
 @dataclass(frozen=True)
-class Rendered:
+class RenderedConversation:
     """A conversation rendered as one text."""
 
     text: str
     learnt: tuple[tuple[int, int], ...]  # character ranges of the target turns, including their end markers
 
 
-def check_reading(config: DataConfig) -> None:
+def check_language_settings(config: DataConfig) -> None:
     """Raise DataError if the settings for language models contradict each other."""
     if _PLACE not in config.prompt_template:
         raise DataError(f"data.prompt_template {config.prompt_template!r:.{_SHOWN}}: must contain {_PLACE}")
@@ -137,7 +137,7 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
     if kind == MESSAGES:
         where = f"{row.where}: column"
         turns = read_turns(row[config.messages_column], f"{where} {config.messages_column!r}")
-        if not is_nothing(row.values.get(SYSTEM)) and all(turn.role != SYSTEM for turn in turns):
+        if not is_null(row.values.get(SYSTEM)) and all(turn.role != SYSTEM for turn in turns):
             turns = (Message(SYSTEM, row.text(SYSTEM)), *turns)
         check_weight(row.values.get(_WEIGHT), f"{where} {_WEIGHT!r}")
         tools = (tool for column in _TOOLS for tool in read_tools(row.values.get(column), f"{where} {column!r}"))
@@ -150,7 +150,7 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
     return Instruction(config.prompt_template.replace(_PLACE, prompt), response)
 
 
-def render(conversation: Conversation, template: ChatTemplate, where: str) -> Rendered:
+def render(conversation: Conversation, template: ChatTemplate, where: str) -> RenderedConversation:
     """Render the conversation and locate the target turns in the text.
 
     A turn starts where its generation prompt ends, so that training and generation see the same prefix. Raises
@@ -164,7 +164,7 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
         is_last = number == len(messages) - 1
         until = full if is_last else template(messages[: number + 1], add_generation_prompt=False)
         if not full.startswith(before) or not full.startswith(until) or len(before) >= len(until):
-            raise Indistinct(
+            raise AmbiguousTemplate(
                 f"{where}: the chat template renders message {number + 1} and earlier ones differently when more "
                 "follow, so the assistant's turns cannot be identified; put a chat_template.jinja that "
                 "marks them with {% generation %} and {% endgeneration %} into the model's folder, or use "
@@ -172,13 +172,13 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
             )
         # The line break that many templates add after a turn is not part of the assistant's output.
         learnt.append((len(before), max(len(before) + 1, len(until.rstrip()))))
-    return Rendered(full, tuple(learnt))
+    return RenderedConversation(full, tuple(learnt))
 
 
 def _prompt(row: Row, config: DataConfig) -> str:
     """Return the prompt, followed by the record's context if it has one."""
     prompt, column = row.text(config.prompt_column), config.context_column
-    if column is None or is_nothing(row.values.get(column), may_lack=True):  # many records have no context
+    if column is None or is_null(row.values.get(column), may_lack=True):  # many records have no context
         return prompt
     return f"{prompt}\n\n{row.text(column)}"
 

@@ -25,7 +25,7 @@ from raflora.worker.trainer.tasks.trainers import OneDevice
 
 MAX_LOGITS_BYTES = 256 << 20  # per micro-batch; computing the loss takes a few times as much
 _LOGIT_BYTES = 4  # losses are computed in float32
-NOT_LEARNT = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
+IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
 
 
 class LanguageArguments(OneDevice, SFTConfig):
@@ -105,12 +105,12 @@ class LanguageTrainer(SFTTrainer):
         if self._needs_fused_head(inputs["labels"]):
             found = fused_loss(model, inputs, return_outputs, num_items_in_batch)
         else:
-            with _head_of_the_learnt(self._base, inputs["labels"]) as labels:
+            with _head_on_targets(self._base, inputs["labels"]) as labels:
                 found = model_loss(model, {**inputs, "labels": labels}, return_outputs, num_items_in_batch)
         if self.extra_loss is None:
             return found
         loss, *outputs = found if return_outputs else (found,)
-        tokens = inputs["labels"][:, 1:].ne(NOT_LEARNT).sum()
+        tokens = inputs["labels"][:, 1:].ne(IGNORE_INDEX).sum()
         share = 1.0 if num_items_in_batch is None else tokens / num_items_in_batch
         loss = loss + share * self.extra_loss()
         return (loss, *outputs) if return_outputs else loss
@@ -140,9 +140,9 @@ class LanguageTrainer(SFTTrainer):
         self, model: Any, inputs: Mapping[str, Any]
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return each next token's log-probability, top-1 flag and target flag. All are zero for non-target tokens."""
-        with _head_of_the_learnt(self._base, inputs["labels"]) as labels:
+        with _head_on_targets(self._base, inputs["labels"]) as labels:
             logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-        next_ones, is_learnt = labels[0, 1:], inputs["labels"][:, 1:].ne(NOT_LEARNT)
+        next_ones, is_learnt = labels[0, 1:], inputs["labels"][:, 1:].ne(IGNORE_INDEX)
         zeros = logits.new_zeros(is_learnt.shape)
         log_probs = -functional.cross_entropy(logits, next_ones, reduction="none")
         is_right = logits.argmax(dim=-1).eq(next_ones).float()
@@ -190,7 +190,7 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         labels = inputs["labels"][:, 1:]
         logits = live(**{name: inputs[name] for name in inputs if name != "labels"}).logits[:, :-1]
         sums = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none").sum(dim=1)
-        num_tokens = labels.ne(NOT_LEARNT).sum(dim=1)
+        num_tokens = labels.ne(IGNORE_INDEX).sum(dim=1)
     else:
         with fused_head(base):
             found = live(**inputs, fused_lm_head=True)
@@ -199,13 +199,13 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
 
 
 @contextmanager
-def _head_of_the_learnt(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
+def _head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
     """Temporarily feed the head a single row of only the states that precede a target token, and yield its labels.
 
     A causal loss compares each position with the next label. The labels therefore start with an ignored label, and the
     states end with an unused state.
     """
-    comes_next = functional.pad(labels[:, 1:], (0, 1), value=NOT_LEARNT).ne(NOT_LEARNT)
+    comes_next = functional.pad(labels[:, 1:], (0, 1), value=IGNORE_INDEX).ne(IGNORE_INDEX)
 
     def keep_targets(_head: Any, given: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
         states, *rest = given
@@ -213,7 +213,7 @@ def _head_of_the_learnt(base: Any, labels: torch.Tensor) -> Iterator[torch.Tenso
 
     hook = base.get_output_embeddings().register_forward_pre_hook(keep_targets)
     try:
-        yield functional.pad(labels[:, 1:][comes_next[:, :-1]], (1, 0), value=NOT_LEARNT)[None]
+        yield functional.pad(labels[:, 1:][comes_next[:, :-1]], (1, 0), value=IGNORE_INDEX)[None]
     finally:
         hook.remove()
 

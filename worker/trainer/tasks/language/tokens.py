@@ -14,16 +14,16 @@ from jinja2 import TemplateError
 from trl.chat_template_utils import get_training_chat_template, has_generation_markers
 
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, answer_ends, on_that_day, turn_marks
+from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, answer_ends, turn_marks, with_fixed_date
 from raflora.worker.trainer.tasks.language.conversations import (
+    AmbiguousTemplate,
     Conversation,
-    Indistinct,
     Instruction,
     PlainText,
     Record,
     render,
 )
-from raflora.worker.trainer.tasks.language.language_trainer import NOT_LEARNT
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, THOUGHTS, TOOL_CALLS, USER, Message
 from raflora.worker.trainer.tasks.task import ModelError
 
@@ -50,7 +50,7 @@ class Tokens:
     def of_record(self, record: Record, where: str) -> tuple[list[int], list[int]]:
         """Return token IDs and labels of equal length. The first token has no context, so it is never a target."""
         ids, labels = self._of_record(record, where)
-        return ids, [NOT_LEARNT, *labels[1:]]
+        return ids, [IGNORE_INDEX, *labels[1:]]
 
     def of_prompt(self, record: Instruction | Conversation, where: str) -> list[int]:
         """Return the tokens before the (last) answer."""
@@ -112,7 +112,7 @@ class Tokens:
                 # Tokenize separately, as in generation, where no token spans both the prompt and the answer.
                 before = self.of_prompt(record, where)
                 answer = self._with_eos(self.of_answer(record.response), record.response)
-                return before + answer, [NOT_LEARNT] * len(before) + answer
+                return before + answer, [IGNORE_INDEX] * len(before) + answer
             case PlainText():
                 ids = self._with_eos(self._start_tokens(record.text), record.text)
                 return ids, ids
@@ -132,7 +132,7 @@ class Tokens:
         if conversation.last_answer == len(conversation.messages) - 1 and ids[last] not in self.ends:
             # This template ends the turn without a stop token. Append one, or generation would never stop.
             ids, learnt = [*ids[: last + 1], self._end], [*learnt[: last + 1], True]
-        labels = [token if is_learnt else NOT_LEARNT for token, is_learnt in zip(ids, learnt, strict=True)]
+        labels = [token if is_learnt else IGNORE_INDEX for token, is_learnt in zip(ids, learnt, strict=True)]
         return ids, labels
 
     def _mask_by_markers(self, conversation: Conversation, template: str, where: str) -> tuple[list[int], list[bool]]:
@@ -141,7 +141,7 @@ class Tokens:
             found = self.tokenizer.apply_chat_template(
                 [message.for_template() for message in conversation.messages],
                 tools=list(conversation.tools) or None,
-                **on_that_day(template),
+                **with_fixed_date(template),
                 tokenize=True,
                 return_dict=True,
                 return_assistant_tokens_mask=True,
@@ -178,7 +178,7 @@ class Tokens:
         """Return token IDs and a target mask, locating the assistant turns by rendering turn by turn."""
         try:
             rendered = render(conversation, self._template(conversation, where), where)
-        except Indistinct:
+        except AmbiguousTemplate:
             known = self._marked_variant()
             if not known:
                 raise
@@ -257,7 +257,7 @@ class _Template:
             text = self.tokenizer.apply_chat_template(
                 [message.for_template() for message in messages],
                 tools=list(self.tools) or None,
-                **on_that_day(self.text),
+                **with_fixed_date(self.text),
                 tokenize=False,
                 add_generation_prompt=add_generation_prompt,
             )

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raflora.worker.readers.names import as_read
-from raflora.worker.readers.rows import DataError, is_nothing, listed, whole
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import DataError, is_null, parse_literal, replace_surrogates
 
 ROLES = ("system", "user", "assistant", "tool")
 SYSTEM, USER, ASSISTANT, TOOL = ROLES
@@ -57,7 +57,7 @@ class Arguments(dict[str, Any]):
 
 def read_turns(value: Any, where: str) -> tuple[Message, ...]:
     """Parse the turns of a record. Raises DataError if they are invalid or none is a training target."""
-    turns = listed(value)
+    turns = parse_literal(value)
     if not isinstance(turns, list | tuple) or not turns:
         raise DataError(
             f'{where} holds {value!r:.{_SHOWN}}; a list of {{"role": ..., "content": ...}} is expected, in csv as JSON'
@@ -76,7 +76,7 @@ def read_turns(value: Any, where: str) -> tuple[Message, ...]:
 
 def check_weight(value: Any, where: str) -> None:
     """Raise DataError if a conversation has a weight other than 1."""
-    if not is_nothing(value) and _YES_OR_NO.get(str(value).strip().lower()) is not True:
+    if not is_null(value) and _YES_OR_NO.get(str(value).strip().lower()) is not True:
         raise DataError(
             f"{where} is {value!r:.{_SHOWN}}, but all conversations have the same weight here; remove the record to "
             "exclude it from training, or else remove the column"
@@ -85,9 +85,9 @@ def check_weight(value: Any, where: str) -> None:
 
 def read_tools(value: Any, where: str) -> tuple[Mapping[str, Any], ...]:
     """Return the JSON schemas of the tools that the model may call, if there are any. Raises DataError."""
-    tools = () if is_nothing(value) else listed(value)
+    tools = () if is_null(value) else parse_literal(value)
     if isinstance(tools, list | tuple):
-        found = [_without_nulls(listed(tool)) for tool in tools]
+        found = [_without_nulls(parse_literal(tool)) for tool in tools]
         if all(isinstance(tool, Mapping) for tool in found):
             # Some datasets omit the wrapper around a function, but it is present when the model is served.
             return tuple({"type": "function", "function": tool} if "name" in tool else tool for tool in found)
@@ -103,9 +103,9 @@ def _turn(turn: Any, where: str) -> Message:
     if turn.keys() >= {"from", "value"} and not turn.keys() & {"role", "content"}:  # ShareGPT's format
         turn = {{"from": "role", "value": "content"}.get(key, key): value for key, value in turn.items()}
     role, content = turn.get("role"), turn.get("content")
-    role = _OTHER_ROLES.get(as_read(role), as_read(role)) if isinstance(role, str) else role
+    role = _OTHER_ROLES.get(normalize_name(role), normalize_name(role)) if isinstance(role, str) else role
     # Tabular formats give every turn every key, and most of the values are empty.
-    more = {str(key): value for key, value in turn.items() if not is_nothing(value) and value not in ([], {}, ())}
+    more = {str(key): value for key, value in turn.items() if not is_null(value) and value not in ([], {}, ())}
     if _CALL in more:
         more[TOOL_CALLS] = [{"type": "function", "function": more.pop(_CALL)}]
     may_be_empty = role in (SYSTEM, TOOL) or (role == ASSISTANT and TOOL_CALLS in more)
@@ -117,13 +117,13 @@ def _turn(turn: Any, where: str) -> Message:
         raise DataError(f"{where}: role {role!r:.{_SHOWN}}; one of {', '.join(ROLES)} is expected")
     if _PARTLY in more:
         raise DataError(f"{where} has {_PARTLY}, but training on part of a turn is not supported; remove the key")
-    is_missing = is_nothing(content) and not isinstance(content, str)  # a tool may return the string "NULL"
+    is_missing = is_null(content) and not isinstance(content, str)  # a tool may return the string "NULL"
     text = "" if may_be_empty and is_missing else _text_of(content)
     if not isinstance(text, str):
         raise DataError(f"{where}: content is {content!r:.{_SHOWN}}; a text is expected")
     if not may_be_empty and not text.strip():
         raise DataError(f"{where}: content is empty; fill it or remove the record")
-    text = whole(text) if text.strip() else ""
+    text = replace_surrogates(text) if text.strip() else ""
     return Message(role, text, role != ASSISTANT or _is_learnt(more, where), _for_template(more))
 
 
@@ -157,7 +157,7 @@ def _for_template(turn: Mapping[str, Any]) -> dict[str, Any]:
     more = {key: value for key, value in turn.items() if key not in ("role", "content", *_IS_LEARNT, *THOUGHTS)}
     if thoughts := [turn[key] for key in THOUGHTS if key in turn]:
         more |= dict.fromkeys(THOUGHTS, thoughts[0])
-    calls = listed(more.get(TOOL_CALLS))
+    calls = parse_literal(more.get(TOOL_CALLS))
     if isinstance(calls, Sequence) and not isinstance(calls, str):
         more[TOOL_CALLS] = [_call(_without_nulls(call)) for call in calls]
     return more
@@ -169,7 +169,7 @@ def _call(call: Any) -> Any:
         return call
     if isinstance(call.get("function"), Mapping):
         return {**call, "function": _call(call["function"])}
-    arguments = listed(call.get("arguments"))
+    arguments = parse_literal(call.get("arguments"))
     return {**call, "arguments": Arguments(arguments)} if isinstance(arguments, Mapping) else call
 
 
