@@ -16,7 +16,7 @@ import numpy as np
 
 from benchmarks.common.processes import set_up
 from benchmarks.common.report import print_table
-from raflora.cli.studies.chosen import ExperimentOptions, resolve_experiment
+from raflora.cli.studies.resolution import ExperimentOptions, resolve_experiment
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.merging import report_from_json

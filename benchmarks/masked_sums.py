@@ -21,7 +21,7 @@ from raflora.common.lora.codec import Layout, encode
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import read_revealed_shares, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
-from raflora.coordinator.aggregation.masked import MaskedInputs, mean_change
+from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, mean_change
 from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector
 

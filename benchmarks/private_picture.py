@@ -14,7 +14,7 @@ import numpy as np
 from matplotlib.ticker import PercentFormatter
 
 from raflora.cli.planning.budget_costs import BATCH, RANK, STEPS, BudgetCost, costs_in, rows_in
-from raflora.cli.planning.private import expected_gain, noise_multipliers
+from raflora.cli.planning.dp_forecast import expected_gain, noise_multipliers
 from raflora.simulation.report.plotting import INK, PAPER, new_figure, styles_for
 from raflora.worker.config import PrivacyPolicy
 

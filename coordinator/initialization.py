@@ -30,12 +30,12 @@ from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file
+from raflora.coordinator.settings_checks import check_core, check_download, check_ranks, check_secure_aggregation
 from raflora.coordinator.slices import Slices
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.delivery import Deliveries
 from raflora.coordinator.stores.disk import Disk, DiskLimits
 from raflora.coordinator.stores.uploads import UploadSpool
-from raflora.coordinator.worker_requirements import check_core, check_download, check_ranks, check_secure_aggregation
 
 _SPEC_KEY = "adapter.spec"
 STORAGE_RETRY_SECONDS = 1.0  # initial backoff when the disk is full or the journal is locked; doubles with each retry

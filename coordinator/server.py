@@ -20,8 +20,8 @@ from raflora.common.errors import ConfigError, NotLeader, TooBusy, Unavailable
 from raflora.common.system.processes import most_connections
 from raflora.common.transport.channel import Keepalive, rotating_server_credentials, server_options
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.failover.server_standby import LeaderCandidate, LeaderResources, unless_stopped
-from raflora.coordinator.failover.standby import Leadership
+from raflora.coordinator.failover.leadership import Leadership
+from raflora.coordinator.failover.standby_server import LeaderCandidate, LeaderResources, unless_stopped
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.initialization import check_settings
@@ -45,7 +45,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.coordinator.stores.owner import Owner, claim_state_folder
 from raflora.coordinator.stores.replay import replay
-from raflora.coordinator.watching.narrator import log_progress
+from raflora.coordinator.watching.progress_log import log_progress
 from raflora.coordinator.watching.tracking import track, trackers_of
 from raflora.v1 import (
     admin_pb2,

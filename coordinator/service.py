@@ -24,7 +24,7 @@ from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
-from raflora.coordinator.failover.standby import Leadership
+from raflora.coordinator.failover.leadership import Leadership
 from raflora.coordinator.federation.explain import explain, explain_no_best
 from raflora.coordinator.federation.members import enrolled, member
 from raflora.coordinator.federation.requests import (

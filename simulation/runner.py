@@ -21,8 +21,8 @@ from raflora.common.system.durable import write_durably
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.engine.run_store import FINISHED_FILE, SETTINGS_FILE, finished_results
-from raflora.simulation.executors.materials import ExperimentPaths, resource_key
 from raflora.simulation.executors.pool import Backend, NodeView
+from raflora.simulation.executors.resources import ExperimentPaths, resource_key
 from raflora.simulation.executors.run_processes import (
     EncodingProgress,
     Event,

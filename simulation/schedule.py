@@ -13,7 +13,7 @@ from statistics import fmean
 
 from raflora.common.errors import ConfigError
 from raflora.coordinator.aggregation.methods import make_method
-from raflora.coordinator.worker_requirements import check_core, check_download
+from raflora.coordinator.settings_checks import check_core, check_download
 from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.results import ALONE, Results, RunKey
 

@@ -38,7 +38,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     GRPC: (
         "coordinator/servicers/*",
         "coordinator/server.py",
-        "coordinator/failover/server_standby.py",
+        "coordinator/failover/standby_server.py",
         "common/transport/channel.py",
         "common/transport/connection.py",
         "common/transport/leader_discovery.py",

@@ -45,7 +45,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
-from raflora.worker.guard import egress, forms, policy
+from raflora.worker.guard import egress, policy, validation
 from raflora.worker.lease import LeaseLost
 from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, printable
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
@@ -160,7 +160,7 @@ class Agent:
     async def _load(self, welcome: HandshakeResult) -> tuple[ResolvedConfig, Loaded]:
         """Load the federation's model. Return the settings with the rank resolved, and what the trainer loaded."""
         model = welcome.model
-        await self._refuse_unless(lambda: forms.check_handshake(welcome))
+        await self._refuse_unless(lambda: validation.check_handshake(welcome))
         await self._refuse_unless(lambda: policy.check_handshake(self._context.config.policy, welcome))
         await self._refuse_unless(
             lambda: policy.check_secure_aggregation(self._context.config.policy, welcome), is_shared=True
@@ -221,7 +221,7 @@ class Agent:
         enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading)
         await record_egress(self._context, _join_entry(enrolment))
         place = await self._context.contact.insist(lambda: self._context.client.join(enrolment))
-        await self._refuse_unless(lambda: forms.check_join_result(place))
+        await self._refuse_unless(lambda: validation.check_join_result(place))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
         terms = JoinTerms(
             spec=spec,

@@ -17,7 +17,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
-from raflora.worker.guard import egress, forms
+from raflora.worker.guard import egress, validation
 from raflora.worker.guard.policy import check_masked_task, check_size, check_task, steps_of
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
@@ -26,7 +26,7 @@ from raflora.worker.privacy.disclosure import reported_examples, reported_metric
 from raflora.worker.privacy.ledger import FILE as LEDGER
 from raflora.worker.privacy.ledger import spend
 from raflora.worker.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
-from raflora.worker.secure_aggregation.part import Participant
+from raflora.worker.secure_aggregation.participant import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Evaluate, ProgressMade, RemainderFile, Train
@@ -56,7 +56,7 @@ class Assignment:
 
         Raises PolicyRefused, LeaseLost, TaskFailed, TrainerDied, or the error that the coordinator returned.
         """
-        forms.check_task(self._task)
+        validation.check_task(self._task)
         cannot_evaluate = bool(self._context.config.trainer.script) and not self._terms.num_test_examples
         if self._task.kind is TaskKind.EVALUATE and cannot_evaluate:
             raise TaskFailed(NOTHING_TO_EVALUATE, "this site's custom training script does not evaluate")

@@ -19,7 +19,7 @@ from raflora.worker.auth.identity import client_id_of, enrol_key_of, lock_state_
 from raflora.worker.config import WorkerConfig
 from raflora.worker.context import WorkerContext
 from raflora.worker.distributed.accelerate_file import apply_launch_options
-from raflora.worker.gpu_sharing.turn import DeviceScheduler
+from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.profiling.measurement import check_fit
 from raflora.worker.supervision.process import DEFAULT_COMMAND

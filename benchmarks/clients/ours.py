@@ -17,10 +17,10 @@ from raflora.cli.studies.screen import SimulationScreen
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Backend
 from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.executors.ray_backend import RayBackend
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.runner import run_experiment
 from raflora.simulation.schedule import first_plans
 

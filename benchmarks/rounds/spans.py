@@ -41,8 +41,8 @@ COORDINATOR = (
     ("round published", "raflora.coordinator.publishing", "Publisher._publish"),
     ("adapter read", "raflora.coordinator.slices", "read_global_adapter"),
     ("slice made", "raflora.coordinator.slices", "Slices._make"),
-    ("news told", "raflora.coordinator.watching.narrator", "_log_changes"),
-    ("signs looked for", "raflora.coordinator.watching.narrator", "_health_warnings"),
+    ("news told", "raflora.coordinator.watching.progress_log", "_log_changes"),
+    ("signs looked for", "raflora.coordinator.watching.progress_log", "_health_warnings"),
     ("sweep", "raflora.coordinator.publishing", "Publisher.sweep"),
     ("fsync", "os", "fsync"),
 )

@@ -23,7 +23,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.memory import keep_memory_flat
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import MaskedTask, Outcome, Task, TaskKind
-from raflora.worker.secure_aggregation.part import Participant
+from raflora.worker.secure_aggregation.participant import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining
 
 

@@ -8,11 +8,11 @@ from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.support.formatting import plain
 from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
-from raflora.worker.readers.verdicts import is_rejected
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.earlier_labels import read_with_legacy_labels
 from raflora.worker.trainer.tasks.labels import LabelColumn
+from raflora.worker.trainer.tasks.legacy_labels import read_with_legacy_labels
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
 _MOST_ROWS = 10_000  # per file; the remaining rows are checked only by the worker

@@ -12,7 +12,7 @@ from pathlib import Path
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
-from raflora.cli.joining.understood import DetectedColumns, detect_columns
+from raflora.cli.joining.columns import DetectedColumns, detect_columns
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import welcome_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
@@ -25,13 +25,13 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
 from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard import forms, policy
+from raflora.worker.guard import policy, validation
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.profiling.measurement import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.readers.verdicts import is_rejected
 from raflora.worker.supervision.custom_script import check_script
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
@@ -154,7 +154,7 @@ async def _fetch_welcome(draft: WorkerConfig) -> HandshakeResult:
     set_up_logs("text", "warning")
     with lock_state_dir(draft.state_dir):
         welcome = await welcome_from_coordinator(draft, _ANSWER_SECONDS)
-    forms.check_handshake(welcome)
+    validation.check_handshake(welcome)
     policy.check_handshake(draft.policy, welcome)
     policy.check_secure_aggregation(draft.policy, welcome)
     check_script(draft, welcome.model.task)  # avoids writing settings with which this site could never train

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from raflora.cli.planning.private import LORA, UtilityCurve, noise_multipliers, signal_to_noise
+from raflora.cli.planning.dp_forecast import LORA, UtilityCurve, noise_multipliers, signal_to_noise
 from raflora.worker.config import PrivacyPolicy
 
 TABLE = "results/private.csv"  # relative to the manual's folder

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.cli.planning.cost import MAX_SITES, PlannedSite
-from raflora.cli.planning.private import PRIVATE_STEP
+from raflora.cli.planning.dp_forecast import PRIVATE_STEP
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.ranks import grant_rank

@@ -15,9 +15,9 @@ from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
 from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
+from raflora.cli.planning.dp_forecast import forecast_private
+from raflora.cli.planning.dp_screen import private_json, private_screen
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
-from raflora.cli.planning.private import forecast_private
-from raflora.cli.planning.private_screen import private_json, private_screen
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.output import Format, print_screen

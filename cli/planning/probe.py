@@ -20,9 +20,9 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.distributed.accelerate_file import apply_launch_options
-from raflora.worker.distributed.sharing import LaunchOptions
-from raflora.worker.gpu_sharing.turn import DeviceScheduler
-from raflora.worker.guard import forms, policy
+from raflora.worker.distributed.options import LaunchOptions
+from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
+from raflora.worker.guard import policy, validation
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
@@ -93,7 +93,7 @@ async def probe(
         welcome = (
             welcome_from_file(federation) if federation else await welcome_from_coordinator(settings, timeout_seconds)
         )
-        forms.check_handshake(welcome)
+        validation.check_handshake(welcome)
         policy.check_handshake(settings.policy, welcome)
         question = _question(settings, asked, welcome, measuring)
         with ProbeScreen() as screen:

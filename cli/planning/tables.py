@@ -13,8 +13,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlanInputs, PlannedPartition, PlannedSite
+from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES
-from raflora.cli.planning.private import FEWEST_RECORDS, small_sites
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
 from raflora.common.text.formatting import human_bytes

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 from rich.console import Console
 
-from raflora.cli.studies.chosen import RESULTS, ExperimentOptions, resolve_experiment
+from raflora.cli.studies.resolution import RESULTS, ExperimentOptions, resolve_experiment
 from raflora.cli.studies.simulate import (
     CACHE,
     Arms,

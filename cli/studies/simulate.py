@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.studies.chosen import (
+from raflora.cli.studies.resolution import (
     RESULTS,
     ExperimentOptions,
     ResolvedExperiment,
@@ -29,8 +29,8 @@ from raflora.cli.support.output import open_table, print_screen, stdout_console
 from raflora.common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raflora.simulation.executors.materials import ExperimentPaths
     from raflora.simulation.executors.pool import Backend
+    from raflora.simulation.executors.resources import ExperimentPaths
     from raflora.simulation.experiment import ExperimentConfig
     from raflora.simulation.runner import ExperimentOutcome
 
@@ -124,7 +124,7 @@ def run_with_progress(
 ) -> "ExperimentOutcome":
     """Execute the remaining runs, and explain how to resume after Ctrl-C. Raises ConfigError or RunsFailed."""
     from raflora.cli.studies.screen import SimulationScreen  # noqa: PLC0415 - loads the coordinator's storage
-    from raflora.simulation.executors.materials import ExperimentPaths  # noqa: PLC0415
+    from raflora.simulation.executors.resources import ExperimentPaths  # noqa: PLC0415
     from raflora.simulation.report.stages import cpu_variant  # noqa: PLC0415 - loads the coordinator's storage
     from raflora.simulation.runner import run_experiment  # noqa: PLC0415
 

@@ -15,7 +15,7 @@ import grpc
 import grpc.aio
 
 from raflora.cli.support.formatting import counted
-from raflora.cli.web.board import DashboardState
+from raflora.cli.web.state import DashboardState
 from raflora.common.errors import RafloraError, Unavailable
 from raflora.common.transport.channel import Tls, client_channel
 from raflora.common.transport.leader_discovery import serving_address

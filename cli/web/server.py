@@ -25,9 +25,9 @@ from urllib.parse import parse_qsl
 
 from raflora.cli.web.access_check import AccessCheck, BrowserRequest, Verdict, host_of
 from raflora.cli.web.adapters import ExportCache, ExportFailed
-from raflora.cli.web.answers import ResponseCache
-from raflora.cli.web.board import DashboardState
 from raflora.cli.web.follower import CoordinatorEndpoint, Follower
+from raflora.cli.web.responses import ResponseCache
+from raflora.cli.web.state import DashboardState
 from raflora.common.system.file_stamp import file_stamp_of
 
 MAX_BROWSERS = 200  # concurrent requests; further connections are closed, and the browser retries

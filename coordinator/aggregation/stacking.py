@@ -16,7 +16,7 @@ from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.checks import check_finite, check_shapes, to_single
 from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, truncate_by_squares, truncate_product
 from raflora.coordinator.aggregation.method import MergedModule
-from raflora.coordinator.aggregation.side_by_side import changes_of, factors_of
+from raflora.coordinator.aggregation.small_stack import changes_of, factors_of
 from raflora.coordinator.aggregation.svd.iterated import is_large, truncate_stack
 from raflora.coordinator.aggregation.svd.stack import KEPT_BYTES, WeightedPart
 from raflora.coordinator.aggregation.updates import InMemoryPart, Updates, parts_of

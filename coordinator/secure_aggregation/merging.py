@@ -3,8 +3,8 @@
 import structlog
 
 from raflora.common.secure_aggregation.messages import read_revealed_shares
-from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggregate_masked
 from raflora.coordinator.aggregation.round import AggregationResult
+from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest

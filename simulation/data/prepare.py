@@ -25,7 +25,7 @@ from raflora.simulation.data.feature_files import EncodingCallback, Features
 from raflora.simulation.data.text_data import DIGITS, Corpus, DataLocator, read_test, read_train
 from raflora.simulation.experiment import DataSection, ExperimentConfig, ModelSection
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.trainer.keeping import with_cache_indices
+from raflora.worker.trainer.activation_cache import with_cache_indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.frozen_part import top_layers

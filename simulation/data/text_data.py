@@ -21,8 +21,8 @@ from raflora.common.text.text_files import read_text
 from raflora.simulation.data import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, Row
-from raflora.worker.readers.verdicts import drop_rejected
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.entities.spans import spans_in
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels

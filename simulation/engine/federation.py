@@ -43,7 +43,7 @@ from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, pending, step
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import change_rule
-from raflora.simulation.clients.handout import AdapterDistributor, ReceivedAdapter
+from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
     LocalTask,

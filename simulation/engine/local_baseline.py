@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
 
-from raflora.simulation.clients.handout import AdapterDistributor
+from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup

@@ -12,7 +12,7 @@ import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import steps_of
-from raflora.simulation.clients.handout import AdapterDistributor, ReceivedAdapter
+from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Checkpoint, Setup

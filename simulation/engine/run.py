@@ -24,7 +24,7 @@ from raflora.coordinator.config import (
 )
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.clients.handout import AdapterDistributor
+from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalWork, WorkDiverged
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.population import SimulatedClient, make_population

@@ -19,7 +19,7 @@ from raflora.common.version import software_version
 from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.executors.inputs import MissingInputs
-from raflora.simulation.executors.materials import describe_error
+from raflora.simulation.executors.resources import describe_error
 from raflora.simulation.executors.trainer import (
     Hello,
     Load,

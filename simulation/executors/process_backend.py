@@ -6,8 +6,8 @@ from typing import Any
 
 from raflora.common.system.processes import describe_exit
 from raflora.simulation.data.feature_files import EncodingCallback
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Device, TrainerLost
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.run_processes import SILENCE_SECONDS, EncodingProgress, RunProcess, start_process
 from raflora.simulation.executors.trainer import Trainer, TrainerRequest
 

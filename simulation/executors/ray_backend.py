@@ -11,8 +11,8 @@ from typing import Any
 
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.simulation.data.feature_files import EncodingCallback
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Device, TrainerLost
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.run_processes import SILENCE_SECONDS
 from raflora.simulation.executors.trainer import Hello, Load, Trainer, TrainerRequest
 

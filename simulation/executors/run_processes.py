@@ -26,7 +26,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import arrow_without_threads
 from raflora.common.system.processes import describe_exit
 from raflora.simulation.engine.run import RunProgress
-from raflora.simulation.executors.materials import ExperimentPaths, ResourceCache, describe_error
+from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache, describe_error
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.schedule import RunPlan

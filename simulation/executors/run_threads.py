@@ -17,8 +17,8 @@ import threadpoolctl
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.engine.run import RunResources, execute_run
 from raflora.simulation.executors.inputs import Input, inputs_of
-from raflora.simulation.executors.materials import ExperimentPaths, describe_error, resource_key
 from raflora.simulation.executors.pool import Backend, Job, NodeView, Pool
+from raflora.simulation.executors.resources import ExperimentPaths, describe_error, resource_key
 from raflora.simulation.executors.run_processes import (
     POLL_SECONDS,
     EncodingProgress,

@@ -24,7 +24,7 @@ from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.executors.inputs import Input, MissingInputs, store_input, with_inputs
-from raflora.simulation.executors.materials import ExperimentPaths, ResourceCache, describe_error, resource_key
+from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache, describe_error, resource_key
 from raflora.simulation.experiment import ExperimentConfig
 
 

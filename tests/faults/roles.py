@@ -30,7 +30,7 @@ import raflora.cli.setup.init
 import raflora.common.transport.channel
 import raflora.common.transport.transfer
 import raflora.coordinator.engine
-import raflora.coordinator.failover.standby
+import raflora.coordinator.failover.leadership
 import raflora.coordinator.stores.database
 import raflora.coordinator.stores.leader_lock
 import raflora.worker.run
@@ -56,7 +56,7 @@ from raflora.worker.messages import (
     Update,
 )
 from raflora.worker.supervision.supervisor import OnProgress, TrainerProcess
-from raflora.worker.trainer.model.handed_out import read_remainder
+from raflora.worker.trainer.model.task_files import read_remainder
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Loaded, Train, Trained
 from raflora.worker.transport.client import CoordinatorClient
 
@@ -109,11 +109,11 @@ def be_one_of_two(order: Order, tell: Tell) -> None:
     for module in (
         raflora.coordinator.stores.database,
         raflora.coordinator.stores.leader_lock,
-        raflora.coordinator.failover.standby,
+        raflora.coordinator.failover.leadership,
     ):
         patched: Any = module
         patched.SILENCE_SECONDS = SILENCE_SECONDS
-    raflora.coordinator.failover.standby.RENEW_SECONDS = SILENCE_SECONDS / 5
+    raflora.coordinator.failover.leadership.RENEW_SECONDS = SILENCE_SECONDS / 5
     command: Any = raflora.cli.run.coordinator
     command.begin_anew = lambda: os._exit(BEGINS_ANEW)
     be_coordinator(order, tell)

@@ -20,7 +20,7 @@ from raflora.common.errors import InvalidRequest, WrongOffset
 from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import SitePolicy
-from raflora.worker.guard.forms import MAX_WARMUP_STEPS
+from raflora.worker.guard.validation import MAX_WARMUP_STEPS
 from raflora.worker.transport.downloads import KEPT_SLICES
 
 HEADER_BYTES = len(Layout(tiny_trainer.SPEC, RANK).header)

@@ -24,8 +24,8 @@ from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors import ray_backend
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import TrainerLost
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
 

@@ -17,7 +17,7 @@ from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import TurnsConfig, WorkerConfig
 from raflora.worker.gpu_sharing.devices import devices_of
 from raflora.worker.gpu_sharing.queue import Claim, Ticket
-from raflora.worker.gpu_sharing.turn import readings_of
+from raflora.worker.gpu_sharing.scheduler import readings_of
 from raflora.worker.run import work
 
 FEDERATIONS = ("lungs", "eyes", "skin")

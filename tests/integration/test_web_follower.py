@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from canned_coordinator import Canned, serving, training
 
-from raflora.cli.web.board import DashboardState
 from raflora.cli.web.follower import CoordinatorEndpoint, Follower
+from raflora.cli.web.state import DashboardState
 
 
 class EndedWhileItHears(DashboardState):

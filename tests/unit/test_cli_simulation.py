@@ -12,7 +12,7 @@ from rich.console import Console
 from simulated_rows import a_run, an_experiment, key, run_row
 
 from raflora.cli.main import main
-from raflora.cli.studies.chosen import (
+from raflora.cli.studies.resolution import (
     ExperimentOptions,
     built_in_names,
     check_files,

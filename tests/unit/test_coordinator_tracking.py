@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.federation.rounds import Best, Contribution, RoundRecord, Update
-from raflora.coordinator.watching.narrator import _log_rounds
+from raflora.coordinator.watching.progress_log import _log_rounds
 from raflora.coordinator.watching.tracking import values_of_round
 
 REPORT = RoundReport((RankPartition(0, 2, 1.0, 2, 2.0),), 0.5, 1.5, 2, 2.0, 0.01, 1.4)

@@ -44,7 +44,7 @@ from raflora.coordinator.aggregation.round import (
     aggregate_adapters,
 )
 from raflora.coordinator.config import BaseModelConfig
-from raflora.coordinator.worker_requirements import check_core
+from raflora.coordinator.settings_checks import check_core
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.engine.run import RunResources, execute_run

@@ -19,8 +19,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.fitting import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
 from raflora.worker.trainer.process import _Session, _Trainer
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Train, Trained, to_line

@@ -9,7 +9,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import BaseModelConfig, EvaluationConfig, TrainingConfig
 from raflora.worker.config import KNOWN_TASKS
-from raflora.worker.guard.forms import (
+from raflora.worker.guard.validation import (
     MAX_BATCH_SIZE,
     MAX_EVALUATED_EXAMPLES,
     MAX_HEARTBEAT_SECONDS,

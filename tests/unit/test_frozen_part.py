@@ -29,8 +29,8 @@ from transformers import Dinov2ForImageClassification, ViTForImageClassification
 
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
-from raflora.worker.trainer.keeping import keep_frozen
 from raflora.worker.trainer.measuring.generation import DecodingOptions, generate
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model
 from raflora.worker.trainer.model.frozen_part import (

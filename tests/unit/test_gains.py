@@ -9,7 +9,7 @@ from rounds import ADA, BOB, after, joins, started, transition
 
 from raflora.cli.watching.gains import gain_of, gains_line
 from raflora.cli.watching.screens import clients_table, status_screen
-from raflora.cli.web.glance import build_overview
+from raflora.cli.web.overview import build_overview
 from raflora.common.errors import InvalidRequest, UnknownClient
 from raflora.coordinator.federation.gains import Gain, Gains, gains_of
 from raflora.coordinator.federation.requests import ReportGain

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from raflora.coordinator.config import MAX_RANK_LEVELS, RanksConfig
 from raflora.coordinator.servicers.handshake import handshake_response
-from raflora.worker.guard import forms
+from raflora.worker.guard import validation
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.transport.wire_messages import handshake_result_of
 
@@ -17,7 +17,7 @@ from raflora.worker.transport.wire_messages import handshake_result_of
 def welcomed(folder: Path, **changes: Any) -> HandshakeResult:
     """What a worker reads, checked as it checks it."""
     welcome = handshake_result_of(handshake_response(config_of(folder, **changes), "ab" * 32))
-    forms.check_handshake(welcome)
+    validation.check_handshake(welcome)
     return welcome
 
 
@@ -34,7 +34,7 @@ def test_a_policy_without_levels_tells_none(tmp_path: Path) -> None:
 
 
 def test_no_more_levels_are_accepted_than_workers_take() -> None:
-    assert forms.MAX_RANK_LEVELS == MAX_RANK_LEVELS
+    assert validation.MAX_RANK_LEVELS == MAX_RANK_LEVELS
     levels = tuple(range(1, MAX_RANK_LEVELS + 2))
     assert RanksConfig(policy="cycle", levels=levels[1:]).levels == levels[1:]  # type: ignore[arg-type]
     with pytest.raises(ValidationError, match="65 different levels; at most 64"):

@@ -6,9 +6,9 @@ import pytest
 
 from raflora.common.errors import InvalidRequest
 from raflora.worker.config import SitePolicy
-from raflora.worker.guard import forms, policy
-from raflora.worker.guard.forms import MAX_LAYER_CHARACTERS, MAX_LAYER_PATTERNS
+from raflora.worker.guard import policy, validation
 from raflora.worker.guard.policy import PolicyRefused
+from raflora.worker.guard.validation import MAX_LAYER_CHARACTERS, MAX_LAYER_PATTERNS
 from raflora.worker.messages import HandshakeResult, ModelRequest
 
 MODEL = ModelRequest(
@@ -32,7 +32,7 @@ def welcome(*target_modules: str, modules_to_save: tuple[str, ...] = ()) -> Hand
     "pattern", ["*_proj", "model.layers.1?.self_attn.q_proj", "*", "?", "layers.*.mlp.*", "a" * MAX_LAYER_CHARACTERS]
 )
 def test_stars_and_question_marks_can_be_meant(pattern: str) -> None:
-    forms.check_handshake(welcome(pattern))
+    validation.check_handshake(welcome(pattern))
 
 
 @pytest.mark.parametrize(
@@ -41,19 +41,19 @@ def test_stars_and_question_marks_can_be_meant(pattern: str) -> None:
 )
 def test_no_other_pattern_can_be_meant(pattern: str) -> None:
     with pytest.raises(InvalidRequest, match=r"target_modules .*a layer's name or its end; \* and \? are allowed"):
-        forms.check_handshake(welcome(pattern))
+        validation.check_handshake(welcome(pattern))
 
 
 @pytest.mark.parametrize("name", ["classif*", "?", "classifie?"])
 def test_what_is_trained_whole_is_named_in_full(name: str) -> None:
     with pytest.raises(InvalidRequest, match=r"modules_to_save .*no pattern"):
-        forms.check_handshake(welcome("q_proj", modules_to_save=(name,)))
+        validation.check_handshake(welcome("q_proj", modules_to_save=(name,)))
 
 
 def test_patterns_are_few() -> None:
-    forms.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS)), "q_proj", "v_proj"))
+    validation.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS)), "q_proj", "v_proj"))
     with pytest.raises(InvalidRequest, match=f"{MAX_LAYER_PATTERNS + 1} patterns; at most {MAX_LAYER_PATTERNS}"):
-        forms.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS + 1))))
+        validation.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS + 1))))
 
 
 @pytest.mark.parametrize(

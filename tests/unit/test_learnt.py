@@ -5,7 +5,7 @@ import pytest
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.measuring.learnt import warn_if_unchanged
+from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 
 
 def adapter(lora_B: float) -> Adapter:

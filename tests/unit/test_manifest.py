@@ -15,7 +15,7 @@ from raflora.coordinator.aggregation.methods import METHODS
 from raflora.coordinator.federation.state import RankPolicy
 from raflora.coordinator.initialization import check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file, rules_of
-from raflora.coordinator.worker_requirements import check_download
+from raflora.coordinator.settings_checks import check_download
 
 
 def manifest_of(folder: Path, **changes: Any) -> Manifest:

@@ -28,9 +28,9 @@ from raflora.common.secure_aggregation.quantization import from_words, limit_of,
 from raflora.common.secure_aggregation.roster import Attempt, Roster, threshold_of
 from raflora.common.secure_aggregation.shamir import PRIME, recover, split_secret
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words, vector_bytes
-from raflora.coordinator.aggregation.masked import MaskedInputs, MaskedJob, aggregate_masked, mean_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked, mean_change
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
 from raflora.worker.secure_aggregation.vector import KeptTraining

@@ -11,7 +11,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from raflora.common.lora.adapter import slice_adapter
 from raflora.worker.trainer.custom.adapting import adapt
-from raflora.worker.trainer.custom.in_memory import warn_if_modified
+from raflora.worker.trainer.custom.weight_check import warn_if_modified
 from raflora.worker.trainer.model.adapter import make_trainable, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder

@@ -13,7 +13,7 @@ from raflora.cli.main import main
 from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.cost import PlanInputs
-from raflora.cli.planning.private import LORA, PrivateForecast, forecast_private, noise_multipliers
+from raflora.cli.planning.dp_forecast import LORA, PrivateForecast, forecast_private, noise_multipliers
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.privacy.accounting import noise_for
 

@@ -11,7 +11,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.custom.federate import _order_from, _warn_custom_sampling
-from raflora.worker.trainer.custom.planned import applying_plan, overridden_settings
+from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
 
 pytestmark = pytest.mark.torch
 

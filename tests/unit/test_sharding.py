@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.distributed.sharing import FullyShard, LaunchOptions, WrapPolicy
+from raflora.worker.distributed.options import FullyShard, LaunchOptions, WrapPolicy
 from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.launched import saved_bytes

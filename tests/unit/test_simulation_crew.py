@@ -11,7 +11,7 @@ import pytest
 from raflora.common.errors import ConfigError
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
-from raflora.simulation.executors.materials import ExperimentPaths, resource_key
+from raflora.simulation.executors.resources import ExperimentPaths, resource_key
 from raflora.simulation.executors.run_processes import Prepare, ProcessExecutor, RequestFailed
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow

@@ -13,8 +13,8 @@ from tiny_models import save_bert
 
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.executors.inputs import inputs_of
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import Device, Job, Pool
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Load, Loaded, StoreFiles, Trainer, TrainerRequest, TrainerRequestFailed
 
 pytestmark = pytest.mark.torch

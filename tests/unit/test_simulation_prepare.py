@@ -17,8 +17,8 @@ from raflora.cli.studies.screen import SimulationScreen
 from raflora.common.errors import ConfigError
 from raflora.simulation.data.digits import BASE_FOLDER
 from raflora.simulation.data.prepare import Files, PreparedExperiment, prepare
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.process_backend import ProcessBackend
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.runner import run_experiment
 from raflora.worker.config import DataConfig
 from raflora.worker.trainer.model.adapter import load_model, read_adapter

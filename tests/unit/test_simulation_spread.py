@@ -15,8 +15,8 @@ from raflora.simulation.clients.local_work import LocalTask
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.engine.run import RunProgress, execute_run
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.pool import MAX_DEATHS, MAX_FAILED_STARTS, Device, Job, NodeView, Pool, TrainerLost
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Load, Loaded, MapFunction, Trainer, TrainerRequest
 from raflora.simulation.executors.work import PooledWork
 from raflora.simulation.results import RunRow, read_results

@@ -16,8 +16,8 @@ from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, Loca
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated
-from raflora.simulation.executors.materials import ExperimentPaths
 from raflora.simulation.executors.process_backend import ProcessBackend
+from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Load
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.config import DataConfig, ModelConfig

@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 
 from raflora.worker.readers.csv_rows import csv_dialect
 from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.readers.verdicts import drop_rejected
 
 ASKED = ("text", "label")
 BOTH = [("hi", "card"), ("ho", "rate")]

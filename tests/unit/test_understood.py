@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raflora.cli.joining.understood import DetectedColumns, detect_columns
+from raflora.cli.joining.columns import DetectedColumns, detect_columns
 from raflora.common.errors import ConfigError
 from raflora.worker.readers.rows import Row
 

@@ -7,10 +7,10 @@ import pytest
 from canned_coordinator import finished, training
 
 from raflora.cli.watching.advice import advice_for
-from raflora.cli.web import glance
+from raflora.cli.web import overview
 from raflora.cli.web.curves import MAX_LINES, curve_point
-from raflora.cli.web.glance import MAX_SHOWN, build_overview
 from raflora.cli.web.numbers import json_number
+from raflora.cli.web.overview import MAX_SHOWN, build_overview
 from raflora.v1 import status_pb2 as pb
 
 
@@ -31,8 +31,8 @@ def test_whoever_needs_a_look_stands_first() -> None:
 
 
 def test_whatever_needs_a_look_has_a_colour() -> None:
-    style = Path(glance.__file__).with_name("page").joinpath("style.css").read_text()
-    assert not [word for word in glance._NEEDS_ATTENTION if f".state.{word}::before" not in style]
+    style = Path(overview.__file__).with_name("page").joinpath("style.css").read_text()
+    assert not [word for word in overview._NEEDS_ATTENTION if f".state.{word}::before" not in style]
 
 
 def test_of_many_sites_the_first_hundred_are_shown_and_all_are_counted() -> None:

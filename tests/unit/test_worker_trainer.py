@@ -14,7 +14,7 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, i
 from raflora.common.lora.codec import WireDtype, encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer import process as trainer
-from raflora.worker.trainer.fitting import is_out_of_memory
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.process import log_context
 from raflora.worker.trainer_protocol import Evaluate, Failed, Load, Loaded, Train, Trained, to_line
 

@@ -11,7 +11,7 @@ from tiny_models import BERT_ORDER, LLAMA_ORDER, random_adapter, save_bert, tiny
 from torch import distributed, nn
 
 from raflora.worker.config import ModelConfig
-from raflora.worker.distributed.sharing import Zero3
+from raflora.worker.distributed.options import Zero3
 from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter

@@ -19,7 +19,7 @@ from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.distributed.deepspeed_file import deepspeed_options, sections_of
-from raflora.worker.distributed.sharing import ExternalSection, FullyShard, LaunchOptions, WrapPolicy
+from raflora.worker.distributed.options import ExternalSection, FullyShard, LaunchOptions, WrapPolicy
 
 _DTYPES = {"no": "", "bf16": "bfloat16", "fp16": "float16"}
 _Strategy = Literal["FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD", "HYBRID_SHARD", "HYBRID_SHARD_ZERO2"]

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NoReturn, Self
 from pydantic import AliasChoices, BeforeValidator, Field, ValidationError, model_validator
 
 from raflora.common.validation import format_errors
-from raflora.worker.distributed.sharing import ExternalSection, LaunchOptions, Zero3
+from raflora.worker.distributed.options import ExternalSection, LaunchOptions, Zero3
 
 BLOCK = "deepspeed_config"
 AUTO = "auto"

@@ -18,7 +18,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_with, environment_without_launcher
 from raflora.worker.config import LaunchConfig
 from raflora.worker.distributed.accelerate_file import read_launch_options
-from raflora.worker.distributed.sharing import Zero3
+from raflora.worker.distributed.options import Zero3
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, SOCKET_OPTION
 
 _LONGEST_SOCKET_PATH = 107  # bytes; the Linux limit

@@ -9,7 +9,7 @@ from typing import Any
 from raflora.common.errors import ConfigError
 from raflora.worker.auth.identity import is_held, lock_state_dir
 from raflora.worker.config import DataConfig
-from raflora.worker.gpu_sharing.turn import DeviceScheduler
+from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.history import held_out, with_test_of

@@ -12,7 +12,7 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
-from raflora.worker.gpu_sharing.turn import POLL_SECONDS
+from raflora.worker.gpu_sharing.scheduler import POLL_SECONDS
 from raflora.worker.guard.egress import EgressEntry
 from raflora.worker.messages import FinalAdapter, PollResult
 from raflora.worker.personalization import history

@@ -15,7 +15,7 @@ from raflora.common.lora.codec import Layout
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.worker.config import CUSTOM, WorkerConfig
 from raflora.worker.context import JoinTerms, WorkerContext
-from raflora.worker.guard import forms
+from raflora.worker.guard import validation
 from raflora.worker.messages import FinalAdapter
 from raflora.worker.supervision.process import RunningTrainer
 from raflora.worker.supervision.supervisor import Result as Answer
@@ -96,7 +96,7 @@ async def deliver_final_adapter(means: WorkerContext, terms: JoinTerms, result: 
 
 async def fetch_result(means: WorkerContext, terms: JoinTerms, result: FinalAdapter) -> Evaluate:
     """Download the final adapter and return a request that points to it. Raises AdapterMismatch if it is invalid."""
-    forms.check_result(result)
+    validation.check_result(result)
     most = terms.global_rank if terms.trains_core else terms.max_rank
     if not 1 <= result.lora_rank <= most:
         raise AdapterMismatch(f"result: rank {result.lora_rank}; 1 to {most} is expected")

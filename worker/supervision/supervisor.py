@@ -15,7 +15,7 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.worker.config import LaunchConfig, ScriptConfig
-from raflora.worker.gpu_sharing.turn import LOAD, DeviceRequest, DeviceScheduler, OnWait
+from raflora.worker.gpu_sharing.scheduler import LOAD, DeviceRequest, DeviceScheduler, OnWait
 from raflora.worker.supervision.process import (
     DEFAULT_COMMAND,
     RunningTrainer,

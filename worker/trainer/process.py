@@ -30,10 +30,10 @@ from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.fitting import MicroBatch, free_memory, is_out_of_memory, load_within_memory
 from raflora.worker.trainer.hub_code import refuse_hub_code
-from raflora.worker.trainer.measuring.learnt import warn_if_unchanged
-from raflora.worker.trainer.model.handed_out import read_remainder, read_slice
+from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
+from raflora.worker.trainer.model.task_files import read_remainder, read_slice
+from raflora.worker.trainer.out_of_memory import MicroBatch, free_memory, is_out_of_memory, load_within_memory
 from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import (
@@ -178,8 +178,8 @@ class _Trainer:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.earlier_labels import prepare_data  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.reading import preprocessing_digests  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.legacy_labels import prepare_data  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.preprocessing import preprocessing_digests  # noqa: PLC0415
 
         config, asked = launched.process_settings(config, self._group)
         model = load_within_memory(
@@ -190,7 +190,7 @@ class _Trainer:
         launched.log_ignored_options(asked, model, self._group)
         preparation, data = prepare_data(config, model, request.order.seed)
         if config.model.keep_frozen:
-            from raflora.worker.trainer.keeping import keep_frozen  # noqa: PLC0415
+            from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
 
             preparation, data = keep_frozen(model, preparation, data, self._size)
         limits = MicroBatch(config.batch_size), MicroBatch()

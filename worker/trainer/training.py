@@ -27,8 +27,8 @@ from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
-from raflora.worker.trainer.fitting import largest_divisor
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
+from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer

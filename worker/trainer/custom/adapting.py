@@ -14,7 +14,7 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import beyond_lora, init_that_changes_base
 from raflora.worker.trainer.model.adapter import LiveAdapter, lora_layers, put_lora, resize_adapter, spec_of
 from raflora.worker.trainer.model.base_model import digest_of_weights, resolve_folder
-from raflora.worker.trainer.model.beside import place_core
+from raflora.worker.trainer.model.core_with_slice import place_core
 from raflora.worker.trainer.model.targets import refuse_tied, resolve_heads, resolve_targets
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder

@@ -16,11 +16,11 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.custom.by_record import recording_predictions
+from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.custom.join import Round, join_with_privacy_check
-from raflora.worker.trainer.custom.measured import OUTCOMES, EvaluationResult, Metrics
-from raflora.worker.trainer.custom.planned import applying_plan, overridden_settings
-from raflora.worker.trainer.custom.private import applying_dp_sgd, check_trainer
-from raflora.worker.trainer.fitting import MicroBatch
+from raflora.worker.trainer.custom.metrics import OUTCOMES, EvaluationResult, Metrics
+from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
+from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.training import TIMING_METRICS
 
 log = logging.getLogger(__name__)  # not structlog, so warnings reach the terminal without any logging setup

@@ -19,12 +19,12 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base
 from raflora.worker.trainer.custom.connection import AgentChannel, PendingRequest, error_of
-from raflora.worker.trainer.custom.in_memory import warn_if_modified
-from raflora.worker.trainer.custom.measured import EvaluationResult, Metrics, outcomes_in, validate_metrics
-from raflora.worker.trainer.custom.together import open_channel
+from raflora.worker.trainer.custom.distributed import open_channel
+from raflora.worker.trainer.custom.metrics import EvaluationResult, Metrics, outcomes_in, validate_metrics
+from raflora.worker.trainer.custom.weight_check import warn_if_modified
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer.hub_code import disable_model_hub_kernels
-from raflora.worker.trainer.measuring.learnt import warn_if_unchanged
+from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.adapter import (
     LiveAdapter,
     make_trainable,
@@ -33,7 +33,7 @@ from raflora.worker.trainer.model.adapter import (
     set_dropout,
     write_adapter,
 )
-from raflora.worker.trainer.model.handed_out import read_remainder, read_slice
+from raflora.worker.trainer.model.task_files import read_remainder, read_slice
 from raflora.worker.trainer_protocol import (
     End,
     Evaluate,

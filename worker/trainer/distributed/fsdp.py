@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
-from raflora.worker.distributed.sharing import FullyShard, Zero3
+from raflora.worker.distributed.options import FullyShard, Zero3
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.shard_units import kept_by_name, shared_parameters, units_of
 from raflora.worker.trainer.distributed.zero3 import shard_with_deepspeed

@@ -6,7 +6,7 @@ import structlog
 
 from raflora.worker.config import WorkerConfig
 from raflora.worker.distributed.accelerate_file import read_launch_options
-from raflora.worker.distributed.sharing import FullyShard, LaunchOptions
+from raflora.worker.distributed.options import FullyShard, LaunchOptions
 from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group, process_device
 from raflora.worker.trainer.model.adapter import AdaptedModel

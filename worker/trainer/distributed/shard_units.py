@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 
 from torch import nn
 
-from raflora.worker.distributed.sharing import FullyShard, WrapPolicy
+from raflora.worker.distributed.options import FullyShard, WrapPolicy
 from raflora.worker.trainer.tasks.task import ModelError
 
 _CONTAINERS = (nn.ModuleList, nn.ModuleDict)  # containers are never called, so no hook could gather their weights

@@ -17,7 +17,7 @@ from torch import nn
 
 from raflora.common.settings import deepspeed_environment
 from raflora.common.validation import format_errors
-from raflora.worker.distributed.sharing import Zero3
+from raflora.worker.distributed.options import Zero3
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.shard_units import parameters_of_head
 from raflora.worker.trainer.tasks.task import ModelError

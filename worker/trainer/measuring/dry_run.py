@@ -21,8 +21,8 @@ from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.dp.training import LEAST_TRIED, train_with_dp_sgd
-from raflora.worker.trainer.fitting import free_memory
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
+from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, longest_input, tokenizer_in
 from raflora.worker.trainer.training import Report, train

@@ -29,8 +29,8 @@ from raflora.worker.trainer.model.base_model import (
     resolve_folder,
     set_current_gpu,
 )
-from raflora.worker.trainer.model.beside import Removable, add_cores, freeze_cores, trained_cores
 from raflora.worker.trainer.model.core import live_cores, put_core
+from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, trained_cores
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
 from raflora.worker.trainer.modes import computing_dtype

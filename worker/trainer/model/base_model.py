@@ -22,9 +22,9 @@ from transformers import AutoConfig, BitsAndBytesConfig
 
 from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.peft_format import CONFIG_FILE
-from raflora.worker.trainer.fitting import is_out_of_memory
-from raflora.worker.trainer.model.leftovers import settings_for
+from raflora.worker.trainer.model.config_overrides import settings_for
 from raflora.worker.trainer.model.targets import is_linear, is_under, layers_of_the_base
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder

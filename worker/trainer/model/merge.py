@@ -19,8 +19,8 @@ from peft import PeftModel
 from raflora.common.errors import AdapterMismatch
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import read_peft_folder
-from raflora.worker.trainer.fitting import free_memory
 from raflora.worker.trainer.model.base_model import digest_of_weights, from_checkpoint, not_under, resolve_folder
+from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
 from raflora.worker.trainer.tasks.task import ModelError, pad_with_eos, tokenizer_in
 

@@ -14,11 +14,11 @@ from raflora.worker.config import DataConfig, not_found_hint
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.readers.verdicts import drop_rejected
+from raflora.worker.trainer.tasks.data_warnings import warn_skipped_files
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
-from raflora.worker.trainer.tasks.remarks import warn_skipped_files
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples

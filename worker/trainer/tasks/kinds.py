@@ -27,13 +27,13 @@ from raflora.common.errors import InvalidRequest
 from raflora.worker.config import CUSTOM, DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
+from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes, warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.images.reading import check_image, image_fingerprint, image_size_bytes, read_image
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.images.sets import ImageCell, SharedIntensityRange, warn_low_contrast
 from raflora.worker.trainer.tasks.labels import LabelColumn
-from raflora.worker.trainer.tasks.remarks import warn_missing_classes, warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,

@@ -22,11 +22,11 @@ from transformers import AutoModelForTokenClassification, DataCollatorForTokenCl
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
 from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.labels import Labels
-from raflora.worker.trainer.tasks.remarks import warn_missing_classes
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,

@@ -21,6 +21,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, answer_fingerprints, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.language.conversations import (
     Conversation,
@@ -44,7 +45,6 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 )
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
-from raflora.worker.trainer.tasks.remarks import warn_truncated
 from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,

@@ -14,7 +14,7 @@ from transformers import EarlyStoppingCallback, set_seed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.fitting import largest_divisor
+from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
 # Reset values for the state that trl's generating trainers keep between rounds: completions and their weights' step.

@@ -10,10 +10,10 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from raflora.cli.web.board import DashboardState
-from raflora.cli.web.glance import build_overview
 from raflora.cli.web.history import Total
 from raflora.cli.web.numbers import json_number
+from raflora.cli.web.overview import build_overview
+from raflora.cli.web.state import DashboardState
 from raflora.v1 import status_pb2 as pb
 
 _FILES = Path(__file__).with_name("page")

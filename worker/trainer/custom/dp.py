@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from transformers import Trainer
 
-from raflora.worker.trainer.custom.one_by_one import RecordGradients
-from raflora.worker.trainer.custom.planned import override_attributes
+from raflora.worker.trainer.custom.plan_overrides import override_attributes
+from raflora.worker.trainer.custom.record_gradients import RecordGradients
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy

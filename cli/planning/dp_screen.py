@@ -5,7 +5,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raflora.cli.planning.private import FEWEST_RECORDS, PrivateForecast
+from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, PrivateForecast
 from raflora.cli.support.formatting import NOTHING, human_seconds, named
 from raflora.cli.support.output import open_table
 

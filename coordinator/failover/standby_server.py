@@ -20,7 +20,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from raflora.common.errors import DatabaseAway, NotLeader, OnStandby, TooBusy, Unavailable
 from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.failover.standby import Leadership
+from raflora.coordinator.failover.leadership import Leadership
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.stores.database import SILENCE_SECONDS
 from raflora.coordinator.stores.journal import SqlJournal
