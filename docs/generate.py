@@ -135,7 +135,8 @@ def _configuration() -> Iterator[str]:
     yield "# Configuration reference"
     yield _NOTICE.format("coordinator/config.py, worker/config.py and simulation/experiment.py")
     yield (
-        "Each process reads one TOML settings file at startup. `raflora config coordinator` and `raflora config worker`\n"
+        "Each process reads one TOML settings file at startup. "
+        f"`raflora config coordinator` and `raflora config worker`\n"
         f"print these tables.\n{OVERRIDES}"
     )
     yield (

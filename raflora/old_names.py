@@ -74,13 +74,13 @@ def _is_ours(found: ModuleSpec | None, package: str) -> bool:
     """
     from pathlib import Path  # noqa: PLC0415
 
-    from raflora.asked_by_old_name import means_ours  # noqa: PLC0415
+    from raflora.asked_by_old_name import refers_to_raflora  # noqa: PLC0415
 
     here = Path(__file__).with_name(package).resolve()
     places = [Path(place) for place in (found and found.submodule_search_locations) or ()]
     if here in [place.resolve() for place in places]:
         return True
-    if not means_ours(package, _current_path):
+    if not refers_to_raflora(package, _current_path):
         return False
     if found is None:
         return True

@@ -265,7 +265,8 @@ def check_identity(folder: IdentityFolder, now: float) -> Iterator[Check]:
     elif now < certificate.not_before:
         yield failed(
             "identity",
-            f"{certificate.subject}, valid from {format_timestamp(certificate.not_before)} (this machine's clock: {format_timestamp(now)})",
+            f"{certificate.subject}, valid from {format_timestamp(certificate.not_before)} "
+            f"(this machine's clock: {format_timestamp(now)})",
             "correct this machine's clock",
         )
     elif certificate.is_due(now):

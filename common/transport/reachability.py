@@ -246,7 +246,8 @@ def _why_rejected(pem: Pem, now: float) -> str:
         return f"this side's certificate is not valid yet: one of the two clocks is wrong ({mine.validity(now)})"
     return (
         f"the coordinator does not accept this side's certificate from the CA {mine.issuer!r} "
-        f"(valid until {format_timestamp(mine.not_after)}): the coordinator trusts a different CA, or its clock is wrong"
+        f"(valid until {format_timestamp(mine.not_after)}): "
+        f"the coordinator trusts a different CA, or its clock is wrong"
     )
 
 

@@ -70,7 +70,10 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     names = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
     waiting = f"; waiting for {names}" if missing else ""
     if opened.kind is Kind.EVALUATE:
-        return f"evaluating round {opened.number}: {done} of {total} clients, at most {_format_duration(left)} more{waiting}"
+        return (
+            f"evaluating round {opened.number}: {done} of {total} clients,"
+            f"at most {_format_duration(left)} more{waiting}"
+        )
     if opened.step is not MaskedStep.WORK:
         fewest, what = needed(state.known_rules, opened), ANSWERS[opened.step]
         away = [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]

@@ -191,7 +191,8 @@ def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     low, high = lone[0].low, lone[-1].high
     yield HealthWarning(
         f"one client alone trains {_ranks(low, high)}",
-        f"{_ranks(low, high)} had at most one client in each of the last {UNCOVERED_ROUNDS} rounds, so its noise is not averaged "
+        f"{_ranks(low, high)} had at most one client in each of the last {UNCOVERED_ROUNDS} rounds, "
+        f"so its noise is not averaged "
         f"out: let more clients of rank {high} take part, or start the next federation with {_WEIGHT_FLOOR}",
     )
 
@@ -205,7 +206,8 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
         about = f"an update of {client_id} was clipped"
         yield HealthWarning(
             about,
-            f"{about} in round {number}: {describe_change(part.words, part.times)}; look at that site's data, optimizer "
+            f"{about} in round {number}: {describe_change(part.words, part.times)}; "
+            f"look at that site's data, optimizer "
             "and machine, or remove the site",
         )
     if len(newest) > _SHOWN:

@@ -78,7 +78,7 @@ in_coordinator raflora health || fail "the coordinator no longer answers"
 if in_clear=$(in_coordinator raflora health --coordinator coordinator:7070 --insecure 2>&1); then
   fail "a call in the clear was answered: $in_clear"
 fi
-[[ $in_clear == *"it speaks TLS, but this side speaks in the clear"* ]] || fail "refused for another reason: $in_clear"
+[[ $in_clear == *"it uses TLS, but this side does not"* ]] || fail "refused for another reason: $in_clear"
 echo "== mutual TLS: the status says so, and a call in the clear is refused"
 in_coordinator find /adapter -name adapter_model.safetensors | grep -q . || fail "no adapter in the volume"
 in_coordinator find /adapter -type f

@@ -121,7 +121,7 @@ HELD_BY: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "The disk is full": (
             "tests/integration/test_faults_disk.py::test_every_kind_of_write_finds_the_disk_full_at_first_and_every_fourth_time",
             "tests/integration/test_faults_disk.py::test_on_a_disk_without_a_byte_nothing_is_lost_and_everything_goes_on_when_there_is_room",
-            "tests/integration/test_faults_room.py::test_a_round_waits_for_room_and_counts_against_nobody",
+            "tests/integration/test_faults_disk_space.py::test_a_round_waits_for_room_and_counts_against_nobody",
         ),
         "The object store is full, slow or unreachable, even during an upload": (
             "tests/integration/test_object_store.py::test_a_store_that_is_often_full_and_gone_loses_nothing",

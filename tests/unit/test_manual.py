@@ -18,7 +18,8 @@ SOURCES = [
     if path.suffix in {".py", ".toml", ".proto", ".js", ".json", ".yml", ".sh"}
 ]
 # The page names that releases 0.1.0 to 0.3.0 accepted.
-RELEASED = """architecture backup best-adapter comparison configuration data-and-models doctor evaluation experiments export
+RELEASED = """
+    architecture backup best-adapter comparison configuration data-and-models doctor evaluation experiments export
     fault-matrix fitting-the-gpu glossary joining language-models limits load masked-sums method methods operations
     performance plan privacy probe protocol python ranks reliability results scaling security several-federations
     several-gpus site-policy start tracking try-it web"""

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from tiny_models import random_adapter
-from trainer_nursery import with_torch
+from trainer_fork_server import with_torch
 from transformers import AutoModelForImageClassification
 
 from raflora.simulation.check_adapter import check_adapter

@@ -171,7 +171,8 @@ def expiry_error(certificate: Certificate, folder: IdentityFolder, now: float) -
     """Return the error for a certificate that has expired and can no longer be renewed."""
     site = certificate.subject.organisation
     return NotAuthenticated(
-        f"the certificate of {certificate.subject} expired on {format_timestamp(certificate.not_after)} (this machine's clock: "
+        f"the certificate of {certificate.subject} expired on {format_timestamp(certificate.not_after)} "
+        f"(this machine's clock: "
         f"{format_timestamp(now)}), and only a valid one can be renewed. Ask the operator for a new join token "
         f"(`raflora site add {site} --again --folder FOLDER`), put it into coordinator.join_token_file and start "
         f"again; {folder.path} may stay as it is"

@@ -42,7 +42,8 @@ def gain_sentence(outcomes: Outcomes) -> str:
 
 def reason_in(sentence: str) -> str:
     """Extract the reason from a gain sentence that contains no result."""
-    return sentence.removeprefix(_NO_COMPARISON)
+    stored_by_0_3_0 = "What the federation gained you cannot be told: "
+    return sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0)
 
 
 def first_sentence(outcomes: Outcomes) -> str:
