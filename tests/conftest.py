@@ -10,7 +10,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 from postgres import empty_database, postgres_server
-from trainer_fork_server import trainer_fork_server
+from trainer_fork_server import forking_trainers
 
 from raflora.common.settings import TRAINERS_VARIABLE
 
@@ -57,7 +57,7 @@ def _logs_as_they_were() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _trainers() -> Iterator[None]:
     """Trainers are forked from one loaded process."""
-    with trainer_fork_server():
+    with forking_trainers():
         yield
 
 

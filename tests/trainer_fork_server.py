@@ -27,7 +27,7 @@ def with_torch(module: str, *arguments: object) -> tuple[str, ...]:
 
 
 @contextmanager
-def trainer_fork_server() -> Iterator[None]:
+def forking_trainers() -> Iterator[None]:
     """While it lasts, every trainer that these tests or their processes start comes from the nursery."""
     folder = Path(tempfile.mkdtemp(prefix="raflora-"))
     environment = environment_without_launcher(JE_ARROW_MALLOC_CONF="background_thread:false")
