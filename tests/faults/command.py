@@ -1,4 +1,4 @@
-"""`make kills SEED=7 KILLS=1000`: many kills, a progress bar, and what they showed."""
+"""`make kills SEED=7 KILLS=1000`: run a kill campaign with a progress bar, and report the results."""
 
 import argparse
 import asyncio
@@ -20,7 +20,7 @@ from rich.table import Table
 
 
 def main() -> int:
-    """Exit status 1 if a promise was broken."""
+    """Return exit status 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(prog="make kills", description=__doc__)
     parser.add_argument("--seed", type=int, default=7, help="the same seed kills the same processes at the same steps")
     parser.add_argument("--kills", type=int, default=1000)
@@ -45,7 +45,7 @@ def main() -> int:
 
 
 async def _run(seed: int, kills: int, folder: Path, console: Console) -> tuple[Campaign, list[str]]:
-    """The campaign, and what was broken before anybody was killed."""
+    """Run the campaign. Return it with the violations found before any process was killed."""
     async with nursery() as place:
         campaign = Campaign(place, folder, seed)
         with Progress(console=console) as progress:
@@ -62,7 +62,7 @@ async def _run(seed: int, kills: int, folder: Path, console: Console) -> tuple[C
 
 
 def report_of(campaign: Campaign, seconds: float) -> dict[str, Any]:
-    """Everything, as JSON has it."""
+    """Return the campaign's report as JSON-compatible data."""
     outcomes = campaign.outcomes
     kills = [kill for outcome in outcomes for kill in outcome.kills]
     recoveries = sorted(second for outcome in outcomes for second in outcome.recovery_seconds)

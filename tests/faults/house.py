@@ -1,4 +1,4 @@
-"""A coordinator with an authority of its own, and sites whose workers come in with join tokens, as processes."""
+"""Processes for enrollment tests: a coordinator with its own CA, and workers that enroll with join tokens."""
 
 import socket
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ IDENTITY_FILES = ["address", "ca.pem", "certificate.pem", "key.pem"]
 
 @dataclass
 class House:
-    """A coordinator with an authority, and sites that have a join token each."""
+    """A coordinator with a CA, and sites that have one join token each."""
 
     folder: Path
     lives: Lives
@@ -38,12 +38,12 @@ class House:
         (self.folder / "federation.toml").write_text(to_toml(settings) + identity)
 
     def open(self, plan_when_ready: str = "") -> Life:
-        """Starts the coordinator."""
+        """Start the coordinator."""
         key = f"coordinator-of-{self.folder.name}"
         return self.lives.start(Order(key, "coordinator", str(self.folder), plan_when_ready=plan_when_ready))
 
     def invite(self, site: str) -> None:
-        """Writes the settings and the token of its worker."""
+        """Write the settings and the join token of the site's worker."""
         token = self.identities.issuer.invite(site, workers=1, days=7.0, again=False, address=self.address)[1]
         (self.folder / f"{site}.token").write_text(token.text)
         settings = {
@@ -57,7 +57,7 @@ class House:
         (self.folder / f"{site}.toml").write_text(to_toml(settings))
 
     def let_in(self, site: str) -> None:
-        """It has a certificate from then on."""
+        """Enroll the site's worker directly, so that it has a certificate."""
         self.invite(site)
         token = parse_join_token((self.folder / f"{site}.token").read_text())
         key = new_key()
@@ -68,11 +68,11 @@ class House:
         enrol_key_of(self.folder / site)
 
     def send(self, site: str, plan: str = "", ahead_seconds: float = 0.0) -> Life:
-        """Starts its worker; it is ready when the coordinator has answered it as one that is in."""
+        """Start the site's worker. It is ready once the coordinator has answered it as an enrolled worker."""
         return self.lives.start(Order(site, "worker", str(self.folder), plan, ahead_seconds=ahead_seconds))
 
     async def comes_in(self, site: str) -> Life:
-        """The same command again, and nothing else."""
+        """Check that rerunning the same command is enough to enroll the worker."""
         life = self.send(site)
         assert await life.until_ready(), life.said
         await self.lives.kill(life)
@@ -83,7 +83,7 @@ class House:
         return file.read_bytes() if file.exists() else None
 
     def check_in(self, site: str) -> None:
-        """One key, on both sides; the token is worth nothing for any other."""
+        """Check that both sides hold the same single key, and that the token cannot enroll another."""
         folder = identity_in(self.folder / site)
         assert sorted(path.name for path in folder.path.iterdir()) == IDENTITY_FILES
         no_parts_in(self.folder / site)
@@ -97,7 +97,7 @@ class House:
         assert known.keys == known.token.keys == {site: digest}
         self.identities.registry.check(read_certificate(pem.certificate))
         token = parse_join_token((self.folder / f"{site}.token").read_text())
-        with pytest.raises(BadJoinToken, match="has let in its 1 worker"):
+        with pytest.raises(BadJoinToken, match="has already enrolled its 1 worker"):
             self.identities.issuer.enrol(read_certificate(token.certificate.encode()), request_of(new_key()), "")
 
 
@@ -108,5 +108,5 @@ def free_port() -> int:
 
 
 def no_parts_in(*folders: Path) -> None:
-    """Nothing half written lies about for ever."""
+    """Check that no partially written file is left."""
     assert [str(path) for folder in folders for path in folder.rglob("*.part")] == []

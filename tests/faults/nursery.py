@@ -1,10 +1,10 @@
-"""Starts processes in milliseconds: imports everything once and forks a child for every order.
+"""A fork server that starts processes in milliseconds: it imports everything once and forks a child per request.
 
     python -m faults.nursery
 
-Orders come as JSON lines on standard input, what happened goes as JSON lines to standard output. A child that ended is
-reported with its exit status (negative: the signal). Nothing here decides anything. Without an input it kills all and
-ends. gRPC is imported, but not in use before the fork, so a child starts it as a fresh process would.
+Requests arrive as JSON lines on standard input, and events are written as JSON lines to standard output. A child's exit
+is reported with its status (negative for a signal). The server makes no decisions. When its input closes, it kills all
+children and exits. gRPC is imported but not used before the fork, so a child initializes it as a new process would.
 """
 
 import gc
@@ -21,9 +21,9 @@ from faults.roles import ROLES, Order
 
 
 def main() -> None:
-    """Serves orders until the input ends."""
+    """Serve requests until the input closes."""
     nursery = _Nursery()
-    gc.freeze()  # so that a child's collector does not copy what it has in common with the others
+    gc.freeze()  # so that a child's garbage collector does not copy shared pages
     os.set_blocking(0, False)
     waiting = b""
     while True:
@@ -49,7 +49,7 @@ class _Nursery:
         self._selector.register(0, selectors.EVENT_READ)
 
     def wait(self) -> bool:
-        """Until a child ends or an order comes; whether an order may have come."""
+        """Wait until a child exits or a request arrives. Return whether there may be a request to read."""
         return any(key.fd == 0 for key, _ in self._selector.select())
 
     def obey(self, order: dict[str, Any]) -> None:
@@ -87,7 +87,7 @@ class _Nursery:
 
 
 def _live(order: Order) -> None:
-    """The child's whole life."""
+    """Run the requested role in the child, then exit."""
     told = os.dup(1)
     log = os.open(Path(order.folder) / f"{order.key}.log", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     null = os.open(os.devnull, os.O_RDONLY)

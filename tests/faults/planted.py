@@ -1,6 +1,6 @@
-"""Bugs that the harness must find, planted in its processes by name; the product's own code never knows of them.
+"""Bugs that the harness must detect, injected into its processes by name. The product's code does not refer to them.
 
-Each is a mistake that somebody could make in one evening, as small as it can be.
+Each bug is a minimal version of a plausible mistake.
 """
 
 import asyncio
@@ -39,13 +39,13 @@ from raflora.worker.transport.client import CoordinatorClient
 
 
 def plant(name: str) -> None:
-    """Puts one bug into this process."""
+    """Inject one bug into this process."""
     (BUGS.get(name) or UNSYNCED[name]).plant()
 
 
 def _put(owner: Any, name: str, wrong: Any) -> Any:
-    """Puts something wrong in place of the right, which is returned."""
-    right = getattr(owner, name)
+    """Replace an attribute with a faulty version and return the original."""
+    right = vars(owner)[name]  # unlike getattr, this rejects an alias of an old name, which the product never reads
     setattr(owner, name, wrong)
     return right
 
@@ -172,7 +172,7 @@ def _tells_nobody_what_leaves() -> None:
     async def record(*_: Any) -> None:
         pass
 
-    _put(raflora.worker.assignment, "record_departure", record)
+    _put(raflora.worker.assignment, "record_egress", record)
 
 
 def _makes_a_new_key_at_every_start() -> None:
@@ -210,7 +210,7 @@ def _acknowledges_evaluations_before_the_row() -> None:
 
 
 async def _submit_soon(engine: Engine, request: Any) -> None:
-    """As somebody would who gathers rows to save commits."""
+    """Submit after a delay, as code that batches rows to save commits would."""
     await asyncio.sleep(0.05)
     await engine.submit(request)
 
@@ -236,13 +236,13 @@ def _lets_sqlite_not_sync() -> None:
 
 @dataclass(frozen=True)
 class Bug:
-    """One bug: how it is planted, where processes are killed to find it, and as what it is found."""
+    """A bug: how to inject it, where to kill processes to expose it, and the violation that must be reported."""
 
     plant: Callable[[], None]
     breach: str  # a regular expression
-    steps: tuple[str, ...]  # one life after the other ends at the first, the second, ... of these, and again
-    of: str = "coordinator"  # whose lives; "site-1": that worker's too, at the same steps
-    refuses_commits: bool = False  # the coordinator's disk is full at some
+    steps: tuple[str, ...]  # successive runs of the process are killed at these steps, in a cycle
+    of: str = "coordinator"  # the process to kill; "site-1" kills that worker too, at the same steps
+    refuses_commits: bool = False  # some of the coordinator's commits fail with a full disk
 
 
 BUGS: Mapping[str, Bug] = MappingProxyType(
@@ -273,7 +273,7 @@ BUGS: Mapping[str, Bug] = MappingProxyType(
             _does_not_check_the_lease, "a lease that was lost was accepted", ("task.trained", "upload.sent"), "site-1"
         ),
         "does not know a resubmission": Bug(
-            # The last update of a round closes it: whoever submits that one again is told so instead of "duplicate".
+            # The last update closes the round, so its resubmission is answered with "round_closed", not "duplicate".
             _does_not_know_a_resubmission,
             "2 times in the journal|was answered round_closed",
             ("update.answering",),
@@ -288,14 +288,17 @@ BUGS: Mapping[str, Bug] = MappingProxyType(
         ),
         "leaves half-written files": Bug(_leaves_half_written_files, "stray file state/blobs", ("file.written",)),
         "makes a new key at every start": Bug(
-            _makes_a_new_key_at_every_start, "ended by itself .* another enrolment key", ("task.training",), "site-1"
+            _makes_a_new_key_at_every_start,
+            "ended by itself .* a different enrollment key",
+            ("task.training",),
+            "site-1",
         ),
         "merges in the order of arrival": Bug(
             _merges_in_the_order_of_arrival, "the same inputs in another order|another adapter", ("task.answering",)
         ),
         "records before the blob is there": Bug(
-            # What is found first depends on who is faster: the oracle, the site that is asked for its bytes again, or
-            # the round that ends meanwhile.
+            # The first violation depends on a race between the oracle, the site that must upload its bytes again,
+            # and the end of the round.
             _records_before_the_blob_is_there,
             "the journal needs blob|were durable, now 0|answered stale",
             ("events.adopted",),
@@ -322,7 +325,7 @@ BUGS: Mapping[str, Bug] = MappingProxyType(
     }
 )
 
-# Only a power cut would show these; the order of the system calls does.
+# Only a power failure would expose these bugs, so they are detected from the order of system calls.
 UNSYNCED: Mapping[str, Bug] = MappingProxyType(
     {
         "does not sync files": Bug(_does_not_sync_files, "before the file is synced", ()),

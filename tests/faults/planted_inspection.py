@@ -1,4 +1,4 @@
-"""The inspection's process with a check that does not survive: `python planted_inspection.py NAME`."""
+"""An inspection process whose check fails in the named way: `python planted_inspection.py NAME`."""
 
 import os
 import signal
@@ -41,7 +41,7 @@ def _garbage(_: Inspection) -> tuple[float, ...]:
 
 
 def _first_name(inspection: Inspection) -> tuple[float, ...]:
-    """Survives, unless the update is bob's."""
+    """Abort on bob's update and accept all others."""
     return _abort(inspection) if "bob" in inspection.whose else ()
 
 

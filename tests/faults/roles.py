@@ -1,8 +1,9 @@
-"""What the harness's processes are: `raflora coordinator` and `raflora worker`, in another tempo, with a witness.
+"""The harness's processes: `raflora coordinator` and `raflora worker`, sped up and with a recording client.
 
-The commands are the product's own. Replaced are: the trainer process by a thread that makes seeded factors (torch would
-cost seconds at each restart), pauses by shorter ones, the sizes of chunks and snapshots by smaller ones (so that small
-files have many steps). The worker's client writes down what it is told, and sometimes speaks like a worker that died.
+The commands are the product's own, with three substitutions. A thread that generates seeded factors replaces the
+trainer process, because torch would add seconds to each restart. Pauses are shorter. Chunks and snapshot intervals are
+smaller, so that small files pass through many failpoints. The worker's client records every answer, and sometimes
+submits under the stale lease of a killed worker.
 """
 
 import asyncio
@@ -69,8 +70,8 @@ CHUNK_BYTES = 1 << 10
 SYNC_BYTES = 2 << 10
 SNAPSHOT_EVERY = 25
 TIMES_FASTER = 20.0
-SILENCE_SECONDS = 1.0  # of one of two coordinators, until the other one takes over
-BEGINS_ANEW = 75  # the exit status of one that is not the first any more
+SILENCE_SECONDS = 1.0  # the standby takes over when the leader has been silent for this long
+BEGINS_ANEW = 75  # the exit status of a coordinator that has lost the leader lock
 DONE = frozenset({Outcome.ACCEPTED, Outcome.DUPLICATE})
 
 Tell = Callable[[str], None]
@@ -78,20 +79,20 @@ Tell = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Order:
-    """Start this process."""
+    """A request to start a process."""
 
-    key: str  # its name: "coordinator" or a client id
+    key: str  # the process name: "coordinator" or a client id
     role: str
     folder: str
-    plan: str = ""  # of its failpoints
-    bug: str = ""  # that is planted in it; see planted.py
-    arguments: tuple[str, ...] = ()  # of a command
-    plan_when_ready: str = ""  # of a coordinator: the plan from the moment on when it answers calls
-    ahead_seconds: float = 0.0  # of a worker: how late it is by its own clock
+    plan: str = ""  # the failpoint plan
+    bug: str = ""  # the bug to inject; see planted.py
+    arguments: tuple[str, ...] = ()  # for the role "command"
+    plan_when_ready: str = ""  # for a coordinator: the failpoint plan that applies once it is listening
+    ahead_seconds: float = 0.0  # for a worker: how far its wall clock is ahead
 
 
 def be_coordinator(order: Order, tell: Tell) -> None:
-    """Runs the command; tells "ready" when it answers calls."""
+    """Run `raflora coordinator`, and report "ready" when it is listening."""
     _prepare(order)
 
     def on_listening(_address: str) -> None:
@@ -105,7 +106,7 @@ def be_coordinator(order: Order, tell: Tell) -> None:
 
 
 def be_one_of_two(order: Order, tell: Tell) -> None:
-    """The same with a journal in PostgreSQL, which waits for a second only; one that has to begin anew ends."""
+    """Run a coordinator with a PostgreSQL journal and a one-second failover. It exits instead of restarting."""
     for module in (
         raflora.coordinator.stores.database,
         raflora.coordinator.stores.leader_lock,
@@ -115,15 +116,15 @@ def be_one_of_two(order: Order, tell: Tell) -> None:
         patched.SILENCE_SECONDS = SILENCE_SECONDS
     raflora.coordinator.failover.leadership.RENEW_SECONDS = SILENCE_SECONDS / 5
     command: Any = raflora.cli.run.coordinator
-    command.begin_anew = lambda: os._exit(BEGINS_ANEW)
+    command.restart_process = lambda: os._exit(BEGINS_ANEW)
     be_coordinator(order, tell)
 
 
 def be_worker(order: Order, tell: Tell) -> None:
-    """Runs the command; tells "ready" at the first answer, "receipt" at each promise."""
+    """Run `raflora worker`. Report "ready" after the handshake and "receipt" for each acknowledged result."""
     _prepare(order)
     notebook = Notebook(Path(order.folder) / f"{order.key}.notes")
-    module: Any = raflora.worker.run  # other names than the product's are put into it
+    module: Any = raflora.worker.run  # typed as Any, so that its names can be replaced
     module.CoordinatorClient = partial(Witness, notebook=notebook, tell=tell, client_id=order.key)
     module.TrainerProcess = SeededTrainer
     clock = raflora.worker.transport.retry.Clock()
@@ -137,7 +138,7 @@ def be_worker(order: Order, tell: Tell) -> None:
 
 
 def be_command(order: Order, _tell: Tell) -> None:
-    """Runs any verb of the command line and ends with its exit status."""
+    """Run any CLI command and exit with its status."""
     arm_as_planned(order.plan)
     status = main(order.arguments)
     sys.stdout.flush()
@@ -164,12 +165,12 @@ def _prepare(order: Order) -> None:
 
 
 class SeededTrainer(TrainerProcess):
-    """Trains in a thread: the plan's seed and the frozen rest of the adapter decide what it adds to the slice."""
+    """Trains in a thread. The plan's seed and the frozen remainder determine what is added to the rank slice."""
 
     _num_examples = 0
 
     async def load(self, order: Load) -> Loaded:
-        """Every site holds the same model and as much data as its settings allow."""
+        """Report the same model at every site, with `data.max_examples` examples."""
         self._num_examples = int(json.loads(order.config_json)["data"]["max_examples"])
         return Loaded(
             base_model_digest=BASE_MODEL,
@@ -181,13 +182,13 @@ class SeededTrainer(TrainerProcess):
             num_test_examples=self._num_examples,
         )
 
-    async def train(self, request: Train, on_progress: OnProgress) -> Trained:  # noqa: ARG002 - one breath
-        """Writes the update as worker/trainer/process.py does."""
+    async def train(self, request: Train, on_progress: OnProgress) -> Trained:  # noqa: ARG002 - too quick for progress
+        """Write the update as worker/trainer/process.py does."""
         await asyncio.to_thread(_train, request)
         return Trained(self._num_examples, seconds=1.0, metrics={"train_loss": 0.25})
 
     async def evaluate(self, request: Evaluate, on_progress: OnProgress) -> Evaluated:  # noqa: ARG002
-        """Reads the slice."""
+        """Decode the slice and return a fixed accuracy."""
         content = await asyncio.to_thread(Path(request.slice_path).read_bytes)
         decode(content, Layout(SPEC, request.lora_rank, WireDtype(request.wire_dtype)), "slice")
         return Evaluated(self._num_examples, {"accuracy": 0.5})
@@ -215,7 +216,7 @@ def _shaken(array: np.ndarray, noise: np.random.Generator) -> np.ndarray:
 
 
 class Witness(CoordinatorClient):
-    """Writes down every promise, and what contradicts an earlier one."""
+    """A client that records every acknowledgment, and any answer that contradicts an earlier one."""
 
     def __init__(self, *args: Any, notebook: Notebook, tell: Tell, client_id: str, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -224,7 +225,7 @@ class Witness(CoordinatorClient):
         self._name = client_id
 
     async def handshake(self) -> HandshakeResult:
-        """The first answer of a life."""
+        """Report "ready" after the process's first answer."""
         welcome = await super().handshake()
         self._tell("ready")
         return welcome
@@ -240,13 +241,13 @@ class Witness(CoordinatorClient):
         return polled
 
     async def begin_upload(self, lease_token: int, blob: Blob) -> int:
-        """What was durable must stay durable."""
+        """Check that bytes reported as durable are still there."""
         committed = await super().begin_upload(lease_token, blob)
         self._check_committed(blob, committed)
         return committed
 
     async def upload(self, blob: Blob, offset: int, source: BufferedIOBase) -> int:
-        """Nothing on this network damages bytes."""
+        """Treat corruption as a violation, because this network never corrupts bytes."""
         try:
             committed = await super().upload(blob, offset, source)
         except CorruptTransfer as error:
@@ -256,27 +257,27 @@ class Witness(CoordinatorClient):
         return committed
 
     async def submit_update(self, update: Update) -> Outcome:
-        """Before it, a submission of the worker that held this task in an earlier life."""
+        """Submit the update, after a submission under the stale lease of this worker's previous run, if any."""
         await self._haunt(update)
         outcome = await super().submit_update(update)
         self._receive(update.task, update.blob.digest, update.num_examples, outcome)
         return outcome
 
     async def answer_step(self, task: Task, asked: MaskedTask, content: bytes) -> Outcome:
-        """Likewise acknowledged, but for who helps to open a sum that others have opened already."""
+        """Record the acknowledgment, except for a late answer to a sum that other sites have already unmasked."""
         outcome = await super().answer_step(task, asked, content)
         if asked.step is not MaskedStep.OPEN or outcome in DONE:
             self._receive(task, digest_of(content), 0, outcome)
         return outcome
 
     async def submit_evaluation(self, evaluation: Evaluation) -> Outcome:
-        """Likewise acknowledged."""
+        """Record the acknowledgment of an evaluation."""
         outcome = await super().submit_evaluation(evaluation)
         self._receive(evaluation.task, evaluation.task.adapter.digest, evaluation.num_examples, outcome)
         return outcome
 
     async def fail_task(self, lease_token: int, reason: str, message: str, *, is_upload: bool = False) -> bool:
-        """Kills are no reason to give a task back."""
+        """Record a violation, because a kill is no reason to fail a task."""
         self._breach(f"a task was given back: {reason}: {message}")
         return await super().fail_task(lease_token, reason, message, is_upload=is_upload)
 
@@ -314,6 +315,6 @@ class Witness(CoordinatorClient):
         self._tell("breach")
 
 
-if __name__ == "__main__":  # one process without a nursery: `python -m faults.roles ORDER`, the order as JSON
+if __name__ == "__main__":  # run one process without the fork server: `python -m faults.roles ORDER_AS_JSON`
     order = Order(**json.loads(sys.argv[1]))
     ROLES[order.role](order, lambda what: print(what, flush=True))
