@@ -77,6 +77,8 @@ app.command("raflora.cli.setup.digits:digits", group=_PLAN)
 app.command("raflora.cli.manual:docs", group=_HELP)
 app.command("raflora.cli.setup.config:app", name="config", group=_HELP)
 app.command("raflora.cli.version:show_version", name="version", group=_HELP)
+for _flag in ("--help", "--version"):
+    app[_flag].group = _HELP
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

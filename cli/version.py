@@ -4,5 +4,5 @@ from raflora.common.version import software_version
 
 
 def show_version() -> None:
-    """Prints the version of this software."""
+    """Print the version."""
     print(software_version())

@@ -97,7 +97,8 @@ def _command(name: str, command: App, level: int) -> Iterator[str]:
         usage = [each.name + "..." * each.is_var_positional() for each in positional]
         yield f"```text\n{' '.join([name, *usage, *['[OPTIONS]'] * (len(positional) < len(arguments))])}\n```"
         own = [argument for argument in arguments if not _is_connection_option(argument)]
-        yield _table(("Argument", "Default", "Description"), map(_option_row, own))
+        described = [argument for argument in own if argument.parameter.help or argument not in positional]
+        yield _table(("Argument", "Default", "Description"), map(_option_row, described))
         if len(own) < len(arguments):
             yield "The command also takes the [connection options](#connection-options)."
     for inner_name, inner in _subcommands(command):
@@ -174,9 +175,9 @@ def _python_object(name: str, found: Any, level: int) -> Iterator[str]:
     yield f"{'#' * level} {name}"
     if found.is_function:
         yield f"```python\n{found.signature()}\n```"
-    summary, _, details = (found.docstring.value if found.docstring else "").partition("\n\n")
-    yield _escape(summary)
-    yield f"```text\n{details}\n```" if details else ""
+    prose, *sections = re.split(r"\n\n(?=\w+:\n| {4})", found.docstring.value, maxsplit=1)
+    yield _escape(prose)
+    yield from (f"```text\n{text}\n```" for text in sections)
     for member_name, member in found.members.items() if found.is_class or found.is_module else ():
         if not member_name.startswith("_") and not member.is_imported and member.docstring:
             yield from _python_object(f"{name.removeprefix('raflora.')}.{member_name}", member, level=3)

@@ -6,21 +6,19 @@ raflora were not installed.
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Container
 from pathlib import Path
 from types import FrameType
 
 _MACHINERY = frozenset({"_frozen_importlib", "importlib._bootstrap", "importlib", "importlib.util", "runpy"})
-_NAME_VARIABLES = (
-    "name",
-    "mod_name",
-)  # local variables in which the import machinery holds the requested module's name
+# The local variables in which the import machinery holds the requested module's name.
+_NAME_VARIABLES = ("name", "mod_name")
 
 
-def refers_to_raflora(package: str, current_path: Callable[[str], str]) -> bool:
+def refers_to_raflora(package: str, moved: Container[str]) -> bool:
     """Return whether the import in progress refers to raflora.
 
-    Must be called from a finder. `current_path` maps an old module path to the current one.
+    Must be called from a finder. `moved` holds the old module paths.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_globals.get("__name__") not in _MACHINERY:
@@ -28,27 +26,27 @@ def refers_to_raflora(package: str, current_path: Callable[[str], str]) -> bool:
     outermost = ""
     while frame is not None and frame.f_globals.get("__name__") in _MACHINERY:
         # `import common.errors` imports `common` first; the full name is in a frame further up the stack.
-        if any(_is_submodule(frame.f_locals.get(word), package, current_path) for word in _NAME_VARIABLES):
+        if any(_is_submodule(frame.f_locals.get(word), package, moved) for word in _NAME_VARIABLES):
             return True
         outermost, frame = str(frame.f_globals["__name__"]), frame.f_back
     is_statement = outermost in ("_frozen_importlib", "importlib._bootstrap")
-    return is_statement and frame is not None and _imports_raflora(frame, package, current_path)
+    return is_statement and frame is not None and _imports_raflora(frame, package, moved)
 
 
-def _is_submodule(name: object, package: str, current_path: Callable[[str], str]) -> bool:
+def _is_submodule(name: object, package: str, moved: Container[str]) -> bool:
     if not isinstance(name, str) or not name.startswith(f"{package}."):
         return False
-    place = Path(__file__).parent.joinpath(*current_path(name).split("."))
-    return place.is_dir() or place.with_name(f"{place.name}.py").is_file()
+    place = Path(__file__).parent.joinpath(*name.split("."))
+    return name in moved or place.is_dir() or place.with_name(f"{place.name}.py").is_file()
 
 
-def _imports_raflora(frame: FrameType, package: str, current_path: Callable[[str], str]) -> bool:
+def _imports_raflora(frame: FrameType, package: str, moved: Container[str]) -> bool:
     """Return whether the code containing a bare `import common` also imports raflora or one of its submodules."""
     names = frame.f_code.co_names
     if "raflora" in frame.f_globals or any(name.partition(".")[0] == "raflora" for name in names):
         return True
     parts = (f"{package}.{name}" for name in _imported_from(frame))
-    return any(_is_submodule(name, package, current_path) for name in (*names, *parts))
+    return any(_is_submodule(name, package, moved) for name in (*names, *parts))
 
 
 def _imported_from(frame: FrameType) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 
-TYPE_CHECKING = False  # as typing has it; every Python that starts here pays for what this file imports
+TYPE_CHECKING = False  # avoids importing typing: every interpreter in the environment loads this file
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from importlib.machinery import ModuleSpec
@@ -22,7 +22,7 @@ _TABLES = "raflora.old_name_tables"
 
 
 class _Alias:
-    """Loads nothing: the module is there already, or is imported under today's name."""
+    """A loader that returns the module imported under its current name."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -35,25 +35,23 @@ class _Alias:
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        module.__spec__ = self._spec  # the import system has just put the alias there
+        module.__spec__ = self._spec  # the import system has just replaced it with the alias's spec
 
     def get_code(self, _: str) -> CodeType | None:
-        """For `python -m`."""
+        """Return the module's code, for `python -m`."""
         found = _find(self._name)
         return found.loader.get_code(self._name) if found and found.loader else None  # type: ignore[attr-defined]
 
 
 class _OldNames:
-    """Asked first, or Python would load the files of a package that it has by its old name a second time."""
+    """A finder that must come first, or Python would load a package's files a second time under the old name."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         package, _, rest = name.partition(".")
         if package == "raflora" and rest and name != _TABLES:
             if _current_path(rest) != rest:
                 return _spec_of(rest, name)
-            tables = _tables()
-            if rest in tables.RENAMED or rest in tables.SPLIT:
-                return _with_old_names(self._found_by_others(name, path, target), rest)
+            return _with_old_names(self._found_by_others(name, path, target), rest)
         if package not in _PACKAGES:
             return None
         if rest:
@@ -68,9 +66,9 @@ class _OldNames:
 
 
 def _is_ours(found: ModuleSpec | None, package: str) -> bool:
-    """Whether nobody else has it, and ours is meant.
+    """Return whether the program means our package and no other package has this name.
 
-    In a checkout, which lies on the path, its folder is found by this name too, and must not be a second copy.
+    In a checkout on `sys.path` the folder is also found under this name, and must not be loaded as a second copy.
     """
     from pathlib import Path  # noqa: PLC0415
 
@@ -80,11 +78,11 @@ def _is_ours(found: ModuleSpec | None, package: str) -> bool:
     places = [Path(place) for place in (found and found.submodule_search_locations) or ()]
     if here in [place.resolve() for place in places]:
         return True
-    if not refers_to_raflora(package, _current_path):
+    if not refers_to_raflora(package, _tables().MOVED):
         return False
     if found is None:
         return True
-    # Any folder is a package to Python; one without a module in it (coordinator/, with a federation's state) is none.
+    # Python treats any folder as a namespace package. Ignore one without modules, such as a state folder coordinator/.
     is_data = found.origin is None and not any(module for place in places for module in place.rglob("*.py"))
     return is_data
 
@@ -138,7 +136,13 @@ def _resolve_old_name(module: str, name: str) -> object:
     if current := tables.RENAMED.get(module, {}).get(name):
         home, _, current = current.rpartition(".")
         return getattr(import_module(home or f"raflora.{module}"), current)
-    is_package = "__path__" in vars(sys.modules[f"raflora.{module}"])
+    namespace = vars(sys.modules[f"raflora.{module}"])
+    # The module may have imported the name from elsewhere, and now imports it under its new name.
+    for home, names in tables.RENAMED.items():
+        new = names.get(name)
+        if new in namespace and namespace[new] is getattr(sys.modules.get(f"raflora.{home}"), new, None):
+            return namespace[new]
+    is_package = "__path__" in namespace
     if not name.startswith("_") and not (is_package and _find(f"raflora.{module}.{name}")):
         for home in tables.SPLIT.get(module, ()):
             if hasattr(known := import_module(f"raflora.{home}"), name):

@@ -5,8 +5,9 @@ Each command makes one AdminService call and prints the resulting state of the f
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Protocol
+from typing import Annotated, Protocol
 
+from cyclopts import Parameter
 from cyclopts.types import UInt32
 
 from raflora.cli.support.connection import Connection
@@ -41,7 +42,13 @@ async def abort_round(round: UInt32, /, *, connection: Connection = Connection()
         _print(await stub.AbortRound(request, timeout=connection.timeout_seconds))
 
 
-async def evict(client_id: str, /, *, reason: str = "", connection: Connection = Connection()) -> None:
+async def evict(
+    client_id: str,
+    /,
+    *,
+    reason: Annotated[str, Parameter(help="The reason to record for the eviction.")] = "",
+    connection: Connection = Connection(),
+) -> None:
     """Evict a client and drop its update for the open round."""
     request = admin_pb2.EvictClientRequest(client_id=client_id, reason=reason)
     async with _admin(connection) as stub:

@@ -4,9 +4,10 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import grpc.aio
+from cyclopts import Parameter
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
@@ -25,7 +26,12 @@ FIRST_RETRY_SECONDS = 0.5
 LONGEST_RETRY_SECONDS = 15.0
 
 
-async def status(*, watch: bool = False, format: Format = "table", connection: Connection = Connection()) -> None:
+async def status(
+    *,
+    watch: Annotated[bool, Parameter(help="Follow the status until the federation finishes.")] = False,
+    format: Format = "table",
+    connection: Connection = Connection(),
+) -> None:
     """Show the status of a federation.
 
     Shows the open round, the energy per rank partition, the accuracy and the rank collapse forecast. With --watch,

@@ -40,8 +40,8 @@ class Upload:
     The other methods raise UploadTakenOver once the same client has started a newer stream.
     """
 
-    def __init__(self, slot: UploadSlot, part: PartFile, expected: ExpectedBlob) -> None:
-        self._slot = slot
+    def __init__(self, desk: UploadSlot, part: PartFile, expected: ExpectedBlob) -> None:
+        self._slot = desk
         self._part = part
         self._expected = expected
 

@@ -1,4 +1,4 @@
-"""What 0.1.0 installed as `coordinator`, `worker`, `common`, `cli`, `simulation`: there, and in nobody's way."""
+"""The import paths and names of earlier releases still work, and do not shadow other people's packages."""
 
 import shutil
 import subprocess
@@ -45,7 +45,7 @@ print(common.errors.__file__)
     assert run(installed, program, tmp_path) == f"{installed}/raflora/common/errors.py\n"
 
 
-def test_whoever_has_such_a_name_keeps_it(installed: Path, tmp_path: Path) -> None:
+def test_another_package_with_an_old_name_takes_precedence(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "common").mkdir()
     (tmp_path / "common/__init__.py").write_text("mine = True")
     (tmp_path / "common/errors.py").write_text("mine = True")
@@ -90,12 +90,12 @@ DOES_NOT_ASK = (
 )
 
 
-def test_who_asks_for_a_part_of_ours_finds_it(installed: Path, tmp_path: Path) -> None:
+def test_a_program_that_imports_one_of_our_modules_finds_it(installed: Path, tmp_path: Path) -> None:
     for program in ASKS:  # in a process each: a package that is there is looked for no more
         run(installed, program, tmp_path)
 
 
-def test_nobody_else_finds_anything_by_such_a_name(installed: Path, tmp_path: Path) -> None:
+def test_other_programs_do_not_find_the_old_top_level_names(installed: Path, tmp_path: Path) -> None:
     tries = "".join(
         f"try:\n exec({program!r}, {{}})\nexcept ImportError as error: print(error)\nelse: print({program!r})\n"
         for program in DOES_NOT_ASK
@@ -129,6 +129,26 @@ def test_in_a_checkout_the_old_names_are_no_second_copy(tmp_path: Path) -> None:
 def test_a_module_runs_by_its_old_name(installed: Path, tmp_path: Path) -> None:
     program = "import runpy; sys.argv[1:] = ['version']; runpy.run_module('cli.main', run_name='__main__')"
     assert run(installed, program, tmp_path) == f"{software_version()}\n"
+
+
+def test_a_program_of_0_3_0_has_the_same_objects(installed: Path, tmp_path: Path) -> None:
+    program = """
+import raflora.worker.home.walk, worker.home.walk
+from raflora.worker.home import choice
+from raflora.worker.home.walk import Walk
+from raflora.worker.assignment import Means
+from raflora.common.plain import plain
+from raflora.coordinator.stores.uploads import Desk
+from raflora.common.errors import NotFirst
+from raflora.worker.personalization import resumable_run, selection
+import raflora.common.text.formatting, raflora.coordinator.stores.upload_slot, raflora.worker.context
+assert raflora.worker.home.walk is worker.home.walk is resumable_run and choice is selection
+assert Walk is resumable_run.ResumableRun and Means is raflora.worker.context.WorkerContext
+assert plain is raflora.common.text.formatting.plain and Desk is raflora.coordinator.stores.upload_slot.UploadSlot
+assert NotFirst is raflora.errors.NotLeader
+assert not hasattr(selection, "Walk")
+"""
+    run(installed, program, tmp_path)
 
 
 def test_every_name_that_was_ever_installed_is_found(installed: Path, tmp_path: Path) -> None:

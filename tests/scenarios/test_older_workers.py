@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(300)]
 
 TEXTS = {"warm soup": "yes", "kind staff": "yes", "cold soup": "no", "rude staff": "no"}
 SITES = ("ada", "bob")
-DOWNLOADS = {"11a0a0f": {}, "019ea29": {"download": "whole"}}  # the most that clients are given there
+# The largest download that each release supports.
+DOWNLOADS = {"11a0a0f": {}, "019ea29": {"download": "whole"}, "579c8173": {"download": "whole"}}
 
 
 @pytest.fixture
@@ -70,7 +71,7 @@ def everybody_works(status: status_pb2.FederationStatus) -> bool:
     return status.phase == status_pb2.PHASE_TRAINING and states == [status_pb2.ASSIGNMENT_STATE_WORKING] * len(SITES)
 
 
-@pytest.mark.parametrize("revision", OLDER)
+@pytest.mark.parametrize("revision", [*OLDER, "579c8173"])
 async def test_a_coordinator_and_then_its_sites_are_upgraded_in_the_middle_of_a_round(
     revision: str, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
