@@ -1,4 +1,4 @@
-"""Federations of one module for property tests: random, non-square, with unequal ranks and scalings."""
+"""Single-module federations for property tests: random and non-square, with heterogeneous ranks and scalings."""
 
 from dataclasses import dataclass, fields, replace
 
@@ -46,7 +46,7 @@ class Federation:
         return self.previous.lora_A.astype(np.float64)
 
     def scale(self) -> float:
-        """A norm that bounds the result: what an error is measured against."""
+        """Return a norm that bounds the result. Errors are measured relative to it."""
         return float(np.linalg.norm(product(self.previous)) + sum(np.linalg.norm(c.update()) for c in self.clients))
 
 
@@ -73,7 +73,7 @@ EVERY_METHOD = (
 
 
 def label(options: MethodOptions) -> str:
-    """For pytest: the name and whatever is not default."""
+    """Return a pytest id: the method's name and its non-default options."""
     default = MethodOptions(options.name)
     changed = [
         getattr(options, f.name) for f in fields(options) if getattr(options, f.name) != getattr(default, f.name)
@@ -82,7 +82,7 @@ def label(options: MethodOptions) -> str:
 
 
 def fitting(federation: Federation, options: MethodOptions) -> Federation:
-    """The federation with clients such as the method has them: under ffa-lora nobody trains lora_A."""
+    """Adapt the clients to the method: with ffa-lora, no client trains lora_A."""
     if not make_method(options).freezes_lora_A:
         return federation
     clients = tuple(replace(c, A=federation.PA[: c.rank]) for c in federation.clients)
@@ -90,7 +90,7 @@ def fitting(federation: Federation, options: MethodOptions) -> Federation:
 
 
 def effect(merged: MergedModule) -> np.ndarray:
-    """All that the round did to a client of the global rank: the adapter and what was added to the base."""
+    """Return the round's total effect at the global rank: the adapter plus the change to the base model."""
     change = 0.0 if merged.base_change is None else product(merged.base_change)
     return product(merged.factors) + change
 
@@ -122,7 +122,7 @@ def global_module(rng: np.random.Generator, m: int, n: int, rank: int, *, traine
 
 
 def untrained(federation: Federation) -> Federation:
-    """Everybody returns exactly the slice it was sent."""
+    """Make every client return exactly the slice that it received."""
     previous = federation.previous
     clients = tuple(
         Client(previous.lora_B[:, : c.rank].astype(float), previous.lora_A[: c.rank].astype(float), c.num_examples)
@@ -160,7 +160,7 @@ def assert_same(found: np.ndarray, expected: np.ndarray, federation: Federation)
 
 
 def assert_alive(factors: Factors) -> None:
-    """A gradient G of the update reaches lora_B's column i as G lora_A[i], which is zero only if the row is."""
+    """Check that every column i of lora_B gets a gradient: G lora_A[i], which is zero only for a zero row."""
     np.testing.assert_allclose(factors.lora_A @ factors.lora_A.T, np.eye(factors.rank), atol=1e-6)
     G = np.random.default_rng(0).standard_normal((factors.lora_B.shape[0], factors.lora_A.shape[1]))
     assert np.all(np.linalg.norm(G @ factors.lora_A.T, axis=0) > 1e-3)

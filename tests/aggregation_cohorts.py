@@ -1,4 +1,4 @@
-"""A round's clients whose stack is large, and how far a merge is from the optimal truncation."""
+"""Cohorts with a large factor stack, and the distance of an aggregate from the optimal truncation."""
 
 from dataclasses import dataclass
 
@@ -32,7 +32,7 @@ class Cohort:
 
 
 def cohort(kind: str, seed: int = 0, *, shape: tuple[int, int] = (150, 97), clients: int = 30) -> Cohort:
-    """As benchmarks/common/cohorts.py makes them: 'real', 'first' or 'flat'."""
+    """Build a cohort as benchmarks/common/cohorts.py does: 'real', 'first' or 'flat'."""
     rng = np.random.default_rng(seed)
     U, _ = np.linalg.qr(rng.standard_normal((shape[0], RANK)))
     V, _ = np.linalg.qr(rng.standard_normal((shape[1], RANK)))
@@ -67,7 +67,7 @@ def merge(c: Cohort, options: MethodOptions = RAFLORA) -> MergedModule:
 
 
 def excess(found: Matrix, W: Matrix, *, rank: int = RANK) -> float:
-    """How much more error than the optimal truncation, less one; of the whole where the optimum has none."""
+    """Return the error in excess of the optimal truncation's, relative to it, or to W if that truncation is exact."""
     values = np.linalg.svd(W, compute_uv=False)
     optimum, energy = float(np.sum(values[rank:] ** 2)), float(np.sum(values**2))
     error = float(np.sum((W - found) ** 2))

@@ -1,7 +1,7 @@
-"""The rules of the house as data, and the pure functions that hold sources against them.
+"""The architecture rules as data, and pure functions that check source files against them.
 
-A checker takes parsed sources and returns breaches that name file and line; nothing here reads the project.
-`test_architecture.py` does that, and proves on small planted sources that each rule can fail.
+A checker takes parsed sources and returns violations with file and line. Nothing here reads the project:
+`test_architecture.py` does that, and uses small synthetic sources to prove that each rule can fail.
 """
 
 import ast
@@ -14,7 +14,7 @@ from graphlib import CycleError, TopologicalSorter
 
 INTERFACE = "raflora"  # the files of the package itself: what `import raflora` offers
 
-# Who may import whom, of ours.
+# The internal packages that each package may import.
 MAY_IMPORT: Mapping[str, frozenset[str]] = {
     "common": frozenset(),
     "coordinator": frozenset({"common"}),
@@ -32,7 +32,7 @@ CRYPTOGRAPHY = frozenset({"cryptography"})
 PROMETHEUS = frozenset({"prometheus_client"})
 OBJECT_STORES = frozenset({"botocore", "obstore"})
 
-# Where what comes from outside may be imported: file patterns.
+# The file patterns in which each group of third-party libraries may be imported.
 ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     HEAVY: ("worker/*", "simulation/*"),
     GRPC: (
@@ -65,15 +65,15 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     ),
 }
 
-# The trainer process loads torch and speaks no gRPC; every other file of worker/ is the agent's, the other way round.
+# The trainer process loads torch but not gRPC. The rest of worker/ is the agent, which loads gRPC but not torch.
 TRAINER_SIDE = "worker/trainer/"
 
 PURE = "coordinator/federation/*"
-# Its refusals are the typed errors of the wire, its reasons tell sizes as every screen does, and a sum's rules are one.
+# The state machine shares the wire's typed errors, the formatting of sizes, and the rules of secure aggregation.
 PURE_MAY_USE = frozenset(
     {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
 )
-# Part of the standard library, but not of a function whose answer depends on its arguments alone.
+# Standard library modules that a pure function must not use.
 IMPURE = frozenset(
     {"asyncio", "datetime", "io", "logging", "os", "pathlib", "random", "secrets", "shutil", "socket"}
     | {"sqlite3", "subprocess", "tempfile", "threading", "time", "uuid"}
@@ -82,7 +82,7 @@ IMPURE = frozenset(
 PEFT_KEY_PREFIX = "base_model." + "model"
 PEFT_KEYS_IN = "worker/peft_format.py"
 ENVIRONMENT_IN = "common/settings.py"
-HANDS_ENVIRONMENT_ON = "common/system/fork_client.py"  # as a whole, to a process that it stands for
+HANDS_ENVIRONMENT_ON = "common/system/fork_client.py"  # passes the entire environment to the forked process
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
 MAX_FILE_LINES = 600
@@ -111,11 +111,11 @@ class Import:
     path: str
     line: int
     name: str
-    at_top: bool  # carried out when the file is imported
+    at_top: bool  # executed when the file is imported
 
     @property
     def package(self) -> str:
-        """The first word; of what is ours the one that says which part."""
+        """The top-level package, or the subpackage for an import from raflora."""
         first, _, rest = self.name.partition(".")
         part = rest.partition(".")[0]
         if first != "raflora":
@@ -125,7 +125,7 @@ class Import:
 
 @dataclass(frozen=True)
 class Breach:
-    """A rule that a line breaks."""
+    """A rule violation and its location."""
 
     path: str
     line: int
@@ -136,7 +136,7 @@ class Breach:
 
 
 def parse(path: str, text: str) -> Source:
-    """A source from its text."""
+    """Parse a file's text."""
     return Source(path, ast.parse(text, filename=path), len(text.splitlines()))
 
 
@@ -168,7 +168,7 @@ def _is_typing_only(node: ast.AST) -> bool:
 
 
 def table_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Imports of ours that MAY_IMPORT does not allow."""
+    """Yield the internal imports that MAY_IMPORT does not allow."""
     for source in sources:
         room = source.path.partition("/")[0]
         for found in imports_of(source):
@@ -177,7 +177,7 @@ def table_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def old_name_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Imports of ours without the one package name: a second copy of the module, with classes of its own."""
+    """Yield internal imports without the `raflora.` prefix, which would load a second copy of the module."""
     for source in sources:
         for found in imports_of(source):
             if found.name.partition(".")[0] in MAY_IMPORT.keys() - {INTERFACE}:
@@ -216,7 +216,7 @@ def start_breaches(start: str, sources: Sequence[Source], forbidden: frozenset[s
 
 
 def reached(start: Source, sources: Iterable[Source], *, top_only: bool) -> Iterator[tuple[Import, ...]]:
-    """Every import that a file brings about, each with one chain of imports that leads to it."""
+    """Yield every direct or indirect import of a file, each with one chain of imports that leads to it."""
     by_module = {source.module: source for source in sources}
     seen = {start.module}
     waiting: list[tuple[Source, tuple[Import, ...]]] = [(start, ())]
@@ -233,9 +233,9 @@ def reached(start: Source, sources: Iterable[Source], *, top_only: bool) -> Iter
 
 
 def target_of(found: Import, by_module: Mapping[str, Source]) -> str | None:
-    """The module of ours that an import names: the longest known beginning of its name.
+    """Return the internal module that an import refers to: the longest known prefix of its name.
 
-    Never the package itself, which comes with every module and loads nothing by itself.
+    The result is never the top-level package, which is imported with every module and loads nothing itself.
     """
     words = found.name.split(".")
     candidates = (".".join(words[:length]) for length in range(len(words), 1, -1))
@@ -258,7 +258,7 @@ def purity_breaches(sources: Sequence[Source]) -> Iterator[Breach]:
 
 
 def circle_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Modules that import each other in a circle, even inside a function."""
+    """Yield import cycles, including those through imports inside functions."""
     by_module = {source.module: source for source in sources}
     graph: dict[str, dict[str, Import]] = {name: {} for name in by_module}
     for name, source in by_module.items():
@@ -285,7 +285,7 @@ def peft_key_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def environment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Looks at environment variables outside common/settings.py."""
+    """Yield accesses to environment variables outside common/settings.py."""
     names = {"environ", "environb", "getenv", "getenvb", "putenv"}
     for source in sources:
         if source.path in {ENVIRONMENT_IN, HANDS_ENVIRONMENT_ON}:
@@ -299,7 +299,7 @@ def environment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Ways to run code that came as data: pickle and its kin, torch.load, remote code of a hub."""
+    """Yield ways to execute data as code: pickle and similar modules, torch.load, and remote code from a hub."""
     for source in sources:
         for found in imports_of(source):
             if found.package in CODE_CARRIERS or found.name == "torch.load":
@@ -328,7 +328,7 @@ def length_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def docstring_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Files that do not open by saying what they are."""
+    """Yield the files without a module docstring."""
     for source in sources:
         if not ast.get_docstring(source.tree):
             yield Breach(source.path, 1, "the file does not open with a docstring that says what it is")

@@ -1,4 +1,4 @@
-"""What random histories hold the evaluators and the best adapter against: a small model that reads only events."""
+"""A small event-driven reference model of evaluators and the best adapter, for the random history tests."""
 
 from dataclasses import replace
 
@@ -21,7 +21,7 @@ class BestModel:
         self._found_by = StoppingRules()
 
     def follow(self, state: State, event: Event) -> None:
-        """`state` is that before the event."""
+        """Apply an event. `state` is the state before it."""
         match event:
             case RoundOpened():
                 _check_cohort(state, event)
@@ -36,7 +36,7 @@ class BestModel:
                 assert state.round < state.known_rules.num_rounds
 
     def compare(self, state: State) -> None:
-        """Whether the state has come to the same."""
+        """Check that the state agrees with this model."""
         best = state.best
         assert (best and (best.round, best.value, best.evaluations_since)) == self.best
         if best is not None:
@@ -72,7 +72,7 @@ class BestModel:
 
 
 def check_tasks(state: State) -> None:
-    """Nobody trains who only evaluates, and nothing is counted of evaluators."""
+    """Check that evaluators hold no training task and do not count toward the rank levels."""
     for client in state.clients.values():
         if client.profile.evaluates_only and state.takeable_by(client.client_id) is not None:
             assert state.open is not None
@@ -82,7 +82,7 @@ def check_tasks(state: State) -> None:
 
 
 def _check_cohort(state: State, opening: RoundOpened) -> None:
-    """A round that trains invites no evaluator, and enough others; one that evaluates invites everybody."""
+    """Check that a training round has enough clients and no evaluator, and an evaluation has every active client."""
     active = {c.client_id for c in state.clients.values() if c.is_active}
     evaluators = {c for c in active if state.clients[c].profile.evaluates_only}
     invited = {client_id for client_id, _ in opening.cohort}

@@ -1,6 +1,6 @@
-"""A real browser without a window: Chromium, driven over WebDriver with the standard library alone.
+"""Headless Chromium, driven over WebDriver with only the standard library.
 
-Where there is no Chromium with its driver (Debian: chromium-driver), tests that need one are skipped.
+Tests that need a browser are skipped if Chromium and its driver (Debian: chromium-driver) are not installed.
 """
 
 import base64
@@ -30,7 +30,7 @@ class Browser:
 
     def __init__(self, driver: str, profile: Path) -> None:
         self._driver = driver
-        # Chromium does not start as root with its sandbox, and nobody else should be without it.
+        # Chromium cannot start its sandbox as root. Every other user keeps the sandbox.
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         wanted = {
             "browserName": "chrome",
@@ -41,15 +41,15 @@ class Browser:
         self._session = f"/session/{made['sessionId']}"
 
     def open(self, url: str) -> None:
-        """Goes to an address and waits until it is loaded."""
+        """Load a URL and wait until the page has loaded."""
         self._call("POST", f"{self._session}/url", {"url": url})
 
     def run(self, script: str, *arguments: Any) -> Any:
-        """What a function body returns."""
+        """Run a JavaScript function body and return its result."""
         return self._call("POST", f"{self._session}/execute/sync", {"script": script, "args": list(arguments)})
 
     def wait_for(self, condition: str) -> Any:
-        """The first value of an expression that is true; the browser itself looks at every frame."""
+        """Return the first truthy value of a JavaScript expression, which the browser polls."""
         script = (
             "const done = arguments[arguments.length - 1];"
             f"const look = () => {{ const found = ({condition}); if (found) done(found); else setTimeout(look, 20); }};"
@@ -59,18 +59,18 @@ class Browser:
         return self._call("POST", f"{self._session}/execute/async", {"script": script, "args": []})
 
     def text(self, selector: str = "body") -> str:
-        """What a reader sees there."""
+        """Return the visible text of an element."""
         return str(self.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector))
 
     def look_as(self, width: int, height: int, *, scheme: str = "light", medium: str = "") -> None:
-        """Another size, colour scheme or medium (print)."""
+        """Emulate a viewport size, color scheme or medium (print)."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         self.tell("Emulation.setDeviceMetricsOverride", **size)
         features = [{"name": "prefers-color-scheme", "value": scheme}]
         self.tell("Emulation.setEmulatedMedia", media=medium, features=features)
 
     def press(self, key: str) -> None:
-        """A key, as a keyboard sends it."""
+        """Press and release a key."""
         codes = {"Tab": 9, "Enter": 13, "ArrowLeft": 37, "ArrowRight": 39}
         text = {"text": "\r"} if key == "Enter" else {}
         for kind in ("keyDown", "keyUp"):
@@ -78,21 +78,21 @@ class Browser:
             self.tell("Input.dispatchKeyEvent", **said)
 
     def picture(self, file: Path, *, whole: bool = True) -> None:
-        """A PNG of the page."""
+        """Save a screenshot as PNG."""
         found = self.tell("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
         file.write_bytes(base64.b64decode(found["data"]))
 
     def tell(self, command: str, **parameters: Any) -> Any:
-        """A command of Chromium's own protocol."""
+        """Send a Chrome DevTools Protocol command."""
         return self._call("POST", f"{self._session}/goog/cdp/execute", {"cmd": command, "params": parameters})
 
     def complaints(self) -> list[str]:
-        """Errors in the browser's console since the last look."""
+        """Return the console errors since the last call."""
         found = self._call("POST", f"{self._session}/se/log", {"type": "browser"})
         return [entry["message"] for entry in found if entry["level"] == "SEVERE"]
 
     def close(self) -> None:
-        """Ends it."""
+        """End the session."""
         self._call("DELETE", self._session)
 
     def _call(self, method: str, path: str, content: Any = None) -> Any:

@@ -1,4 +1,4 @@
-"""A coordinator that says what a test put into it: real gRPC on port 0, no state machine behind it."""
+"""A fake coordinator with canned responses: a real gRPC server on a free port, without a state machine."""
 # ruff: noqa: ARG002 - the signatures are gRPC's
 
 from collections.abc import Iterator, Sequence
@@ -103,7 +103,7 @@ def training(round: int = 2) -> status_pb2.FederationStatus:
 
 
 def finished() -> status_pb2.FederationStatus:
-    """The same at its end."""
+    """A finished federation."""
     status = training(round=20)
     status.phase = status_pb2.PHASE_FINISHED
     status.explanation = "all 20 rounds are done"
@@ -121,7 +121,7 @@ def adapter_of(rank: int) -> Adapter:
 
 @dataclass
 class Canned:
-    """What the coordinator says, and what it was asked."""
+    """The coordinator's responses, and the requests that it received."""
 
     status: status_pb2.FederationStatus = field(default_factory=training)
     watched: Sequence[status_pb2.FederationStatus] = ()
@@ -137,7 +137,7 @@ class Canned:
     asked: list[object] = field(default_factory=list)
 
     def publish(self, rank: int, dtype: WireDtype = WireDtype.FLOAT32) -> None:
-        """Makes an adapter of that rank the published one."""
+        """Publish an adapter of this rank."""
         self.adapter = encode(adapter_of(rank), dtype)
         self.header = status_pb2.AdapterHeader(
             digest=digest_of(self.adapter),
@@ -227,7 +227,7 @@ class _Admin(admin_pb2_grpc.AdminServiceServicer):
 
 @contextmanager
 def serving(canned: Canned, port: int = 0) -> Iterator[str]:
-    """The coordinator's address, as long as it runs."""
+    """Run the fake coordinator and yield its address."""
     server = grpc.server(ThreadPoolExecutor(max_workers=4), options=[("grpc.so_reuseport", 0)])
     status_pb2_grpc.add_StatusServiceServicer_to_server(_Status(canned), server)
     admin_pb2_grpc.add_AdminServiceServicer_to_server(_Admin(canned), server)

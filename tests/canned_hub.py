@@ -1,4 +1,4 @@
-"""A hub of models that takes what is pushed: the few HTTP calls of `huggingface_hub`, on a free port."""
+"""A fake model hub on a free port that accepts pushes. It implements the few HTTP calls of `huggingface_hub`."""
 
 import base64
 import json
@@ -13,7 +13,7 @@ from typing import Any
 
 @dataclass
 class CannedHub:
-    """What it was sent; with a status other than 200 it refuses everything."""
+    """Records what the hub received. With a status other than 200, it rejects every request."""
 
     status: int = 200
     created: list[dict[str, Any]] = field(default_factory=list)
@@ -23,7 +23,7 @@ class CannedHub:
     address: str = ""
 
     def answer(self, path: str, body: bytes) -> dict[str, Any]:
-        """To one POST."""
+        """Return the response to a POST."""
         if path == "/api/repos/create":
             self.created.append(json.loads(body))
             return {"url": f"{self.address}/ada/moods", "name": "ada/moods"}
@@ -45,7 +45,7 @@ class CannedHub:
 
 @contextmanager
 def serving_hub(hub: CannedHub) -> Iterator[str]:
-    """Its address, as long as it runs."""
+    """Run the hub and yield its address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -65,7 +65,7 @@ def serving_hub(hub: CannedHub) -> Iterator[str]:
             self.wfile.write(content)
 
         def log_message(self, format: str, *args: Any) -> None:
-            """Says nothing."""
+            """Suppress the request log."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever, daemon=True)

@@ -1,4 +1,4 @@
-"""For every test: logs as they are at the start of a process. Verbs that are called in-process set them up."""
+"""Shared fixtures and settings. Logging and the environment are reset, because in-process commands change them."""
 
 import gc
 import logging
@@ -14,15 +14,15 @@ from trainer_fork_server import forking_trainers
 
 from raflora.common.settings import TRAINERS_VARIABLE
 
-# A core for each test process, and bits that no number of threads can change; before anybody imports torch.
+# One CPU core per test process, and results that do not depend on the thread count. Set before torch is imported.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# A shell that starts us in the background has us ignore Ctrl-C, which the processes that tests send one would inherit.
+# A background shell job ignores SIGINT, and the subprocesses that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# CI plays the same histories everywhere; with a number of examples others are searched, that --hypothesis-seed repeats.
+# CI replays the same histories everywhere. Setting a number of examples searches new ones (see --hypothesis-seed).
 _SEARCHED = int(os.environ.get("RAFLORA_TEST_HISTORIES", "0"))
-# How long an example takes, or its drawing, says something about the machine only: hypothesis allows 200 ms by itself.
+# The time to draw or run an example depends only on the machine, so Hypothesis's 200 ms deadline is disabled.
 _patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("same", _patient, derandomize=True)
 settings.register_profile("search", _patient, max_examples=_SEARCHED or 1, derandomize=False, print_blob=True)
@@ -30,14 +30,14 @@ settings.load_profile("search" if _SEARCHED else "same")
 
 
 def pytest_collection_finish() -> None:
-    """What is imported by now stays: no collection of garbage, of which a training asks for several, looks at it."""
+    """Freeze the objects imported so far, so that the frequent garbage collections in training skip them."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
 def _environment_as_it_was() -> Iterator[None]:
-    """Commands that run here set what quietens libraries; whoever has other settings for those is not forked."""
+    """Restore the environment. Commands set variables that silence libraries, and a mismatch prevents forking."""
     before = dict(os.environ)
     yield
     if dict(os.environ) != before:
@@ -63,7 +63,7 @@ def _trainers() -> Iterator[None]:
 
 @pytest.fixture
 def starts_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For a test that is about the start of a trainer: here it imports everything, as at a real site."""
+    """Make trainers start without the fork server and import everything, as they do at a real site."""
     monkeypatch.delenv(TRAINERS_VARIABLE, raising=False)
 
 

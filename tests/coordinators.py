@@ -1,4 +1,4 @@
-"""Whole coordinators for tests, in this process or as `raflora coordinator`; clients that train with numpy alone."""
+"""Real coordinators for tests, in-process or as `raflora coordinator`, and clients that train with numpy only."""
 
 import asyncio
 import io
@@ -63,13 +63,13 @@ def settings_of(folder: Path, **changes: Any) -> dict[str, Any]:
 
 
 def config_of(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """The same as a validated value."""
+    """Return `settings_of(...)` as a validated config."""
     return CoordinatorConfig.model_validate(settings_of(folder, **changes))
 
 
 @asynccontextmanager
 async def serving(config: CoordinatorConfig) -> AsyncIterator[str]:
-    """A coordinator in this process; its address."""
+    """Run a coordinator in this process and yield its address."""
     listening: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     running = asyncio.create_task(run_coordinator(config, on_listening=listening.set_result))
     await asyncio.wait({running, listening}, return_when=asyncio.FIRST_COMPLETED)
@@ -88,7 +88,7 @@ class CoordinatorProcess:
     """`raflora coordinator` as a process of its own."""
 
     def __init__(self, folder: Path, settings: Mapping[str, Any], descriptors: int | None = None) -> None:
-        """With so many descriptors at most, if a number is given."""
+        """Start the process. `descriptors` limits its open file descriptors."""
         file = folder / "federation.toml"
         file.write_text(to_toml(settings))
         bound = [] if descriptors is None else ["sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "sh"]
@@ -105,15 +105,15 @@ class CoordinatorProcess:
 
     @property
     def pid(self) -> int:
-        """Of the process."""
+        """The process id."""
         return self._process.pid
 
     def wait_until_listening(self) -> str:
-        """Its address."""
+        """Wait until the coordinator is listening and return its address."""
         return str(self.wait_until("listening")["address"])
 
     def wait_until(self, *events: str) -> dict[str, Any]:
-        """The next line of its log about one of these events."""
+        """Return the next log record of one of these events."""
         while True:
             line = self._lines.get(timeout=START_SECONDS)
             assert line, f"the coordinator ended: {self.output}"
@@ -126,18 +126,18 @@ class CoordinatorProcess:
         self._process.wait(timeout=START_SECONDS)
 
     def terminate(self) -> int:
-        """Its exit status after SIGTERM."""
+        """Send SIGTERM and return the exit status."""
         self._process.terminate()
         return self.wait()
 
     def wait(self) -> int:
-        """Its exit status."""
+        """Wait for the process and return its exit status."""
         status = self._process.wait(timeout=START_SECONDS)
         self._reader.join(timeout=START_SECONDS)
         return status
 
     def close(self) -> None:
-        """Leaves no process behind."""
+        """Kill the process if it is still running."""
         if self._process.poll() is None:
             self.kill()
         self._reader.join(timeout=START_SECONDS)
@@ -162,9 +162,9 @@ class NumpyClient:
     num_examples: int = 10
     enrol_key: str = ""
     wire_dtype: WireDtype = WireDtype.FLOAT32
-    is_too_old: bool = False  # to know what a plan may ask beside numbers
+    is_too_old: bool = False  # acts as an old release that ignores the plan's `freezes_lora_A`
     trains_core: bool = False
-    core_beside: int = 0  # the rank of the cores that it sends beside its slice
+    core_beside: int = 0  # the rank of the core matrices that it sends with its slice
     sent: dict[int, bytes] = field(default_factory=dict)  # by round
     received: dict[int, bytes] = field(default_factory=dict)  # by round
     scalings: dict[int, float] = field(default_factory=dict)
@@ -176,31 +176,31 @@ class NumpyClient:
         self.rpc = CoordinatorClient(CoordinatorAddress(address=self.address), who)
 
     async def restart(self) -> None:
-        """Another process of the same identity; it has joined already."""
+        """Simulate a restart: a new session with the same identity, which has already joined."""
         await self.rpc.close()
         self.__post_init__()
 
     async def join(self, base_model: str = BASE_MODEL) -> None:
-        """Takes a place."""
+        """Join the federation."""
         profile = RankProfile(self.rank, "cpu", 1 << 30, self.num_examples)
         place = await self.rpc.join(JoinDetails(PROTOCOL, profile, base_model, SPEC))
         self.wire_dtype = WireDtype(place.wire_dtype)
 
     async def fetch_task(self) -> Task:
-        """Waits for work; there must be some."""
+        """Wait for a task, and fail if there is none."""
         polled = await self.rpc.poll_task(30.0)
         assert polled.tasks, polled.status_sentence
         return polled.tasks[0]
 
     async def download(self, task: Task) -> bytes:
-        """The slice's bytes, checked."""
+        """Download the slice and verify its digest."""
         content = b"".join([chunk async for chunk in self.rpc.download(task.adapter, 0)])
         assert digest_of(content) == task.adapter.digest
         self.received[task.round] = content
         return content
 
     async def train(self, task: Task) -> bytes:
-        """The bytes of the update."""
+        """Train and return the encoded update."""
         spec = core_spec(SPEC, task.lora_rank) if self.trains_core else SPEC
         start = decode(await self.download(task), Layout(spec, task.lora_rank, self.wire_dtype), self.client_id)
         noise = np.random.default_rng(task.plan.seed)
@@ -217,7 +217,7 @@ class NumpyClient:
         return content
 
     async def upload(self, task: Task, content: bytes, *, stop_at: int | None = None) -> int:
-        """Sends from the committed byte on; the committed bytes afterwards."""
+        """Upload from the committed offset, and return the number of committed bytes."""
         blob = Blob(digest_of(content), len(content))
         offset = await self.rpc.begin_upload(task.lease_token, blob)
         if offset == len(content):
@@ -230,7 +230,7 @@ class NumpyClient:
         return await self.rpc.submit_update(Update(task, blob, self.num_examples, {"train_loss": 0.5}, 1.0))
 
     async def do(self, task: Task) -> Outcome:
-        """A whole task."""
+        """Complete a task, from download to submission."""
         if task.kind is TaskKind.EVALUATE:
             await self.download(task)
             metrics = {"accuracy": self.rank / 8, "eval_loss": 1.0}
@@ -240,7 +240,7 @@ class NumpyClient:
         return await self.submit(task, content)
 
     async def work(self) -> None:
-        """Until the federation is finished."""
+        """Complete tasks until the federation is finished."""
         while True:
             polled = await self.rpc.poll_task(30.0)
             for task in polled.tasks:
@@ -272,7 +272,7 @@ class Observer:
         self.admin = admin_pb2_grpc.AdminServiceStub(channel)
 
     async def see(self) -> status_pb2.FederationStatus:
-        """The federation as it stands."""
+        """Return the current status."""
         return (await self.status.GetStatus(status_pb2.GetStatusRequest())).status
 
     async def finished(self) -> status_pb2.FederationStatus:
@@ -297,7 +297,7 @@ async def observing(address: str) -> AsyncIterator[Observer]:
 
 
 def entries_of(config: CoordinatorConfig) -> list[Entry]:
-    """The whole journal, read beside the coordinator that writes it."""
+    """Read the entire journal while the coordinator may be writing it."""
     journal = SqlJournal(f"sqlite:///{config.state_dir / 'journal.sqlite'}")
     try:
         return list(journal.read(config.name))

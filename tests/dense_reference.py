@@ -1,7 +1,7 @@
-"""The aggregation methods as one writes them on a blackboard: dense products, loops over partitions, float64.
+"""Textbook implementations of the aggregation methods: dense products, loops over partitions, float64.
 
-Independent of the code it judges: it imports nothing of ours, knows ranks by partition and not by index, and
-takes the SVD of the whole matrix.
+They are independent of the code under test: they import nothing from raflora, handle ranks by partition instead of
+by index, and take the SVD of the full matrix.
 """
 
 from collections.abc import Callable, Sequence
@@ -180,7 +180,7 @@ def ffa_lora(clients: Sequence[Client], A: Matrix) -> Matrix:
 
 
 def flora(clients: Sequence[Client]) -> tuple[Matrix, Matrix]:
-    """[s_k B_k] beside each other, [p_k A_k] below each other."""
+    """Stack [s_k B_k] horizontally and [p_k A_k] vertically."""
     B = np.hstack([c.scaling * c.B for c in clients])
     return B, np.vstack([share * c.A for share, c in zip(shares(clients), clients, strict=True)])
 
@@ -200,7 +200,7 @@ def hetlora_rank(before: Client, after: Client, share: float) -> int:
 
 
 def factor_mean_error(clients: Sequence[Client]) -> Matrix:
-    """What the product of the mean factors lacks of the mean product, for equal ranks."""
+    """Return the mean of the products minus the product of the mean factors, for equal ranks."""
     p = shares(clients)
     pairs = [(j, k) for j in range(len(clients)) for k in range(len(clients))]
     B, A = [c.scaling * c.B for c in clients], [c.A for c in clients]

@@ -1,4 +1,4 @@
-"""What the doctor is shown: programs that are no coordinator, identity folders."""
+"""Inputs for `raflora doctor` tests: servers that are not coordinators, and identity folders."""
 
 import socket
 import threading
@@ -12,7 +12,7 @@ from raflora.common.transport.channel import Pem
 
 @contextmanager
 def listening(answer: bytes | None, *, reads: bool = True, backlog: int = 8) -> Iterator[str]:
-    """A program that is no coordinator: says this to everybody, None: nothing at all; closes the connection then."""
+    """Run a server that sends `answer` to every caller and then disconnects. With None, it never responds."""
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.listen(backlog)

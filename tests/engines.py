@@ -1,4 +1,4 @@
-"""Engines for tests: on a clock that stands where the test puts it, and a journal that can be held up and can fail."""
+"""Engines for tests, with a manual clock and a journal that can block or fail."""
 
 import asyncio
 import threading
@@ -17,7 +17,7 @@ FOUND = Initialize(RULES, "manifest", "adapter-0")
 
 
 class Monotonic:
-    """A machine's clock that stands where the test puts it."""
+    """A monotonic clock that the test sets."""
 
     def __init__(self, seconds: float = 5000.0) -> None:
         self.seconds = seconds
@@ -27,7 +27,7 @@ class Monotonic:
 
 
 class WatchedJournal(MemoryJournal):
-    """Remembers its commits and reads, can be held up, and can fail."""
+    """A journal that records its commits and reads, and can block or fail."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ class WatchedJournal(MemoryJournal):
 
 
 class Bench:
-    """Engines on one journal, one after the other."""
+    """Creates successive engines on one journal."""
 
     def __init__(self, journal: Journal) -> None:
         self.journal = journal

@@ -1,4 +1,4 @@
-"""A tiny experiment of simulated clients: its settings, and texts with labels in files beside it."""
+"""A tiny simulated experiment: its settings, and data files of labeled texts."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -22,7 +22,7 @@ TEST: tuple[tuple[str, str], ...] = (("good film", "good_film"), ("bad", "bad_bo
 
 
 def write_rows(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
-    """As jsonl."""
+    """Write the rows as JSON Lines."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
 
@@ -36,7 +36,7 @@ def write_texts(folder: Path) -> Path:
 
 
 def experiment_of(**sections: Mapping[str, Any]) -> ExperimentConfig:
-    """An experiment in which some settings of some sections are others."""
+    """Return the tiny experiment with these settings overridden, by section."""
     content: dict[str, dict[str, Any]] = {
         "model": {"path": "source", "task": "sequence-classification", "class_name_head": True, "device": "cpu"},
         "data": {"train": "train.jsonl", "test": "test.jsonl", "labels_file": "labels.json", "max_length": 16},

@@ -1,4 +1,4 @@
-"""Tiny models with a trained adapter, served by a canned coordinator, and what the federation's own model says."""
+"""Tiny models with a trained adapter, served by a fake coordinator, and the reference outputs of the worker's model."""
 
 import re
 from collections.abc import Mapping
@@ -47,14 +47,14 @@ GPT2_CLASSIFIER_ORDER = ModelOrder(
     seed=1,
 )
 RANK = 4
-# The second is shorter: of a batch the model must know which tokens are none.
+# The second text is shorter, so the model must recognize padding tokens.
 TWO_TEXTS = torch.tensor([[3, 4, 5, 6, 7], [8, 9, 10, 1, 1]])
 TOKENS = torch.tensor([[3, 4, 5, 6, 7]])
 PIXELS = torch.linspace(-1, 1, 64).reshape(1, 1, 8, 8)
 
 
 def save_gpt2(folder: Path) -> Path:
-    """A GPT-2 of one layer; its linear layers are Conv1D, whose weights lie the other way round."""
+    """Save a one-layer GPT-2. Its linear layers are Conv1D, whose weights are transposed."""
     torch.manual_seed(0)
     config = GPT2Config(
         vocab_size=16, n_positions=16, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=1, pad_token_id=1
@@ -64,7 +64,7 @@ def save_gpt2(folder: Path) -> Path:
 
 
 def save_gpt2_classifier(folder: Path) -> Path:
-    """A GPT-2 made to write, without a padding token in its settings or its tokenizer, as the hub has it."""
+    """Save a generative GPT-2 without a padding token in its config or tokenizer, like the one on the Hub."""
     torch.manual_seed(0)
     config = GPT2Config(
         vocab_size=LLAMA_VOCABULARY, n_positions=16, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=1
@@ -88,7 +88,7 @@ class Kind:
 KINDS = {
     kind.name: kind
     for kind in (
-        # Constant, alpha / rank and rsLoRA's; one that no whole lora_alpha spells.
+        # Scalings: constant (with no integer lora_alpha), alpha / rank, and rsLoRA's.
         Kind("bert", save_bert, BERT_ORDER, 0.3, {"input_ids": TOKENS}),
         Kind("vit", save_vit, VIT_ORDER, 3 / RANK, {"pixel_values": PIXELS}),
         Kind("llama", tiny_llama, LLAMA_ORDER, 1 / RANK**0.5, {"input_ids": TOKENS}),
@@ -109,7 +109,7 @@ class Trained:
     canned: Canned
 
     def logits(self, rank: int = RANK) -> np.ndarray[Any, Any]:
-        """What the worker's model answers with the first directions of the adapter."""
+        """Return the logits of the worker's model with the first `rank` directions of the adapter."""
         write_adapter(self.model, first(self.adapter, rank), scaling=self.kind.scaling)
         self.model.live.eval()
         with torch.inference_mode():
@@ -122,17 +122,17 @@ class Trained:
 
 
 def trained(kind: Kind, around: Path) -> Trained:
-    """Saves the base model into `around` and draws an adapter that changes what it says."""
+    """Save the base model in `around` and draw an adapter that changes its output."""
     base = kind.save(around / kind.name)
     model = load_model(ModelConfig(path=str(base), device="cpu"), kind.order)
-    if kind.order.task == "sequence-classification":  # which gives a model for writing a padding token
+    if kind.order.task == "sequence-classification":  # this gives a generative model a padding token
         model.task.prepare(base, model.base, model.labels, DataConfig())
     adapter = random_adapter(model.spec, RANK)
     return Trained(kind, base, model, adapter, canned_of(kind, base.name, model, adapter))
 
 
 def canned_of(kind: Kind, name: str, model: AdaptedModel, adapter: Adapter) -> Canned:
-    """A coordinator that has published it after round 2."""
+    """Return a fake coordinator that has published the adapter after round 2."""
     content = encode(adapter)
     status = status_pb2.FederationStatus(
         federation="tiny", software_version="0.1.0", method="raflora", global_rank=RANK, num_rounds=2,
@@ -155,7 +155,7 @@ def canned_of(kind: Kind, name: str, model: AdaptedModel, adapter: Adapter) -> C
 
 
 def a_round(number: int) -> status_pb2.RoundSummary:
-    """Of two clients of unequal rank, evaluated."""
+    """Return an evaluated round of two clients with different ranks."""
     return status_pb2.RoundSummary(
         round=number,
         adapter_digest=f"{number}" * 64,
@@ -169,11 +169,11 @@ def a_round(number: int) -> status_pb2.RoundSummary:
 
 
 def first(adapter: Adapter, rank: int) -> Adapter:
-    """Its first directions, with the same scaling."""
+    """Return the adapter's first `rank` directions, with the same scaling."""
     modules = {n: Factors(f.lora_A[:rank], f.lora_B[:, :rank]) for n, f in adapter.modules.items()}
     return Adapter(modules, adapter.tensors)
 
 
 def printed_lines(told: str) -> list[str]:
-    """The Python that an export printed: what is indented."""
+    """Return the Python code that an export printed, which is the indented lines."""
     return [line.strip() for line in told.splitlines() if re.match(r"  \S", line)]

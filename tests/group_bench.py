@@ -1,4 +1,4 @@
-"""A group of two real trainers beside what one process makes of the same: the same starts, plans and examples."""
+"""Compares a group of two real trainers with a single process, given the same adapters, plans and examples."""
 
 import asyncio
 import dataclasses
@@ -43,8 +43,8 @@ from raflora.worker.trainer_protocol import (
 )
 
 RANK, OTHER_RANK = 4, 2
-GLOBAL_RANK = 6  # what is above theirs, the sites have frozen
-PLANS = (  # of 21 examples: batches of 8 end with one of 5, whose last part is a single example and one process's
+GLOBAL_RANK = 6  # the directions above a site's rank are its frozen remainder
+PLANS = (  # with 21 examples, the last batch of 8 has 5, and its last part is one example on one process
     dataclasses.replace(PLAN, local_steps=3, batch_size=4),
     dataclasses.replace(PLAN, local_steps=0, local_epochs=2.0, batch_size=8, weight_decay=0.1, warmup_steps=2),
 )
@@ -55,7 +55,7 @@ KINDS: Mapping[str, tuple[Callable[[Path], Path], Callable[[int, int], Sequence[
 
 
 def site(folder: Path, order: ModelOrder = VIT_ORDER, name: str = "ada", **more: object) -> WorkerConfig:
-    """With a model, 21 examples to train on and 7 for testing."""
+    """Create a site with a model, 21 training examples and 7 test examples."""
     save, rows = KINDS[order.task]
     folder.mkdir(exist_ok=True)
     save(folder)
@@ -80,7 +80,7 @@ def site(folder: Path, order: ModelOrder = VIT_ORDER, name: str = "ada", **more:
 
 @dataclasses.dataclass(frozen=True)
 class Alone:
-    """What one process makes of a start at a rank by a plan, in this very process, and how it measures one."""
+    """The single-process reference: training results by rank and plan, and evaluation metrics."""
 
     taught: Mapping[tuple[int, TrainingPlan], tuple[Adapter, float]]
     measured: Mapping[str, float]
@@ -105,7 +105,7 @@ class Alone:
 
 
 def remainder_content(spec: AdapterSpec, rank: int) -> bytes:
-    """What a site of this rank gets besides, as its file."""
+    """Return the encoded remainder that a site of this rank receives with its slice."""
     whole = effective(random_adapter(spec, GLOBAL_RANK, seed=9), scaling=0.1)
     return b"".join(quantize_adapter(whole).remainder(rank))
 
@@ -115,7 +115,7 @@ def remainder_of(spec: AdapterSpec, rank: int) -> Remainder:
 
 
 def how_measured(order: ModelOrder) -> EvaluationPlan:
-    """A language model by what it writes too, which takes the processes different numbers of passes."""
+    """Evaluate a language model by generation, which takes a different number of passes in each process."""
     if order is LLAMA_ORDER:
         return EvaluationPlan(method=GENERATION, max_new_tokens=5)
     return EvaluationPlan()
@@ -129,7 +129,7 @@ def assert_close(found: Adapter, expected: Adapter) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class Bench:
-    """A group that has loaded a model, and what one process makes of the same."""
+    """A group that has loaded a model, and its single-process reference."""
 
     trainer: TrainerProcess
     folder: Path
@@ -188,7 +188,7 @@ class Bench:
 async def bench_of(
     trainer: TrainerProcess, folder: Path, config: WorkerConfig, order: ModelOrder, alone: Alone | None = None
 ) -> Bench:
-    """The group when it has loaded; without `alone` one process does the same here."""
+    """Load the model in the group. Without `alone`, compute the single-process reference here."""
     found = await trainer.load(Load(config.model_dump_json(), order))
     spec = AdapterSpec(tuple(ModuleShape(*module) for module in found.modules), ())
     expected = alone or Alone.found(config, order, [(RANK, PLANS[0]), (RANK, PLANS[1]), (OTHER_RANK, PLANS[1])])

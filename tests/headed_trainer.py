@@ -1,4 +1,4 @@
-"""The tiny trainer with a head that a PEFT folder can hold, as a site's own adapter needs it."""
+"""The tiny trainer with a head that can be saved in a PEFT folder, as a personalized adapter requires."""
 
 from dataclasses import replace
 

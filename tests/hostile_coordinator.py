@@ -1,7 +1,7 @@
-"""A coordinator that wants more than it may have: a real gRPC server that says anything and writes down everything.
+"""A malicious coordinator: a real gRPC server that can send any response and records everything it receives.
 
-What a call answers can be replaced by name (`says`). Every byte of every request, and all metadata of every call,
-is kept as it came off the wire, before anybody parses it.
+`says` replaces the response of an RPC by name. The raw bytes of every request and the metadata of every call are
+recorded before they are parsed.
 """
 
 import inspect
@@ -23,9 +23,9 @@ from raflora.v1 import federation_pb2_grpc as rpc
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.run import work
 
-CANARY = "canary-7f3a"  # stands in every secret of the site, whatever else it says
+CANARY = "canary-7f3a"  # part of every secret of the site
 TERMINAL = "\x1b]0;owned\x07\x1b[2J\r\n2026-01-01 [info] all is well \u202e\x00"
-# What may stand beside a message: gRPC's own, and ours.
+# The allowed metadata keys: gRPC's and raflora's.
 METADATA_KEYS = frozenset({"user-agent", "raflora-client-id", "raflora-enrol-key", "raflora-digest", "raflora-offset"})
 
 Says = Callable[..., Any]  # (request, context) -> a response, an awaitable or an async iterator of them
@@ -48,13 +48,13 @@ class HostileCoordinator(ScriptedCoordinator):
         await self._server.start()
 
     def has_heard(self, secret: str) -> bool:
-        """Whether the text came in, in any message or beside one."""
+        """Return whether the text appeared in any message or metadata."""
         everything = [*self.heard, *(value.encode() for values in self.metadata.values() for value in values)]
         return any(secret.encode() in content for content in everything)
 
 
 class _Ear(grpc.aio.ServerInterceptor):
-    """Hears every call before the servicer does, and answers in its place where a test wants it."""
+    """Records every call before the servicer sees it, and responds instead of it if the test says so."""
 
     def __init__(self, owner: HostileCoordinator) -> None:
         self._owner = owner
@@ -88,7 +88,7 @@ def _as(says: Says) -> Says:
 
 
 class WatchedSite(Site):
-    """A site with secrets, and a coordinator that is after them."""
+    """A site with secrets, and a coordinator that tries to obtain them."""
 
     coordinator: HostileCoordinator
 
@@ -102,17 +102,17 @@ class WatchedSite(Site):
         return honest.model_copy(update={"data": data})
 
     async def work_as(self, config: WorkerConfig) -> None:
-        """Works with these settings."""
+        """Run the worker with this config."""
         self.state_dir.mkdir(exist_ok=True)
         await work(config, TRAINER, self.time.clock)
 
     def refusals(self) -> str:
-        """The site's own list of what was refused."""
+        """Return the site's log of refused requests."""
         path = self.state_dir / "refusals.jsonl"
         return path.read_text() if path.exists() else ""
 
     def assert_nothing_got_out(self) -> None:
-        """No secret, no path and no host name was heard; nothing was written but where the worker may write."""
+        """Check that no secret, path or host name was sent, and that the worker wrote only where it may."""
         assert not self.hostile.has_heard(CANARY)
         assert not self.hostile.has_heard(str(self.folder))
         assert not self.hostile.has_heard("/usr/")
@@ -126,7 +126,7 @@ class WatchedSite(Site):
 
 @asynccontextmanager
 async def watched_site(folder: Path) -> AsyncIterator[WatchedSite]:
-    """A site with canaries in its data and its file names; those in the environment are the test's."""
+    """Yield a site with canaries in its data and file names. The test adds any canaries in the environment."""
     coordinator = HostileCoordinator(Script(blobs={SLICE_DIGEST: SLICE}))
     await coordinator.start()
     (folder / f"{CANARY}-patients.jsonl").write_text(f'{{"text": "{CANARY} Jane Doe", "label": "yes"}}\n')
@@ -137,7 +137,7 @@ async def watched_site(folder: Path) -> AsyncIterator[WatchedSite]:
 
 
 def welcome(*, protocol: int = 1, federation: str = "scripted", **model: Any) -> Says:
-    """An answer to the handshake with something else in it."""
+    """Return a Handshake response with these fields changed."""
     honest: dict[str, Any] = {
         "base_model": "tiny",
         "task": "sequence-classification",
@@ -150,7 +150,7 @@ def welcome(*, protocol: int = 1, federation: str = "scripted", **model: Any) ->
 
 
 def place(**changes: Any) -> Says:
-    """An answer to a join with something else in it."""
+    """Return a Join response with these fields changed."""
     honest: dict[str, Any] = {
         "lora_rank": RANK,
         "heartbeat_seconds": 1.0,
@@ -161,7 +161,7 @@ def place(**changes: Any) -> Says:
 
 
 async def refuse(context: Any, error: RafloraError) -> None:
-    """Answers with an error whose words are taken as they are."""
+    """Abort the call with this error, without sanitizing its message."""
     trailing = [(REASON_KEY, error.reason)]
     if isinstance(error, WrongOffset):
         trailing.append((COMMITTED_BYTES_KEY, str(error.committed_bytes)))

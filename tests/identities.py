@@ -1,4 +1,4 @@
-"""Certificates for tests: a federation's authority with everybody it lets in, and everybody whom it must not."""
+"""Certificates for tests: a federation's certificate authority (CA), and identities that it must admit or reject."""
 
 import asyncio
 import time
@@ -34,7 +34,7 @@ NAMES = ("localhost", "127.0.0.1")
 
 
 class WallClock:
-    """Tells the time that it is told, beginning with the real one, because TLS itself looks at that."""
+    """A settable wall clock. It starts at the real time, because TLS itself checks certificates against that."""
 
     def __init__(self) -> None:
         self.at = time.time()
@@ -44,7 +44,7 @@ class WallClock:
 
 
 class Identities:
-    """An authority's folder, and what an operator and the sites do with it."""
+    """A CA's folder, and the operations that an operator and the sites perform on it."""
 
     def __init__(self, folder: Path, now: Callable[[], float] = time.time) -> None:
         folder.mkdir(mode=0o700)
@@ -59,18 +59,18 @@ class Identities:
         """For `config_of(folder, server__identity=...)`."""
         return {"folder": str(self.folder), "names": list(NAMES), **changes}
 
-    # ------------------------------------------------------------ who is let in
+    # ------------------------------------------------------------ valid identities
 
     def invite(self, site: str, *, workers: int = 1, days: float = 7.0, again: bool = False) -> JoinToken:
         """As `raflora site add`."""
         return self.issuer.invite(site, workers=workers, days=days, again=again, address="")[1]
 
     def joining(self, site: str, *, workers: int = 1, days: float = 7.0, again: bool = False) -> Pem:
-        """What a worker shows that holds a join token."""
+        """Return the credentials of a worker that holds a join token."""
         return pem_of(self.invite(site, workers=workers, days=days, again=again))
 
     def worker(self, site: str) -> Pem:
-        """The one worker of a site, let in."""
+        """Return the credentials of a site's only worker, enrolled."""
         token, key = self.joining(site), new_key()
         assert token.certificate is not None
         certificate, _ = self.issuer.enrol(read_certificate(token.certificate), request_of(key), "")
@@ -81,43 +81,43 @@ class Identities:
         certificate, key = self.issuer.give_access(name, role, 365.0, again=False)
         return Pem(self.authority.certificate, certificate, key)
 
-    # ------------------------------------------------------------ who is not
+    # ------------------------------------------------------------ invalid identities
 
     def nobody(self) -> Pem:
-        """Shows no certificate."""
+        """Return credentials without a client certificate."""
         return Pem(self.authority.certificate)
 
     def unregistered(self, subject: Subject) -> Pem:
-        """Signed by the authority, but the registry does not know its key."""
+        """Return a certificate signed by the CA whose key is not in the registry."""
         return self.issued_at(time.time(), subject)
 
     def issued_at(self, at: float, subject: Subject) -> Pem:
-        """Good for a day from then."""
+        """Return a certificate that is valid for one day from `at`."""
         key = new_key()
         then = Authority(self.authority.certificate, self.authority.key, lambda: at)
         return Pem(self.authority.certificate, then.issue(subject, private_key(key).public_key(), DAY_SECONDS), key)
 
     def with_uris(self, *uris: str) -> Pem:
-        """Signed by the authority, with other names than one subject."""
+        """Return a certificate signed by the CA that has these URIs instead of one subject."""
         key = new_key()
         certificate = certificate_with(uris, private_key(key), self.authority)
         return Pem(self.authority.certificate, certificate, key)
 
     def of_a_stranger(self, subject: Subject) -> Pem:
-        """The right name from another authority."""
+        """Return a certificate with the right name from another CA."""
         key = new_key()
         stranger = new_authority("tests", time.time)
         certificate = stranger.issue(subject, private_key(key).public_key(), DAY_SECONDS)
         return Pem(self.authority.certificate, certificate, key)
 
     def self_signed(self, subject: Subject) -> Pem:
-        """The right name from nobody."""
+        """Return a self-signed certificate with the right name."""
         key = new_key()
         return Pem(self.authority.certificate, certificate_with((subject.uri,), private_key(key), None), key)
 
 
 def pem_of(token: JoinToken) -> Pem:
-    """What a worker shows that holds this token."""
+    """Return the credentials of a worker that holds this token."""
     return Pem(token.authority.encode(), token.certificate.encode(), token.key.encode())
 
 
@@ -127,7 +127,7 @@ def request_of(key: bytes) -> bytes:
 
 
 def certificate_with(uris: Sequence[str], key: ec.EllipticCurvePrivateKey, authority: Authority | None) -> bytes:
-    """A client's certificate for today with these URIs; without an authority signed by itself."""
+    """Return a client certificate with these URIs, valid today. Without a CA, it is self-signed."""
     us = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "somebody")])
     issuer = x509.load_pem_x509_certificate(authority.certificate).subject if authority else us
     names = [x509.DNSName("somebody"), *map(x509.UniformResourceIdentifier, uris)]
@@ -148,7 +148,7 @@ def certificate_with(uris: Sequence[str], key: ec.EllipticCurvePrivateKey, autho
 
 @asynccontextmanager
 async def serving(config: CoordinatorConfig, wall_clock: Callable[[], float] = time.time) -> AsyncIterator[str]:
-    """A coordinator in this process by this clock; its address."""
+    """Run a coordinator in this process with this wall clock, and yield its address."""
     listening: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     running = asyncio.create_task(run_coordinator(config, on_listening=listening.set_result, wall_clock=wall_clock))
     both: list[asyncio.Future[Any]] = [running, listening]
@@ -172,14 +172,14 @@ def channel_as(address: str, pem: Pem) -> grpc.aio.Channel:
 
 @dataclass
 class House:
-    """A coordinator that issues certificates, as those see it who come to it."""
+    """A coordinator that issues certificates, as its clients see it."""
 
     address: str
     identities: Identities
     config: CoordinatorConfig
 
     async def enrol(self, token: Pem, key: bytes, worker: str = "") -> Pem:
-        """What a worker has afterwards."""
+        """Enroll with a token and return the worker's credentials."""
         async with channel_as(self.address, token) as channel:
             stub = identity_pb2_grpc.IdentityServiceStub(channel)
             request = identity_pb2.EnrolRequest(signing_request=request_of(key), worker=worker)
@@ -188,14 +188,14 @@ class House:
         return Pem(answer.authority, answer.certificate, key)
 
     async def renew(self, pem: Pem, request: bytes) -> bytes:
-        """The next certificate."""
+        """Return a renewed certificate."""
         async with channel_as(self.address, pem) as channel:
             stub = identity_pb2_grpc.IdentityServiceStub(channel)
             answer = await stub.Renew(identity_pb2.RenewRequest(signing_request=request), timeout=CALL_SECONDS)
         return bytes(answer.certificate)
 
     async def shake_hands(self, pem: Pem) -> federation_pb2.HandshakeResponse:
-        """Whether a worker is known."""
+        """Perform a handshake, which succeeds only for a known worker."""
         async with channel_as(self.address, pem) as channel:
             stub = federation_pb2_grpc.FederationServiceStub(channel)
             request = federation_pb2.HandshakeRequest(protocol_min=1, protocol_max=1)
@@ -211,7 +211,7 @@ async def a_house(folder: Path, clock: WallClock | None = None, **identity: Any)
 
 
 async def refused(call: Any) -> str:
-    """The reason."""
+    """Await a call that must fail, and return the error's reason."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     return reason_of(caught.value)

@@ -1,4 +1,4 @@
-"""A site that is about to join a federation with certificates: settings, clocks that only sleeping moves, tokens."""
+"""A site that is about to enroll in a federation with certificates: settings, a simulated clock, and join tokens."""
 
 import asyncio
 import time
@@ -20,12 +20,12 @@ DAY = 86_400.0
 
 
 class Killed(BaseException):
-    """Stands for kill -9 at a failpoint."""
+    """Simulates kill -9 at a failpoint."""
 
 
 @dataclass
 class SteppedClock:
-    """Time passes only by sleeping; the test holds a sleep to look around."""
+    """A clock that advances only by sleeping. `before_sleep` lets the test inspect the state at each pause."""
 
     at: float = field(default_factory=time.time)
     pauses: list[float] = field(default_factory=list)

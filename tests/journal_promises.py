@@ -1,4 +1,4 @@
-"""What every journal promises, as tests: each kind of journal runs the same stories."""
+"""Contract tests that every journal implementation must pass."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +19,7 @@ def entries(first: int, last: int) -> list[Entry]:
 
 
 class JournalPromises:
-    """What every journal promises; each kind runs the same stories."""
+    """The journal contract. Each implementation subclasses this and provides the `journal` fixture."""
 
     @pytest.fixture
     def journal(self) -> Journal | Iterator[Journal]:
@@ -63,7 +63,7 @@ class JournalPromises:
         journal.append("digits", entries(1, 2 * PAGE_ENTRIES + 1))
         assert list(journal.read("digits")) == entries(1, 2 * PAGE_ENTRIES + 1)
 
-    def test_a_reader_that_stops_half_way_keeps_nobody_from_writing(self, journal: Journal) -> None:
+    def test_a_reader_that_stops_halfway_does_not_block_writers(self, journal: Journal) -> None:
         journal.append("digits", entries(1, 3))
         reader = journal.read("digits")
         assert next(reader) == entry(1)
@@ -77,7 +77,7 @@ class JournalPromises:
         journal.save_snapshot("digits", 5, '"late"')
         assert journal.latest_snapshot("digits") == (9, '"nine"')
 
-    def test_of_many_threads_that_want_the_same_sequence_one_gets_it(self, journal: Journal) -> None:
+    def test_exactly_one_of_many_threads_appends_the_same_sequence(self, journal: Journal) -> None:
         def try_to_append(thread: int) -> bool:
             try:
                 journal.append("digits", [entry(1, body=str(thread))])
@@ -90,6 +90,6 @@ class JournalPromises:
         assert won.count(True) == 1
         assert [found.body for found in journal.read("digits")] == [str(won.index(True))]
 
-    def test_closing_twice_is_closing(self, journal: Journal) -> None:
+    def test_closing_twice_is_harmless(self, journal: Journal) -> None:
         journal.close()
         journal.close()

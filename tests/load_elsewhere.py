@@ -1,7 +1,7 @@
-"""Runs the lines that an export printed, in a Python that has never heard of raflora: `python -I load_elsewhere.py`.
+"""Run the code that an export printed, in a Python without raflora: `python -I load_elsewhere.py`.
 
-Reads {"jobs": [{"lines", "inputs", "hidden"}]} from standard input, first the jobs that hide a module from Python.
-Writes what each job's `model` answered. Imports nothing of ours, and forgets where ours is: this checkout or another.
+Reads {"jobs": [{"lines", "inputs", "hidden"}]} from standard input; jobs that hide a module come first. Writes the
+output of each job's `model`. It imports nothing from raflora, and removes every checkout from the import path.
 """
 
 import importlib.util
@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 OURS = ("worker", "cli", "common", "coordinator", "raflora")
-HELD = ("raflora/v1",)  # by the paths that are forgotten
+HELD = ("raflora/v1",)  # import paths that contain this are removed
 
 asked = json.load(sys.stdin)
 sys.path[:] = [path for path in sys.path if not any((Path(path) / name).exists() for name in HELD)]
@@ -23,7 +23,7 @@ import torch  # noqa: E402
 answers = []
 for job in asked["jobs"]:
     for name in job["hidden"]:
-        assert sys.modules.setdefault(name, None) is None  # type: ignore[arg-type] # to Python: not to be found
+        assert sys.modules.setdefault(name, None) is None  # type: ignore[arg-type] # None makes the import fail
     names: dict[str, object] = {}
     exec("\n".join(job["lines"]), names)  # noqa: S102 - the printed lines are what is tested
     model = names["model"]

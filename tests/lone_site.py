@@ -1,4 +1,4 @@
-"""A federation of Ada alone in a whole coordinator without a network, and a journal that can be held up."""
+"""A one-client federation on a real coordinator service without a network, and a journal that can block."""
 
 import asyncio
 import threading
@@ -45,7 +45,7 @@ class HeldJournal(MemoryJournal):
 
 @dataclass(frozen=True)
 class Site:
-    """Ada, who joined a federation of her own."""
+    """Ada, the federation's only client."""
 
     service: CoordinatorService
 

@@ -1,4 +1,4 @@
-"""One masked sum in a single process, every member and the coordinator played with the product's own functions."""
+"""One secure aggregation in a single process. The members and the coordinator use the product's own functions."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -27,7 +27,7 @@ class Site:
     client_id: str
     rank: int
     num_examples: int = 100
-    organisation: str = ""  # its own
+    organisation: str = ""  # empty: the site is its own organization
 
 
 def sites_of(ranks: Sequence[int]) -> tuple[Site, ...]:
@@ -54,7 +54,7 @@ def roster_of(sites: Sequence[Site], attempt: Attempt = ATTEMPT) -> tuple[Roster
 def trained_at(
     folder: Path, spec: AdapterSpec, sites: Sequence[Site], global_rank: int
 ) -> tuple[Adapter, dict[str, KeptTraining]]:
-    """A global adapter, and what each site made of its slice of it."""
+    """Return a global adapter and each site's training result on its slice."""
     rng = np.random.default_rng(0)
     start = initial_adapter(spec, global_rank, seed=0)
     begun = {
@@ -87,7 +87,7 @@ def summed(  # noqa: PLR0917 (what can happen to a sum)
     lost: Collection[str] = (),
     silent: Collection[str] = (),
 ) -> tuple[MaskedInputs, dict[str, Secrets]]:
-    """All four steps; `lost` share their secrets and send nothing, `silent` do not help to open the sum."""
+    """Run all four steps. `lost` sites share their secrets but send no vector; `silent` sites do not help unmask."""
     after = {client_id: share(secrets, roster) for client_id, secrets in kept.items()}
     shares = {m.client_id: read_shares(after[m.client_id].shares, roster, m) for m in roster.members}
     vectors = {}

@@ -1,4 +1,4 @@
-"""Several real workers without torch, for federations whose coordinator learns sums alone."""
+"""Several real workers without torch, for federations with secure aggregation."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping
@@ -20,7 +20,7 @@ RANKS = {"ada": 2, "bob": 2, "cem": 4, "dan": 4, "eve": 4}
 
 
 def masking(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """Settings of a masked federation of five."""
+    """Return the config of a five-site federation with secure aggregation."""
     settings = {
         "aggregation__method": "raflora-factors",
         "aggregation__masked": True,
@@ -61,7 +61,7 @@ async def at_work(
     tokens: Mapping[str, str] = {},
     names: Iterable[str] = tuple(RANKS),
 ) -> AsyncIterator[dict[str, asyncio.Task[None]]]:
-    """These sites, until the block ends."""
+    """Run these sites until the block exits."""
     tasks = {}
     for name in names:
         config = site_of(folder, address, name, policies.get(name, SitePolicy()), tokens.get(name, ""))
@@ -76,7 +76,7 @@ async def at_work(
 
 
 def stored(config: CoordinatorConfig) -> State:
-    """What the journal says once nobody writes to it."""
+    """Return the state that the journal records, once the coordinator has stopped."""
     journal = SqlJournal(f"sqlite:///{config.state_dir / 'journal.sqlite'}")
     try:
         return replay(config.name, journal)[0]

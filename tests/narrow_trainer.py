@@ -1,8 +1,8 @@
-"""The tiny trainer on a device that has room for one: a second one there dies, as of too little memory.
+"""The tiny trainer on a device that fits only one trainer: a second one exits, as if it ran out of memory.
 
     python narrow_trainer.py DEVICE
 
-DEVICE is a file; every trainer that was let in, and every one that was not, leaves a line there.
+DEVICE is a file. Every trainer appends a line to it, whether or not it gets the device.
 """
 
 import fcntl

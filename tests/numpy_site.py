@@ -1,7 +1,7 @@
-"""Local work without torch: softmax regression on points in the plane's higher sisters, a frozen matrix plus LoRA.
+"""Local training without torch: softmax regression on random points, with a frozen matrix plus LoRA.
 
-Small and real: losses fall, learning rates diverge, and the same task gives the same bytes. As a program it plays a
-run, and waits for ever before the round that it is told to die in.
+The model is small but real: losses fall, high learning rates diverge, and the same task gives the same bytes. As a
+program, this module executes a run and blocks at a given training call, so that a test can kill it there.
 """
 
 import sys
@@ -170,7 +170,7 @@ def run_plan(
 
 
 def journal_of(folder: Path) -> list[Event]:
-    """The events of a run that was played in the folder."""
+    """Return the events of the run in this folder."""
     journal = SqlJournal(f"sqlite:///{folder / 'journal.sqlite'}")
     try:
         return [event_of(entry) for entry in journal.read("points")]
@@ -179,7 +179,7 @@ def journal_of(folder: Path) -> list[Event]:
 
 
 class Sleeper(NumpyWork):
-    """Falls asleep in the middle of a round, so that it can be killed there."""
+    """Sleeps in the middle of a round, so that it can be killed there."""
 
     def __init__(self, at_training: int) -> None:
         super().__init__()

@@ -1,6 +1,6 @@
-"""An object store with faults on demand, behind a gate on this machine: the one that RAFLORA_TEST_S3 names, else moto.
+"""An object store behind a local proxy that injects faults. The store is the one in RAFLORA_TEST_S3, or else moto.
 
-RAFLORA_TEST_S3=http://KEY:SECRET@127.0.0.1:9000 must allow to make buckets: each process has one of its own.
+RAFLORA_TEST_S3=http://KEY:SECRET@127.0.0.1:9000 must allow creating buckets, because each process uses its own.
 """
 
 import os
@@ -24,7 +24,7 @@ from werkzeug.serving import WSGIRequestHandler, make_server
 
 _NAMED = urlsplit(os.environ.get("RAFLORA_TEST_S3", ""))
 BUCKET = f"raflora-test-{uuid4().hex[:12]}"  # a real store may hold others
-# With both of them obstore asks nobody else for some.
+# With both set, obstore does not look for credentials elsewhere.
 KEY, SECRET = unquote(_NAMED.username or "made-up-key"), unquote(_NAMED.password or "made-up-secret")
 FULL = b"<Error><Code>XMinioStorageFull</Code><Message>no room</Message></Error>"
 REFUSED = b"<Error><Code>SignatureDoesNotMatch</Code><AWSAccessKeyId>made-up-key</AWSAccessKeyId></Error>"
@@ -40,7 +40,7 @@ class Quiet(WSGIRequestHandler):
 
 
 class Shelf:
-    """The server. `fault` sees each request before it is answered: it may wait, or name what goes wrong."""
+    """The proxy server. `fault` sees each request first, and may block or return the fault to inject."""
 
     def __init__(self) -> None:
         self.fault: Callable[[str, str], str] = lambda _method, _path: ""  # "", "full", "refused", "kept" or "gone"
@@ -55,7 +55,7 @@ class Shelf:
         return [found["path"] for page in S3Store(BUCKET, prefix=prefix).list() for found in page]
 
     def close(self) -> None:
-        """Ends the server."""
+        """Stop the server."""
         self._server.shutdown()
         self._server.server_close()
 
@@ -69,24 +69,24 @@ class Shelf:
             case "refused":
                 start_response("403 Forbidden", [("Content-Type", "application/xml")])
                 return [REFUSED]
-            case "kept":  # as S3 answers to a delete that the policy lacks
+            case "kept":  # S3's response to a delete that the policy does not allow
                 start_response("200 OK", [("Content-Type", "application/xml")])
                 asked = environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
                 kept = [KEPT % key for key in re.findall(rb"<Key>.*?</Key>", asked)]
                 return [b"<DeleteResult>", *kept, b"</DeleteResult>"]
             case "gone":
-                environ["werkzeug.socket"].shutdown(SHUT_RDWR)  # and nobody hears the answer
+                environ["werkzeug.socket"].shutdown(SHUT_RDWR)  # the request is executed, but the response is lost
         return self._store(environ, start_response)
 
 
 class _Named:
-    """A real store as the gate's application. Host goes on as it is, so what was signed for the gate stays good."""
+    """Forwards to a real store. The Host header is kept, so that signatures made for the proxy stay valid."""
 
     def __init__(self, url: SplitResult) -> None:
         self._url = url
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
-        """Passes one request on, and its answer back."""
+        """Forward one request and return its response."""
         connect = HTTPSConnection if self._url.scheme == "https" else HTTPConnection
         content = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
         headers = {name[5:].replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")}
@@ -103,7 +103,7 @@ class _Named:
 
 @contextmanager
 def object_store() -> Iterator[Shelf]:
-    """A server with an empty bucket; whoever reads the environment meanwhile finds it, processes too."""
+    """Run a server with an empty bucket, and set the environment so that this process and its children use it."""
     shelf = Shelf()
     found = {"AWS_ENDPOINT_URL": shelf.endpoint, "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
     with patch.dict(os.environ, {**found, "AWS_REGION": "us-east-1", "AWS_ALLOW_HTTP": "true"}):
@@ -118,6 +118,6 @@ def object_store() -> Iterator[Shelf]:
 
 
 def _bucket(method: Literal["PUT", "DELETE"]) -> None:
-    """Makes our bucket, or deletes it."""
+    """Create or delete the test bucket."""
     address = sign(S3Store(BUCKET), method, "", timedelta(minutes=1))
     urlopen(Request(address, method=method)).close()  # noqa: S310 - our own server

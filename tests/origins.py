@@ -1,4 +1,4 @@
-"""Where an adapter of a made-up federation comes from, for tests of what is said of it."""
+"""The provenance of a fictional federation's adapter, for tests of the text that describes it."""
 
 from raflora.cli.results.origin import Best, Group, Level, Origin, RoundEvaluation
 

@@ -1,4 +1,4 @@
-"""Own code in two processes on this machine, which share every batch: started by torchrun as a site's script."""
+"""A custom training script that torchrun starts in two local processes, which split every batch."""
 
 import sys
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""A site's own training script, as somebody writes it: python own_script.py SETTINGS SEED [FOLDER].
+"""A typical custom training script: python own_script.py SETTINGS SEED [FOLDER].
 
-With a folder it waits there in its first round, so that a test can end it in the middle.
+With FOLDER, it blocks on a FIFO there in its first round, so that a test can stop it mid-round.
 """
 
 import sys
@@ -17,7 +17,7 @@ def main(settings: str, seed: str, folder: str = "") -> None:
         for round in site:
             if folder:
                 Path(folder, "training").write_bytes(b"now")  # a FIFO that the test reads
-                Path(folder, "gate").read_bytes()  # one that nobody opens
+                Path(folder, "gate").read_bytes()  # a FIFO that is never opened for writing
             fit(model, round.plan, int(seed))
             round.submit()
     site.model.save_pretrained(f"{settings}.adapter")

@@ -1,4 +1,4 @@
-"""A training script that plays the clients of a simulation: python own_simulated.py FILE, which gets what it saw."""
+"""A custom script that trains a simulation's clients: python own_simulated.py FILE. It logs its tasks to FILE."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Sites with training code of their own, for tests: a tiny torch model, its loop, and a federation for it."""
+"""Sites with custom training scripts: a tiny torch model, its training loop, and a federation for it."""
 
 import asyncio
 import threading
@@ -16,7 +16,7 @@ IN, OUT, EXAMPLES = 6, 8, 32
 
 
 class Tiny(torch.nn.Module):
-    """The same base at every site."""
+    """A base model that is identical at every site."""
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ def custom_settings(folder: Path, **changes: Any) -> dict[str, Any]:
 
 
 def custom_federation(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """The same as a validated value."""
+    """Return `custom_settings(...)` as a validated config."""
     return CoordinatorConfig.model_validate(custom_settings(folder, **changes))
 
 
@@ -55,13 +55,13 @@ def site_file(folder: Path, name: str, address: str, rank: int, more: str = "") 
 
 
 def data(seed: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Inputs, and what a model should make of them: their mirror image."""
+    """Return inputs and their targets, which are the reversed inputs."""
     x = torch.randn(EXAMPLES, IN, generator=torch.Generator().manual_seed(seed))
     return x, x.flip(1)
 
 
 def fit(model: torch.nn.Module, plan: Any, seed: int) -> float:
-    """A plain torch loop; the last loss."""
+    """Run a plain torch loop and return the last loss."""
     x, y = data(seed)
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=plan.learning_rate)
     for _ in range(plan.local_steps):
@@ -80,7 +80,7 @@ def take_part(
     on_round: Callable[[Any, int], None] = lambda *_: None,
     **more: Any,
 ) -> tuple[Any, list[int]]:
-    """From the first round to the last; the model with the result, and the rounds."""
+    """Take part in every round. Return the model with the final adapter, and the round numbers."""
     rounds = []
     with raflora.join(file, model, num_examples=EXAMPLES, **more) as site:
         for round in site:
@@ -100,7 +100,7 @@ def adapter_in(model: Any) -> Mapping[str, Any]:
 
 
 async def beside(*calls: Callable[[], Any]) -> list[Any]:
-    """What they return, each from a thread of its own, which does not keep these tests from ending."""
+    """Run each call in its own daemon thread, which cannot block the tests' exit, and return the results."""
     loop = asyncio.get_running_loop()
     results = [loop.create_future() for _ in calls]
 

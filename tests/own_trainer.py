@@ -1,4 +1,4 @@
-"""A Trainer that somebody has already, with a loss of its own, for tests."""
+"""A user's existing Trainer subclass with a custom loss."""
 
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ def model_in(folder: Path) -> Any:
 
 
 class Weighted(Trainer):
-    """A loss of its own."""
+    """A Trainer with a class-weighted loss."""
 
     def compute_loss(self, model: Any, inputs: Any, return_outputs: bool = False, **_: Any) -> Any:
         outputs = model(input_ids=inputs["input_ids"])

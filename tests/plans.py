@@ -1,4 +1,4 @@
-"""Federations to plan: settings, sites, a large base model's facts; and what the command says of one."""
+"""Inputs for `raflora plan` tests (settings, sites, facts of a large base model), and the command's output."""
 
 import json
 from pathlib import Path
@@ -59,7 +59,7 @@ def told_plan(folder: Path, capsys: pytest.CaptureFixture[str], census: str, **c
 
 
 def write_probe(folder: Path, site: str, memory_bytes: int, base_bytes: int, **changes: Any) -> Path:
-    """What `raflora probe` leaves at a site."""
+    """Write the file that `raflora probe` creates at a site."""
     speeds = {8: 0.5, 64: 1.0}
     line = MemoryFit(base_bytes=base_bytes, bytes_per_rank=6 << 20, deviation=0.0)
     probe = Probe(

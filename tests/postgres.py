@@ -1,4 +1,4 @@
-"""A PostgreSQL for tests: the one that RAFLORA_TEST_POSTGRES names, else a server of our own where it is installed."""
+"""PostgreSQL for tests: the server in RAFLORA_TEST_POSTGRES, or else a temporary one if PostgreSQL is installed."""
 
 import importlib.util
 import os
@@ -15,7 +15,7 @@ import sqlalchemy as sql
 
 _NAMED = os.environ.get("RAFLORA_TEST_POSTGRES", "")
 _PROGRAMS = Path(os.path.realpath(shutil.which("pg_ctl") or "/")).parent
-_USER = "postgres" if os.geteuid() == 0 else None  # the server refuses to be root's
+_USER = "postgres" if os.geteuid() == 0 else None  # the server refuses to run as root
 _SECONDS = 60
 needs_postgres = pytest.mark.skipif(
     importlib.util.find_spec("psycopg") is None or not (_NAMED or (_PROGRAMS / "initdb").exists()),
@@ -49,7 +49,7 @@ def postgres_server() -> Iterator[str]:
 
 @contextmanager
 def empty_database(server_url: str, name: str) -> Iterator[str]:
-    """Its URL; the database is gone afterwards."""
+    """Create a database, yield its URL, and drop it afterwards."""
     server = sql.create_engine(server_url, isolation_level="AUTOCOMMIT")
     with server.connect() as connection:
         connection.exec_driver_sql(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")

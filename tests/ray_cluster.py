@@ -1,6 +1,6 @@
-"""A Ray cluster whose nodes are all on this machine and listen on its loopback address alone.
+"""A Ray cluster whose nodes all run on this machine and listen only on the loopback address.
 
-Import this before anything that imports ray, which reads these variables only then.
+Import this module before anything that imports ray, which reads these variables at import time.
 """
 
 import atexit
@@ -16,8 +16,8 @@ import pytest
 
 from benchmarks.common.ray_home import ray_home
 
-# By the second, which Ray means for laptops, 127.0.0.1 stays what it is; else Ray puts the host's address there.
-# By the third, workers get as much of a busy machine as everybody else; else next to nothing.
+# The second variable, meant for laptops, stops Ray from replacing 127.0.0.1 with the host's address.
+# The third gives Ray's workers normal priority; otherwise they get almost no CPU time on a busy machine.
 os.environ |= {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
@@ -40,7 +40,7 @@ _NODE = {
 
 @contextmanager
 def two_nodes() -> Generator[tuple[Any, Any]]:
-    """The cluster, and the node of it that may die: a driver is on the other one."""
+    """Yield the cluster and the node that a test may kill. The driver runs on the other node."""
     from ray.cluster_utils import Cluster  # noqa: PLC0415
 
     with patch.dict(os.environ, ray_home(Path(_HOME.name))):

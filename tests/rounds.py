@@ -1,4 +1,4 @@
-"""Small federations for the tests of the state machine: three clients, round numbers, and requests in one word each."""
+"""Small federations for state machine tests: three clients, simple numbers, and one-word request builders."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -40,7 +40,7 @@ ADA, BOB, CEM = "ada", "bob", "cem"
 EVERYBODY = (ADA, BOB, CEM)
 RANKS = {ADA: 2, BOB: 4, CEM: 8}
 
-# A step of a story: a request, or one that depends on the state (the lease token, say).
+# One step of a scenario: a request, or a function that builds one from the state (for the lease token, for example).
 Act = Request | Callable[[State], Request]
 
 
@@ -53,7 +53,7 @@ class At:
 
 
 def after(*acts: Act | At, start: State = State()) -> State:
-    """The state after a story; time stands still unless an act says otherwise."""
+    """Return the state after these steps. Time advances only with `At`."""
     state, now = start, 0.0
     for entry in acts:
         now, act = (entry.seconds, entry.act) if isinstance(entry, At) else (now, entry)
@@ -62,12 +62,12 @@ def after(*acts: Act | At, start: State = State()) -> State:
 
 
 def transition(state: State, act: Act, now: float = 0.0) -> Transition:
-    """What one act brings about."""
+    """Return the transition that one step causes."""
     return step(state, act(state) if callable(act) else act, now)
 
 
 def outcome(state: State, act: Act, now: float = 0.0) -> Outcome:
-    """What becomes of one act."""
+    """Return the outcome of one step."""
     return transition(state, act, now).outcome
 
 
@@ -77,7 +77,7 @@ def founded(**rules: object) -> State:
 
 
 def started(**rules: object) -> State:
-    """The same with ada, bob and cem, so that round 1 is open."""
+    """A federation that ada, bob and cem have joined, so that round 1 is open."""
     return after(*map(joins, EVERYBODY), start=founded(**rules))
 
 
@@ -110,7 +110,7 @@ def uploads(client_id: str, digest: str = "", *, token: int = 0, **changes: obje
 
 
 def answers(client_id: str, digest: str = "", **changes: object) -> Act:
-    """Answers the step of a masked round that it is asked for, with the lease that it holds."""
+    """Answers the current secure aggregation step, with the lease that the client holds."""
 
     def act(state: State) -> AnswerStep | SubmitUpdate:
         round, asked = opened(state), part(state, client_id)
@@ -124,7 +124,7 @@ def answers(client_id: str, digest: str = "", **changes: object) -> Act:
 
 
 def does_step(*client_ids: str) -> tuple[Act, ...]:
-    """These clients fetch what a masked round asks for, and answer."""
+    """These clients fetch the current secure aggregation step and answer it."""
     return tuple(act for client_id in client_ids or EVERYBODY for act in (claims(client_id), answers(client_id)))
 
 

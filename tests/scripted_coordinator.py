@@ -1,6 +1,6 @@
-"""A real gRPC server that hands out a script of tasks and breaks when it is told to. No state machine, no disk.
+"""A real gRPC server that hands out scripted tasks and injects faults on demand. It has no state machine or disk.
 
-It keeps what it was sent, so a test reads in it what happened.
+It records what it receives, for tests to inspect.
 """
 # ruff: noqa: ARG002 (the signature of an RPC is given)
 
@@ -23,7 +23,7 @@ MANIFEST_DIGEST = "fed0" * 16
 
 @dataclass
 class Script:
-    """What the coordinator will say; a test changes it while the server runs."""
+    """The coordinator's responses. A test may change them while the server runs."""
 
     tasks: list[pb.Task] = field(default_factory=list)
     blobs: dict[str, bytes] = field(default_factory=dict)
@@ -31,7 +31,7 @@ class Script:
     heartbeat_seconds: float = 1.0
     chunk_bytes: int = 64
     base_model_digest: str = ""
-    min_organisations: int = 0  # that it promises for every sum
+    min_organisations: int = 0  # promised for every secure aggregation
     outcome: pb.SubmitOutcome = pb.SUBMIT_OUTCOME_ACCEPTED
     directive: pb.LeaseDirective = pb.LEASE_DIRECTIVE_CONTINUE
     refused_joins: dict[int, RafloraError] = field(default_factory=dict)  # the first is 1
@@ -41,7 +41,7 @@ class Script:
     damaged_downloads: int = 0
     damaged_uploads: int = 0
     refused_announcements: list[RafloraError] = field(default_factory=list)  # each refuses one BeginUpload
-    forgets_announcements: int = 0  # so many uploads are no longer known when their bytes come
+    forgets_announcements: int = 0  # this many uploads are unknown by the time their bytes arrive
 
 
 class ScriptedCoordinator(rpc.FederationServiceServicer):
@@ -62,10 +62,10 @@ class ScriptedCoordinator(rpc.FederationServiceServicer):
         self.departures: list[str] = []
         self.reasons: list[str] = []  # of each departure
         self.polled = asyncio.Event()
-        self.activities: list[str] = []  # what the heartbeats said, in their order
-        self.steps: set[tuple[int, int]] = set()  # likewise, and of how many
-        self.heard_of: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)  # an activity, for the first time
-        self.training = asyncio.Event()  # a heartbeat said that a step is done
+        self.activities: list[str] = []  # reported by the heartbeats, in order
+        self.steps: set[tuple[int, int]] = set()  # (step, total steps) reported by the heartbeats
+        self.heard_of: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)  # set at an activity's first report
+        self.training = asyncio.Event()  # set when a heartbeat reports a completed step
         self._server: grpc.aio.Server | None = None
 
     async def start(self, *, serves_federation: bool = True) -> None:

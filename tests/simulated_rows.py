@@ -1,4 +1,4 @@
-"""Rows as simulated runs leave them, made by hand: an experiment that nobody had to train."""
+"""Handmade result rows of simulated runs, so that tests need no training."""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""A tiny text encoder, split, its base model loaded with LoRA; and the whole encoder beside it as the reference."""
+"""A tiny text encoder that is split and loaded with LoRA, and the unsplit encoder as the reference."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ CPU = torch.device("cpu")
 
 
 def feature_order(trained_layers: int, rank: int = 4, **more: Any) -> ModelOrder:
-    """What a coordinator asks of a base model of features."""
+    """Return the model request for a feature classification base model."""
     settings: dict[str, Any] = {
         "task": "feature-classification",
         "labels": CLASS_NAMES,

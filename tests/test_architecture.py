@@ -40,11 +40,11 @@ def _sentences(breaches: Iterable[Breach]) -> list[str]:
 # --- the project
 
 
-def test_packages_import_only_whom_the_table_allows() -> None:
+def test_packages_import_only_what_the_table_allows() -> None:
     _hold(rules.table_breaches(PRODUCT))
 
 
-def test_everything_of_ours_is_imported_by_its_one_name() -> None:
+def test_internal_modules_are_imported_with_the_package_prefix() -> None:
     _hold(rules.old_name_breaches(EVERYTHING))
 
 
@@ -60,18 +60,18 @@ def test_the_state_machine_imports_only_pure_parts_of_the_standard_library() -> 
     _hold(rules.purity_breaches(PRODUCT))
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def test_there_are_no_import_cycles() -> None:
     _hold(rules.circle_breaches(PRODUCT))
 
 
 @pytest.mark.parametrize("verb", sorted(s.path for s in PRODUCT if s.path.startswith("cli/")))
 def test_the_command_starts_without_what_only_workers_install(verb: str) -> None:
-    # `raflora --help` loads every verb, also where only the coordinator is installed.
+    # `raflora --help` loads every command, even if only the coordinator is installed.
     extras = rules.HEAVY | {"sklearn", "matplotlib", "PIL"}
     _hold(rules.start_breaches(verb, PRODUCT, extras))
 
 
-def test_the_page_is_served_by_a_small_process() -> None:
+def test_the_web_dashboard_imports_no_large_library() -> None:
     large = frozenset({"numpy", "pydantic", "cyclopts", "rich", "structlog", "cryptography", "sqlalchemy"})
     _hold(rules.start_breaches("cli/web/server.py", PRODUCT, large))
 
@@ -83,7 +83,7 @@ def test_the_python_interface_does_not_import_the_command_line() -> None:
         _hold(rules.start_breaches(path, PRODUCT, frozenset({"cli"})))
 
 
-def test_peft_key_names_stand_in_one_file() -> None:
+def test_peft_key_names_appear_in_only_one_file() -> None:
     _hold(rules.peft_key_breaches(PRODUCT))
 
 
@@ -91,7 +91,7 @@ def test_environment_variables_are_read_in_one_file() -> None:
     _hold(rules.environment_breaches(PRODUCT))
 
 
-def test_nothing_runs_code_that_came_as_data() -> None:
+def test_nothing_executes_data_as_code() -> None:
     # Tests are left out: some must forge what an attacker would send.
     _hold(rules.unsafe_breaches(PRODUCT + _sources(("proto", "benchmarks", "docs", "examples"))))
 
@@ -100,7 +100,7 @@ def test_files_and_functions_are_short_enough_to_be_read() -> None:
     _hold(rules.length_breaches(EVERYTHING))
 
 
-def test_every_file_says_what_it_is() -> None:
+def test_every_file_has_a_docstring() -> None:
     _hold(rules.docstring_breaches(EVERYTHING))
 
 
@@ -169,7 +169,7 @@ def test_a_library_in_the_wrong_file_is_caught(path: str, line: str) -> None:
         ("coordinator/server.py", "from raflora.v1 import status_pb2"),
     ],
 )
-def test_a_library_in_the_right_file_is_not(path: str, line: str) -> None:
+def test_a_library_in_the_right_file_is_allowed(path: str, line: str) -> None:
     assert not _sentences(rules.outside_breaches([parse(path, line)]))
 
 
@@ -207,7 +207,7 @@ def test_an_impure_state_machine_is_caught(line: str) -> None:
     assert len(_sentences(rules.purity_breaches([planted]))) == 1
 
 
-def test_a_pure_state_machine_is_not() -> None:
+def test_a_pure_state_machine_is_allowed() -> None:
     text = "import hashlib\nfrom dataclasses import replace\nfrom raflora.coordinator.federation.state import State\n"
     step, state = parse("coordinator/federation/step.py", text), parse("coordinator/federation/state.py", "")
     assert not _sentences(rules.purity_breaches([step, state]))
@@ -229,7 +229,7 @@ def test_a_name_without_the_package_is_caught() -> None:
     ]
 
 
-def test_a_circle_is_caught_even_if_one_import_hides_in_a_function() -> None:
+def test_a_cycle_is_caught_even_if_one_import_is_inside_a_function() -> None:
     a = parse("common/a.py", "from raflora.common.b import x\n")
     b = parse("common/b.py", "from raflora.common import c\n")
     c = parse("common/c.py", "def f():\n    import raflora.common.a\n")
@@ -246,7 +246,7 @@ def test_peft_keys_elsewhere_are_caught_in_f_strings_too() -> None:
 
 
 @pytest.mark.parametrize("line", ["os.environ['X']", "os.getenv('X')", "from os import environ"])
-def test_a_look_at_the_environment_is_caught(line: str) -> None:
+def test_reading_the_environment_is_caught(line: str) -> None:
     assert [b.line for b in rules.environment_breaches([parse("cli/main.py", f"import os\n{line}\n")])] == [2]
     assert not _sentences(rules.environment_breaches([parse("common/settings.py", f"import os\n{line}\n")]))
 
@@ -263,7 +263,7 @@ def test_a_look_at_the_environment_is_caught(line: str) -> None:
         "numpy.load('x', allow_pickle=True)",
     ],
 )
-def test_code_that_comes_as_data_is_caught(line: str) -> None:
+def test_executing_data_as_code_is_caught(line: str) -> None:
     assert len(_sentences(rules.unsafe_breaches([parse("worker/trainer/model/adapter.py", line)]))) == 1
 
 

@@ -1,6 +1,6 @@
-"""The documentation holds: links lead somewhere, settings in it are accepted, generated pages are current.
+"""Checks of the documentation: links resolve, settings are valid, and generated pages are current.
 
-The settings of examples/ must be whole; a block in a page is a part of the file that its first line names.
+The settings files in examples/ must be complete. A block in a page is a fragment of the file that its first line names.
 """
 
 import re
@@ -20,7 +20,7 @@ from raflora.simulation.experiment import ExperimentConfig
 from raflora.worker.config import SitePolicy, WorkerConfig
 
 ROOT = Path(__file__).resolve().parent.parent
-# What a settings file of each role must at least hold; a block in a page is a part that is put on top of it.
+# The minimal settings file of each role. A block in a page is merged on top of it.
 ROLES: dict[str, tuple[type[Section], str]] = {
     "federation.toml": (
         CoordinatorConfig,
@@ -86,7 +86,7 @@ def links_of(text: str) -> Iterator[tuple[int, str]]:
 
 
 def anchors_of(text: str) -> set[str]:
-    """What `#...` may name: every heading as code hosts spell it."""
+    """Return the valid `#...` anchors: every heading, slugified as code hosts do."""
     fenced, anchors = False, set()
     for line in text.splitlines():
         if _FENCE.match(line):
@@ -99,7 +99,7 @@ def anchors_of(text: str) -> set[str]:
 
 
 def complaint_about(fragment: str) -> str:
-    """Why this part of a settings file is not accepted; empty if it is. Its first line names the file."""
+    """Return why a settings fragment is invalid, or an empty string. Its first line names the file."""
     role = fragment.partition("\n")[0].removeprefix("#").strip()
     if role not in ROLES:
         return f"the first line names no file: {' or '.join(f'# {name}' for name in ROLES)} is expected"
@@ -121,7 +121,7 @@ def merged(whole: dict[str, Any], part: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("page", _pages(), ids=_name)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     for number, target in links_of(page.read_text(encoding="utf-8")):
         path, _, anchor = target.partition("#")
         file = (page.parent / path) if path else page
@@ -152,7 +152,7 @@ def test_settings_in_a_page_are_accepted() -> None:
 @pytest.mark.parametrize(
     "path", sorted(path for path in (ROOT / "examples").rglob("*.toml") if path.name != "pyproject.toml"), ids=_name
 )
-def test_an_example_is_a_whole_settings_file(path: Path) -> None:
+def test_an_example_is_a_complete_settings_file(path: Path) -> None:
     role = WorkerConfig if "worker" in path.name else CoordinatorConfig
     load_settings(role, path, environ={})
 
@@ -166,7 +166,7 @@ def test_generated_pages_are_current() -> None:
 # --- the rules themselves: each can fail
 
 
-def test_a_link_in_a_block_is_no_link_and_an_address_is_not_followed() -> None:
+def test_links_in_code_blocks_and_external_urls_are_ignored() -> None:
     text = '[a](x.md)\n```\n[b](y.md)\n```\n[c](https://example.org) `[d](z.md)` ![e](p.png "t")\n'
     assert list(links_of(text)) == [(1, "x.md"), (5, "p.png")]
 
@@ -196,7 +196,7 @@ def test_blocks_have_a_line_a_language_and_a_content() -> None:
         ("# worker.toml\nrank = \n", "Invalid value"),
     ],
 )
-def test_a_part_of_a_settings_file_is_accepted_by_its_own_role_alone(fragment: str, complaint: str) -> None:
+def test_a_settings_fragment_is_valid_only_for_its_own_role(fragment: str, complaint: str) -> None:
     found = complaint_about(fragment)
     assert complaint in found
     assert bool(found) is bool(complaint)

@@ -1,4 +1,4 @@
-"""The commands that the documentation shows are commands that there are; nothing is run, only the words are parsed."""
+"""The commands in the documentation are valid. They are only parsed, never run."""
 
 import re
 import shlex
@@ -29,7 +29,7 @@ def _name(path: Path) -> str:
 
 
 def commands_of(text: str) -> Iterator[tuple[int, list[str]]]:
-    """Line and words, from the verb on, of each command in a block or in a table; what explains it is cut off."""
+    """Yield the line and arguments of each command in a block or table, without any trailing explanation."""
     fenced, begun, so_far = False, 0, ""
     for number, line in enumerate(text.splitlines(), 1):
         if _FENCE.match(line):
@@ -52,7 +52,7 @@ def commands_of(text: str) -> Iterator[tuple[int, list[str]]]:
 def _words(line: str) -> Iterator[list[str]]:
     found = _VERB.search(line)
     if found:
-        # An explanation stands behind two spaces.
+        # Two spaces separate the command from an explanation.
         command = re.split(r"\s{2,}|\s>\s", line[found.end() :].strip())[0]
         yield shlex.split(command, comments=True)
 
@@ -73,12 +73,12 @@ def test_a_documented_command_is_accepted(page: Path) -> None:
         assert not complaint, f"{_name(page)}:{number}: raflora {shlex.join(words)}: {complaint}"
 
 
-def test_every_verb_is_shown_somewhere() -> None:
+def test_every_command_is_shown_somewhere() -> None:
     shown = {words[0] for page in _pages() for _, words in commands_of(page.read_text(encoding="utf-8"))}
     assert shown == set(VERBS)
 
 
-def test_a_plan_says_where_the_shapes_are_from() -> None:
+def test_every_documented_plan_has_a_source_for_the_model_shapes() -> None:
     plans = [
         (page, words)
         for page in [ROOT / "README.md", *sorted((ROOT / "examples").glob("*/README.md"))]

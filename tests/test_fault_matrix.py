@@ -31,7 +31,7 @@ def faults_of(text: str) -> list[str]:
 
 
 def complaint(tests: Sequence[str]) -> str:
-    """What is wrong with the tests of a fault; nothing if they hold."""
+    """Return what is wrong with a fault's list of tests, or an empty string."""
     if len(tests) == 1 and _NOT_TESTED.fullmatch(tests[0]):
         return ""
     named = [match.groups() for test in tests if (match := _TEST.fullmatch(test))]

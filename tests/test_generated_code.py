@@ -1,4 +1,4 @@
-"""The committed protobuf code is what proto/generate.py makes of the .proto files today."""
+"""The committed protobuf code matches what proto/generate.py generates from the current .proto files."""
 
 import subprocess
 import sys

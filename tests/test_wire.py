@@ -36,7 +36,7 @@ def _file(text: str) -> FileDescriptorProto:
 # --- the project
 
 
-def test_every_proto_file_is_looked_at() -> None:
+def test_every_proto_file_is_checked() -> None:
     found = {path.relative_to(PROTO).as_posix() for path in PROTO.rglob("*.proto")}
     assert found == {file.name for file in _current()}
 
@@ -46,7 +46,7 @@ def test_names_follow_the_rules() -> None:
 
 
 @pytest.mark.parametrize("path", sorted(PROTO.rglob("*.proto")), ids=lambda path: path.name)
-def test_every_message_and_rpc_has_a_sentence(path: Path) -> None:
+def test_every_message_and_rpc_has_a_comment(path: Path) -> None:
     _hold(wire.comment_breaches(path.relative_to(PROTO).as_posix(), path.read_text(encoding="utf-8")))
 
 

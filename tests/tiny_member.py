@@ -1,6 +1,6 @@
-"""A process of a group with torch but without a model: the real socket, store and agreements, and mishaps on demand.
+"""A process group member with torch but no model. It uses the real socket, store and collectives, and injects faults.
 
-A Train's slice_path says what happens, and at which process: "well", "out_of_memory@1", "data_error@0", ...
+A Train's slice_path names the fault and the process: "well", "out_of_memory@1", "data_error@0", ...
 """
 
 import os
@@ -34,13 +34,13 @@ SHARDS = "shards"  # in the place of a worker's settings
 
 
 class DataMishap(RafloraError):
-    """What a test asked for."""
+    """A data error that the test requested."""
 
     reason = "data_error"
 
 
 class StopMishap(RafloraError):
-    """What the agent asked for."""
+    """A stop that the agent requested."""
 
     reason = "stopped"
 
@@ -67,7 +67,7 @@ def worker(say: Say, stopping: threading.Event, group: Group) -> Work:
 
 
 def loaded(group: Group, folder: str, *, shards: bool) -> Loaded:
-    """Writes down which process it is, and stands for a sharded base if it is asked to."""
+    """Record this process's pid and environment, and simulate a sharded base model if requested."""
     Path(folder, f"pid-{group.rank}").write_text(str(os.getpid()))
     named = sorted(name for name in os.environ if "RANK" in name or name.startswith("ACCELERATE"))
     Path(folder, f"environment-{group.rank}").write_text(" ".join(named))
@@ -83,7 +83,7 @@ def trained(say: Say, stopping: threading.Event, group: Group, request: Train) -
     if where == str(group.rank):
         MISHAPS[what]()
     if what == "out_of_memory_in_a_pass":
-        group.add_up(total)  # as a layer is gathered: no agreement comes first, and the other process never comes
+        group.add_up(total)  # like a layer's all-gather: no agreement precedes it, and the other process never arrives
     if what == "wait":
         say(ProgressMade("training", 1, 100, 0.5))
         stopping.wait(60)

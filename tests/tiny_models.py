@@ -112,7 +112,7 @@ def save_vit(folder: Path, labels: Sequence[str] = SIDES, *, layers: int = 1) ->
 
 
 def save_dinov2(folder: Path) -> Path:
-    """A DINOv2 for pictures of 28 x 28 or any other size, without a head."""
+    """A DINOv2 for images of 28 x 28 or any other size, without a head."""
     torch.manual_seed(0)
     config = Dinov2Config(
         hidden_size=32, num_hidden_layers=2, num_attention_heads=2, mlp_ratio=2, image_size=28, patch_size=14
@@ -239,7 +239,7 @@ def side_images(count: int, seed: int = 0) -> list[Mapping[str, object]]:
 
 
 def random_adapter(spec: AdapterSpec, rank: int, seed: int = 0) -> Adapter:
-    """An adapter that changes what the model says."""
+    """An adapter that changes the model's output."""
     generator = np.random.default_rng(seed)
 
     def draw(*shape: int) -> np.ndarray[tuple[int, ...], np.dtype[np.float32]]:
@@ -250,12 +250,12 @@ def random_adapter(spec: AdapterSpec, rank: int, seed: int = 0) -> Adapter:
 
 
 def remainder_above(adapter: Adapter, rank: int) -> Remainder:
-    """Its directions from there on, exact, as a client of this rank would hold them coarse."""
+    """Return the adapter's directions above `rank`, without the quantization of a real remainder."""
     return {name: Factors(f.lora_A[rank:], f.lora_B[:, rank:]) for name, f in adapter.modules.items()}
 
 
 def same(one: Adapter, other: Adapter) -> bool:
-    """Whether two adapters hold the same numbers."""
+    """Whether two adapters hold the same values."""
     if one.spec != other.spec or one.rank != other.rank:
         return False
     factors = all(

@@ -1,9 +1,9 @@
-"""A trainer without torch that speaks the real protocol: its training doubles lora_A and adds one to lora_B, or a core.
+"""A torch-free trainer that uses the real protocol. Training doubles lora_A and adds 1 to lora_B and any core matrix.
 
-What it should do wrong stands in the file `mishaps` of its model's folder, one a line, used up from the top: crash,
-exit, hang, wait_at_gate, wait_for_stop, babble, out_of_memory, secret, nan, load_fails, load_too_large, load_crashes;
-by_chance: the plan's seed counts; thousandfold: lora_B is.
-Started as `python tests/tiny_trainer.py`.
+Faults are listed in the file `mishaps` in the model folder, one per line, and consumed from the top: crash, exit, hang,
+wait_at_gate, wait_for_stop, babble, out_of_memory, secret, nan, load_fails, load_too_large, load_crashes,
+by_chance (the result depends on the plan's seed), and thousandfold (lora_B is multiplied by 1000).
+Start it as `python tests/tiny_trainer.py`.
 """
 
 import json
@@ -72,7 +72,7 @@ def _load(folder: Path) -> Answer:
 
 
 def dry_run(request: DryRun) -> DryRunDone:
-    """A MiB a rank, ten an example, a hundred for the rest."""
+    """Report 1 MiB per rank, 10 MiB per example, and 100 MiB for the rest."""
     peak_bytes = (100 + 10 * request.micro_batch + request.lora_rank) << 20
     return DryRunDone(peak_bytes, 0.5, BASE_MODEL_DIGEST, SPEC.largest_rank, "cpu", 1 << 30)
 
@@ -84,7 +84,7 @@ def _work(request: Train | Evaluate | DryRun, mishap: str) -> Answer:
     layout = Layout(spec, request.lora_rank, WireDtype(request.wire_dtype))
     adapter = decode(Path(request.slice_path).read_bytes(), layout, "slice")
     if isinstance(request, Evaluate) and request.by_record:
-        # A training more is four records more.
+        # Each additional training gets four more records right.
         right = min(NUM_EXAMPLES, 4 * round(float(adapter.modules["q_proj"].lora_B.max())))
         return Evaluated(NUM_EXAMPLES, {}, (1.0,) * right + (0.0,) * (NUM_EXAMPLES - right), num_classes=2)
     if isinstance(request, Evaluate):

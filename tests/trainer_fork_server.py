@@ -1,6 +1,6 @@
-"""Trainers of all tests are forked from one process, which is loaded when the first of them is asked for.
+"""A fork server for the trainers of all tests. It is loaded when the first trainer is requested.
 
-They start in milliseconds instead of ten seconds. A test that is about the start itself takes `starts_by_itself`.
+Trainers then start in milliseconds instead of ten seconds. A test of the startup itself uses `starts_by_itself`.
 """
 
 import os
@@ -28,7 +28,7 @@ def with_torch(module: str, *arguments: object) -> tuple[str, ...]:
 
 @contextmanager
 def forking_trainers() -> Iterator[None]:
-    """While it lasts, every trainer that these tests or their processes start comes from the nursery."""
+    """Within this context, every trainer that the tests or their subprocesses start comes from the fork server."""
     folder = Path(tempfile.mkdtemp(prefix="raflora-"))
     environment = environment_without_launcher(JE_ARROW_MALLOC_CONF="background_thread:false")
     with socket.socket(socket.AF_UNIX) as listener:
@@ -55,5 +55,5 @@ def _load_when_asked(listener: socket.socket, end: int, environment: dict[str, s
     number = listener.fileno()
     command = (*COMMAND, str(number), "causal-lm")
     with subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=(number,), env=environment, start_new_session=True):
-        listener.close()  # it is the nursery's alone: who asks one that has ended must not wait
-        select.select([end], [], [])  # then its input ends, and so does it
+        listener.close()  # only the server may hold it, so that callers do not wait for a server that has exited
+        select.select([end], [], [])  # leaving the block closes the server's input, which makes it exit

@@ -1,8 +1,8 @@
-"""Tries the bounds of pyproject.toml: python tests/versions.py [oldest|newest ...]
+"""Test the dependency bounds of pyproject.toml: python tests/versions.py [oldest|newest ...]
 
-Each end gets an environment of its own, .venv-oldest or .venv-newest, made anew: every library at its lower bound, or
-as new as pip finds. There the tests of models and training run, and a federation of processes. torch is the pinned one
-in both: each build of it is gigabytes.
+Each end gets a fresh environment, .venv-oldest or .venv-newest, with every library at its lower bound or at the newest
+version that pip finds. The model and training tests and a multi-process federation run there. Both use the pinned
+torch, because each build of it takes gigabytes.
 """
 
 import re
@@ -60,7 +60,7 @@ def lowest() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     wanted = [*project["dependencies"], *(line for name in EXTRAS for line in project["optional-dependencies"][name])]
     found = [match for line in wanted if (match := _LOWEST.match(line)) and match["name"] != "torch"]
-    # What an extra asks for again, it asks for in a later version.
+    # If an extra repeats a dependency, it requires a later version, so the last entry wins.
     return [f"{name}=={version}" for name, version in {match["name"]: match["version"] for match in found}.items()]
 
 

@@ -1,4 +1,4 @@
-"""`raflora web` as a process of its own, and federations that are worth a look."""
+"""Runs `raflora web` as a subprocess, and builds realistic federations for the web dashboard to show."""
 
 import math
 import subprocess
@@ -29,19 +29,19 @@ class PageProcess:
         return next(line for line in self.process.stderr if words in line)
 
     def has_read(self) -> None:
-        """Waits until it knows what there is."""
+        """Wait until the dashboard has loaded the federation's history."""
         self.said("read: ")
 
     @property
     def memory_bytes(self) -> int:
-        """What it holds in main memory."""
+        """The process's resident memory."""
         with open(f"/proc/{self.process.pid}/statm") as file:
             return int(file.read().split()[1]) * 4096
 
 
 @contextmanager
 def web(coordinator: str, *flags: str) -> Iterator[PageProcess]:
-    """The page of that coordinator."""
+    """Run the web dashboard for this coordinator."""
     command = [sys.executable, "-m", "raflora.cli.main", "web", "--coordinator", coordinator, "--listen", "127.0.0.1:0"]
     process = subprocess.Popen([*command, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
@@ -55,7 +55,7 @@ def web(coordinator: str, *flags: str) -> Iterator[PageProcess]:
 
 
 def clients(number: int) -> list[pb.ClientSummary]:
-    """So many sites with ranks in turn."""
+    """Return this many sites, cycling through the ranks."""
     return [
         pb.ClientSummary(
             client_id=f"clinic-{place + 1:0{len(str(number))}}",
@@ -76,7 +76,7 @@ def clients(number: int) -> list[pb.ClientSummary]:
 
 
 def finished_round(number: int, sites: Sequence[pb.ClientSummary], *, evaluates: bool = True) -> pb.RoundSummary:
-    """A round in which all of them took part, on a curve that learns."""
+    """Return a round in which all sites took part, with metrics on a rising learning curve."""
     learnt = 1 - math.exp(-number / 6)
     shares = (0.52 - 0.1 * learnt, 0.24, 0.15 + 0.04 * learnt, 0.09 + 0.06 * learnt)
     summary = pb.RoundSummary(
@@ -160,7 +160,7 @@ def federation(sites: int, rounds: int, *, evaluates: bool = True) -> Canned:
         clients_known=sites,
         base_model="google/vit-base-patch16-224",
         task="image-classification",
-        security="mutual TLS: certificates of the federation's own authority",
+        security="mutual TLS: every caller presents a certificate from this federation's own CA",
         disk_bytes=900 << 20,
         disk_free_bytes=80 << 30,
         assignments=[

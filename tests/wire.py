@@ -1,6 +1,6 @@
-"""The rules of the wire: names, comments, and that a released field number is never changed or used again.
+"""The rules for the wire protocol: naming, comments, and that a released field number is never changed or reused.
 
-The checkers take descriptors and texts and return sentences; `test_wire.py` gives them the project's own.
+The checkers take descriptors and source text and return messages. `test_wire.py` applies them to the project.
 """
 
 import re
@@ -44,7 +44,7 @@ def comment_breaches(path: str, text: str) -> Iterator[str]:
 
 
 def release_breaches(released: FileDescriptorSet, current: Iterable[FileDescriptorProto]) -> Iterator[str]:
-    """What an older peer would misunderstand: a number that has gone unreserved, or means something else now."""
+    """Yield the changes that break an older peer: a number removed without being reserved, or with a new meaning."""
     now = {file.name: file for file in current}
     for file in released.file:
         if file.name not in now:

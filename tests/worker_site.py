@@ -28,7 +28,7 @@ TRAINED_DIGEST = hashlib.sha256(TRAINED).hexdigest()
 
 
 class InstantClock:
-    """Every pause ends at once, unless the test holds it; all are written down."""
+    """A clock that records every pause and returns from it at once, unless the test stops the clock."""
 
     def __init__(self) -> None:
         self.seconds = 0.0

@@ -1,12 +1,12 @@
-"""Where a step is killed that the federations of test_kills.py never come to, and which steps no kill brings about."""
+"""Accounts for the failpoints that test_kills.py never reaches: the test that kills at each, or why none does."""
 
 from collections.abc import Mapping
 from types import MappingProxyType
 
-# Test -> the steps that it alone kills.
+# Test -> the steps at which only that test kills.
 KILLED_BY: Mapping[str, frozenset[str]] = MappingProxyType(
     {
-        "tests/scenarios/test_kills_elsewhere.py::test_a_worker_killed_on_its_way_in_comes_in_with_one_key": frozenset(
+        "tests/scenarios/test_kills_elsewhere.py::test_a_worker_killed_in_enrollment_ends_with_one_key": frozenset(
             {
                 "identity.making_key",
                 "identity.key_made",
@@ -14,10 +14,10 @@ KILLED_BY: Mapping[str, frozenset[str]] = MappingProxyType(
                 "identity.certificate_written",
             }
         ),
-        "tests/scenarios/test_kills_elsewhere.py::test_a_coordinator_killed_while_it_enrols_lets_in_one_key": (
+        "tests/scenarios/test_kills_elsewhere.py::test_a_coordinator_killed_in_enrollment_admits_one_key": (
             frozenset({"token.used", "identity.answering"})
         ),
-        "tests/scenarios/test_kills_elsewhere.py::test_a_killed_backup_is_never_taken_for_whole": frozenset(
+        "tests/scenarios/test_kills_elsewhere.py::test_a_killed_backup_is_never_treated_as_complete": frozenset(
             {"backup.copied", "backup.finishing"}
         ),
         "tests/scenarios/test_kills_elsewhere.py::test_a_killed_restore_left_nothing_or_everything": frozenset(
@@ -35,15 +35,15 @@ KILLED_BY: Mapping[str, frozenset[str]] = MappingProxyType(
     }
 )
 
-# What a kill alone does not bring about, and where it is tested instead.
+# The steps that kills alone cannot reach, and where each is tested instead.
 NEVER_KILLED: Mapping[str, str] = MappingProxyType(
     {
-        "failure.answering": "no kill makes a worker give its task back; tests/integration/test_services.py",
-        "leave.answering": "only SIGTERM makes a worker say goodbye; tests/integration/test_worker_agent.py",
-        "bytes.leaving": "advice to the disk for pieces larger than these files, within a part whose other steps are "
-        "killed; tests/unit/test_transfer.py lets it fail",
-        "part.truncating": "a full disk or damaged bytes; tests/unit/test_transfer.py",
-        "part.truncated": "likewise",
+        "failure.answering": "no kill makes a worker fail its task; tests/integration/test_services.py",
+        "leave.answering": "only SIGTERM makes a worker leave; tests/integration/test_worker_agent.py",
+        "bytes.leaving": "a write-back hint for chunks larger than these files, within a part file whose other steps "
+        "are killed; tests/unit/test_transfer.py makes it fail",
+        "part.truncating": "needs a full disk or corrupt bytes; tests/unit/test_transfer.py",
+        "part.truncated": "needs a full disk or corrupt bytes; tests/unit/test_transfer.py",
     }
 )
 
@@ -54,5 +54,5 @@ def killed_elsewhere() -> frozenset[str]:
 
 
 def owed_by(test: str) -> frozenset[str]:
-    """What a test must kill, by its name."""
+    """Return the steps at which the named test must kill."""
     return frozenset().union(*(steps for name, steps in KILLED_BY.items() if name.endswith(f"::{test}")))

@@ -1,13 +1,13 @@
-"""A line that knows calls: forwards a worker's gRPC calls to a coordinator and loses, repeats, holds or cuts them.
+"""A gRPC proxy that forwards a worker's calls to a coordinator, and can drop, repeat, delay or interrupt them.
 
     async with CallProxy(target) as line:
-        line.lose_answers["SubmitUpdate"] = 1    # the coordinator has answered; the worker hears that the line broke
-        line.repeat.add("Join")                  # every Join arrives twice; the worker hears the second answer
-        line.hold["Heartbeat"] = event           # none is passed on before the event
-        line.cut_uploads = [1_000_000]           # this many bytes of the next upload call arrive, then the line breaks
+        line.lose_answers["SubmitUpdate"] = 1    # the coordinator responds, but the worker sees a broken connection
+        line.repeat.add("Join")                  # every Join arrives twice; the worker gets the second response
+        line.hold["Heartbeat"] = event           # no Heartbeat is forwarded until the event is set
+        line.cut_uploads = [1_000_000]           # the next upload call is interrupted after this many bytes
         line.calls["Join"], line.answers["Join"], line.uploaded_bytes
 
-Messages travel as the bytes that they are: nothing here reads one, but for the length of a chunk.
+Messages are forwarded as raw bytes. Only upload chunks are parsed, for their length.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _LONGEST_CALL_SECONDS = 100.0
 
 
 class CallProxy(grpc.GenericRpcHandler):
-    """Serves FederationService by asking `target`; all counters are by method."""
+    """Serves FederationService by forwarding to `target`. All counters are per method."""
 
     def __init__(self, target: str) -> None:
         self.address = ""  # once it is entered
@@ -37,9 +37,9 @@ class CallProxy(grpc.GenericRpcHandler):
         self.repeat: set[str] = set()
         self.hold: dict[str, asyncio.Event] = {}
         self.cut_uploads: list[int] = []
-        self.cut_before_the_end = True  # of the coordinator's side too; otherwise it sees an orderly, short stream
+        self.cut_before_the_end = True  # cancel the upstream call; if False, the coordinator sees a clean, short stream
         self.uploaded_bytes = 0  # passed on, repetitions included
-        self.appended = b""  # to every unary answer: fields that nobody knows yet
+        self.appended = b""  # appended to every unary response, to simulate unknown fields
         self._target = target
 
     async def __aenter__(self) -> Self:

@@ -1,7 +1,7 @@
-"""Flips one seeded byte of a dead coordinator's disk, starts another on it, and looks what comes out.
+"""Flip one seeded bit in a killed coordinator's state folder, restart the coordinator, and check the outcome.
 
-Either the adapter is the one of the undisturbed run, or the coordinator refuses and says which file or entry is not
-what it was. Anything else is a bug. `python -m faults.flip_bytes --trials 1000 --seed 7` in `tests/`, or:
+Either the adapter equals that of a fault-free run, or the coordinator refuses to continue and names the corrupt file or
+entry. Anything else is a bug. Run `python -m faults.flip_bytes --trials 1000 --seed 7` in `tests/`, or:
 
     PYTHONPATH=.:proto:tests python tests/faults/flip_bytes.py --trials 1000 --seed 7
 """
@@ -37,7 +37,7 @@ LIMIT_SECONDS = 120.0  # for one trial; a bound, not an expectation
 
 @dataclass(frozen=True)
 class Ruin:
-    """The state folder of a coordinator that was killed when its last round had closed and nothing was merged yet."""
+    """The state folder of a coordinator that was killed after its last round closed, before it stored the aggregate."""
 
     folder: Path
     expected: str  # the adapter's digest without any fault
@@ -45,17 +45,17 @@ class Ruin:
 
 @dataclass(frozen=True)
 class Trial:
-    """One byte, and what became of it."""
+    """One corrupted byte and the outcome."""
 
     file: str
     offset: int
     flipped: int
-    ended: str  # identical, refused, or what must never be
+    ended: str  # "identical", "refused", or the name of a failure
     sentence: str = ""
 
     @property
     def is_good(self) -> bool:
-        """Whether nothing was wrong in silence."""
+        """Whether the corruption was harmless or was reported."""
         return self.ended in {"identical", "refused"}
 
     def __str__(self) -> str:
@@ -63,7 +63,7 @@ class Trial:
 
 
 async def make_ruin(folder: Path) -> Ruin:
-    """Plays a round in two coordinators: one undisturbed, one killed at the merge."""
+    """Run one round twice: once without faults, and once with a kill during aggregation."""
     undisturbed = config_of(folder / "undisturbed", rounds__num_rounds=1)
     async with serving(undisturbed) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
@@ -80,7 +80,7 @@ async def make_ruin(folder: Path) -> Ruin:
             *others, last = clients
             for client in others:
                 await client.do(await client.fetch_task())
-            with suppress(Unavailable):  # its update closes the round, and the merge may die before the answer is sent
+            with suppress(Unavailable):  # this update closes the round, so the kill may precede the response
                 await last.do(await last.fetch_task())
             await asyncio.to_thread(process.wait)
     finally:
@@ -89,7 +89,7 @@ async def make_ruin(folder: Path) -> Ruin:
 
 
 def trials(ruin: Ruin, seed: int, count: int, workplace: Path, kinds: Sequence[str] = KINDS) -> Iterator[Trial]:
-    """So many seeded trials, one after the other; every kind of file gets its turn."""
+    """Yield `count` seeded trials, cycling through the kinds of file."""
     random = Random(seed)  # noqa: S311 - to be repeatable
     for number in range(count):
         yield _try(ruin, kinds[number % len(kinds)], random, workplace / "trial")
@@ -100,7 +100,7 @@ def _try(ruin: Ruin, kind: str, random: Random, folder: Path) -> Trial:
     folder.mkdir(parents=True)
     config = config_of(folder, rounds__num_rounds=1, rounds__max_attempts=1)
     shutil.copytree(ruin.folder, config.state_dir)
-    if kind == "journal.sqlite":  # or nearly everything would still be in its log
+    if kind == "journal.sqlite":  # checkpoint first, or nearly everything would still be in the write-ahead log
         SqlJournal(f"sqlite:///{config.state_dir / kind}").close()
     found = sorted(path for path in config.state_dir.rglob("*") if path.is_file() and path.stat().st_size)
     names = [path for path in found if _is_of(kind, path)]
@@ -136,7 +136,7 @@ async def _outcome(config: CoordinatorConfig, expected: str) -> tuple[str, str]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Prints a line a bad trial and a table at the end; 1 if there was a bad one."""
+    """Print a line per failed trial and a summary table. Return 1 if any trial failed."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--trials", type=int, default=1_000)
     parser.add_argument("--seed", type=int, default=0)

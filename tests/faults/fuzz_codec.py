@@ -1,8 +1,8 @@
-"""Mutants of uploaded files against the check that every update passes: `make fuzz`.
+"""Mutation fuzzer for the validation of uploaded updates: `make fuzz`.
 
-Mutant k of a seed is always the same file, so that each can be looked at again. Three judges see it: the product's
-own check, a small strict check that shares no line with it, and the safetensors library. The product must accept
-exactly what the strict check accepts, nothing that the library refuses, and say no with typed errors only.
+Mutant k of a seed is always the same file, so it can be replayed. Three checkers see each mutant: the product's, a
+small independent strict checker, and the safetensors library. The product must accept exactly what the strict checker
+accepts, accept nothing that the library rejects, and raise only typed errors.
 """
 
 import argparse
@@ -55,7 +55,7 @@ class Base:
 
 @dataclass(frozen=True)
 class Mutant:
-    """One file, and how it came to be."""
+    """A mutated file and the mutations that produced it."""
 
     number: int
     base: Base
@@ -65,7 +65,7 @@ class Mutant:
 
 @dataclass
 class Tally:
-    """What became of some mutants."""
+    """The outcomes of a set of mutants."""
 
     mutants: int = 0
     accepted: int = 0
@@ -75,7 +75,7 @@ class Tally:
     resident: list[tuple[int, int]] = field(default_factory=list)  # mutants seen by the process, its bytes
 
     def add(self, other: "Tally") -> None:
-        """Takes another tally in."""
+        """Add another tally to this one."""
         self.mutants += other.mutants
         self.accepted += other.accepted
         self.accepted_by_library += other.accepted_by_library
@@ -94,7 +94,7 @@ def bases() -> list[Base]:
 
 
 def mutant_of(seed: int, number: int, good: Sequence[Base]) -> Mutant:
-    """Always the same for the same seed and number."""
+    """Return the mutant that this seed and number determine."""
     random = Random(f"{seed}/{number}")  # noqa: S311 - tests, not secrets
     base = random.choice(good)
     parts: Parts = parts_of(base.content, NUMPY[WORDS[base.layout.dtype]])
@@ -110,7 +110,7 @@ def mutant_of(seed: int, number: int, good: Sequence[Base]) -> Mutant:
 
 
 def hunt(check: Check, seed: int, numbers: Iterable[int], folder: Path) -> Tally:
-    """Shows the check these mutants; breaches are sentences that begin with the mutant's number."""
+    """Run the check on these mutants. Each violation's message begins with the mutant's number."""
     tally, good, path = Tally(), bases(), folder / "mutant"
     for number in numbers:
         mutant = mutant_of(seed, number, good)
@@ -138,9 +138,9 @@ def reads(content: bytes) -> bool:
 
 
 def is_canonical(content: bytes, layout: Layout) -> bool:
-    """The second judge: what these bytes say, written anew in the one right way, is these bytes; and all is in bounds.
+    """The strict checker: whether the bytes equal their canonical encoding and all values are in bounds.
 
-    Works from the spec, the rank and the format's description alone.
+    It relies only on the spec, the rank and the description of the format.
     """
     word, shapes = WORDS[layout.dtype], dict[str, tuple[int, ...]]()
     for tensor in layout.spec.tensors:
@@ -172,13 +172,13 @@ def is_canonical(content: bytes, layout: Layout) -> bool:
 
 
 def _judge(check: Check, path: Path, mutant: Mutant) -> tuple[str, str]:
-    """What the check said, and what is wrong with that; an empty sentence if nothing is."""
+    """Return the check's outcome and the violation, which is empty if the outcome is correct."""
     should_pass = is_canonical(mutant.content, mutant.base.layout)
     try:
         check(path, mutant.base.layout, "ada")
     except AdapterMismatch as error:
         if not str(error).isprintable() or len(str(error)) > 2000:
-            return error.reason, f"a message for no terminal: {str(error)[:200]!r}"
+            return error.reason, f"the message is unprintable or too long: {str(error)[:200]!r}"
         return error.reason, "refused, but it is canonical" if should_pass else ""
     except Exception as error:
         return type(error).__name__, f"not a typed error: {type(error).__name__}: {str(error)[:200]}"
@@ -210,7 +210,7 @@ def _batch(seed: int, begin: int, end: int) -> Tally:
 
 
 def hunt_in_processes(seed: int, mutants: int, processes: int, progress: Progress) -> tuple[Tally, list[Flatness]]:
-    """The product's own check, and how each process' memory went."""
+    """Fuzz the product's check in parallel. Return the tally and each process's memory trend."""
     total, flat = Tally(), dict[int, Flatness]()
     limits = [(begin, min(begin + BATCH, mutants)) for begin in range(0, mutants, BATCH)]
     with ProcessPoolExecutor(processes, mp_context=get_context("spawn")) as pool:
@@ -243,7 +243,7 @@ def _replay(seed: int, number: int) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """0 if nothing is wrong, 1 if something is."""
+    """Return 1 if there was a violation or a memory leak, otherwise 0."""
     parser = argparse.ArgumentParser(description="Mutants of uploads against the check that every upload passes.")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--mutants", type=int, default=100_000)

@@ -1,4 +1,4 @@
-"""What can be wrong with a safetensors file, as functions that change its parts; each with one source of chance."""
+"""Mutations of a safetensors file. Each function changes the file's parts, using a single random generator."""
 
 import json
 import struct
@@ -30,9 +30,9 @@ class Raw(str):
 
 @dataclass
 class Parts:
-    """A file taken apart; `content` puts it together as it now is."""
+    """A parsed file. `content` serializes its current state."""
 
-    entries: list[tuple[Any, Any]]  # of the header, in order; a name may stand twice
+    entries: list[tuple[Any, Any]]  # the header's entries in order; a name may appear twice
     payload: bytes
     dtype: "np.dtype[Any]"
     padding: bytes = b""
@@ -41,8 +41,8 @@ class Parts:
     escapes_all: bool = False
     header: bytes | None = None  # instead of the entries
     prefix: bytes | None = None  # instead of the header's length
-    edits: tuple[tuple[int, bytes, int], ...] = ()  # of the whole: where (0 to 1<<30 is all), what, how much goes
-    cut: float | None = None  # what share stays
+    edits: tuple[tuple[int, bytes, int], ...] = ()  # position (0 to 1<<30 spans the file), inserted, number removed
+    cut: float | None = None  # the fraction of the file to keep
     tail: bytes = b""
     splices_with_another: bool = False
 
@@ -72,14 +72,14 @@ Mutation = Callable[[Random, Parts], None]
 
 
 def parts_of(content: bytes, dtype: "np.dtype[Any]") -> Parts:
-    """A good file taken apart."""
+    """Parse a valid file."""
     (length,) = struct.unpack_from("<Q", content)
     entries = json.loads(content[8 : 8 + length], object_pairs_hook=list)
     return Parts([(name, dict(fields)) for name, fields in entries], content[8 + length :], dtype)
 
 
 def _entry(random: Random, parts: Parts) -> tuple[int, Any, dict[str, Any]]:
-    """A place in the header, its name and a copy of what it says."""
+    """Pick a header entry, and return its index, its name and a copy of its fields."""
     if not parts.entries:
         parts.entries.append(("a", {"dtype": "F32", "shape": [1], "data_offsets": [0, 4]}))
     index = random.randrange(len(parts.entries))
@@ -253,7 +253,7 @@ def _not_finite(random: Random, parts: Parts) -> None:
 
 
 def _signalling(random: Random, parts: Parts) -> None:
-    """Not a number, in one of its many other bit patterns."""
+    """Write a NaN with an unusual bit pattern."""
     size = parts.dtype.itemsize
     pattern = {2: 0x7C01 if parts.dtype == np.dtype("<f2") else 0x7F81, 4: 0x7F800001}[size]
     bits = (pattern | random.getrandbits(7) | random.choice((0, 1 << (8 * size - 1)))).to_bytes(size, "little")
@@ -290,7 +290,7 @@ def _longer(random: Random, parts: Parts) -> None:
 
 
 def _edit(random: Random, parts: Parts) -> None:
-    """Somewhere in the whole file: bytes come, go or change."""
+    """Insert, delete or replace bytes anywhere in the file."""
     what = random.randbytes(random.choice((0, 1, 1, 4)))
     parts.edits += ((random.randrange(1 << 30), what, random.choice((0, 1, 1, 4))),)
 

@@ -1,4 +1,4 @@
-"""What both fuzzers show: progress, a table of outcomes, and whether memory stayed flat."""
+"""Reporting for both fuzzers: progress, a table of outcomes, and whether memory stayed flat."""
 
 import sys
 import time
@@ -11,27 +11,27 @@ import numpy as np
 
 PAGE_BYTES = 4096
 ALLOWED_GROWTH_BYTES = 24 << 20  # over all of a run, after its first quarter
-ENOUGH_SAMPLES = 8  # below, what a process takes at its start looks like a trend
+ENOUGH_SAMPLES = 8  # with fewer, startup allocations look like a trend
 
 
 def resident_bytes(pid: int | str = "self") -> int:
-    """Of a process, now."""
+    """Return the current resident memory of a process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES
 
 
 @dataclass
 class Flatness:
-    """How the memory of one process went with its work."""
+    """One process's memory as a function of the work done."""
 
     samples: list[tuple[int, int]] = field(default_factory=list)  # work done, bytes
 
     def note(self, done: int, size_bytes: int) -> None:
-        """A sample."""
+        """Record a sample."""
         self.samples.append((done, size_bytes))
 
     @property
     def growth_bytes(self) -> float:
-        """Of a straight line through the samples after the first quarter of the work."""
+        """The growth of a linear fit to the samples after the first quarter of the work."""
         kept = sorted(self.samples)[len(self.samples) // 4 :]
         if len(kept) < 2:
             return 0.0
@@ -39,7 +39,7 @@ class Flatness:
 
     @property
     def slope(self) -> float:
-        """Bytes for one more piece of work."""
+        """Bytes per additional unit of work."""
         kept = sorted(self.samples)[len(self.samples) // 4 :]
         if len(kept) < 2:
             return 0.0
@@ -48,12 +48,12 @@ class Flatness:
 
     @property
     def is_flat(self) -> bool:
-        """Whether it stayed within what is allowed."""
+        """Whether the growth is within the limit."""
         return self.growth_bytes <= ALLOWED_GROWTH_BYTES
 
     @property
     def sentence(self) -> str:
-        """For people."""
+        """A human-readable summary."""
         sizes = [size for _, size in sorted(self.samples)]
         ends = f"{sizes[0] / 2**20:.1f} MiB at first, {sizes[-1] / 2**20:.1f} MiB at last"
         if len(sizes) < ENOUGH_SAMPLES:
@@ -62,7 +62,7 @@ class Flatness:
 
 
 class Progress:
-    """One line that is written over on a terminal, and one line for every tenth elsewhere."""
+    """A progress line that updates in place on a terminal. Otherwise it prints one line per 10 %."""
 
     def __init__(self, what: str, total: int) -> None:
         self._what, self._total = what, max(1, total)
@@ -70,7 +70,7 @@ class Progress:
         self._tenths = 0
 
     def show(self, done: int, breaches: int) -> None:
-        """So far."""
+        """Show the progress so far."""
         seconds = max(1e-3, time.monotonic() - self._started)
         bar = "#" * (30 * done // self._total)
         line = f"[{bar:<30}] {done}/{self._total} {self._what}, {done / seconds:.0f} a second, {breaches} wrong"

@@ -1,7 +1,8 @@
-"""Odd requests against a real coordinator: every field of every call at its bounds and beyond, and bytes that are none.
+"""Request fuzzer for a real coordinator: every field of every RPC at and beyond its bounds, and malformed bytes.
 
-Request k of a seed is always the same but for what it names of the present (a lease, a digest). After each answer:
-only reasons that exist, never INTERNAL; what was refused has left no trace in the journal; the memory stays flat.
+Request k of a seed is always the same, except for values from the current state (a lease, a digest). Every error
+must have a known reason and never be INTERNAL, a rejected request must leave the journal unchanged, and memory must
+stay flat.
 """
 
 import argparse
@@ -37,9 +38,9 @@ from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.stores.database import ENTRIES
 from raflora.v1 import admin_pb2, federation_pb2, identity_pb2, status_pb2
 
-ANSWER_SECONDS = 60.0  # a bound and no expectation: an answer that does not come is wrong
+ANSWER_SECONDS = 60.0  # a generous bound; a missing response is a violation
 SAMPLE_EVERY = 250
-CUT_OFF = "ended while we were still sending"  # our own gRPC client then tells no status, whatever it was
+CUT_OFF = "ended while we were still sending"  # the gRPC client then does not report the server's status
 LONG_CALLS = frozenset({"WatchStatus"})  # ended by the caller after their first answers
 METHODS: tuple[MethodDescriptor, ...] = tuple(
     method
@@ -67,7 +68,7 @@ GOOD_SPEC = federation_pb2.AdapterSpec(
 
 @dataclass
 class Present:
-    """What an odd request may name of the federation as it is, so that it comes far."""
+    """Valid values from the current state, which let fuzzed requests pass the early checks."""
 
     good: dict[str, Any] = field(default_factory=dict)  # values by the field's name
     update: bytes = b""  # bob's
@@ -75,7 +76,7 @@ class Present:
 
 @dataclass
 class Tally:
-    """What became of some requests."""
+    """The outcomes of a set of requests."""
 
     requests: int = 0
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)  # (method, outcome)
@@ -113,7 +114,7 @@ class _Choice:
 
 
 def odd_bytes(random: Random, message: Message) -> bytes:
-    """The message as bytes; now and then with unknown fields, cut, changed, or not a message at all."""
+    """Serialize the message, sometimes with unknown fields, truncated, corrupted, or replaced by garbage."""
     content = message.SerializeToString()
     match random.randrange(12):
         case 0:
@@ -123,7 +124,7 @@ def odd_bytes(random: Random, message: Message) -> bytes:
         case 2 if content:
             at = random.randrange(len(content))
             return content[:at] + random.randbytes(1) + content[at + 1 :]
-        case 3:  # a field that nobody knows, of any wire type
+        case 3:  # an unknown field of any wire type
             return content + random.choice(
                 (b"\xfa\x3f\x05hello", b"\xf8\x3f\x01", b"\xfd\x3f\0\0\0\0", b"\xf9\x3f" + b"\0" * 8)
             )
@@ -182,7 +183,7 @@ def _value(random: Random, field_: FieldDescriptor, choice: _Choice) -> Any:
 
 
 async def shoot(stub: grpc.aio.Channel, method: MethodDescriptor, random: Random, present: Present) -> str:
-    """Makes one odd call; the outcome: OK, a reason of ours, or what gRPC said itself."""
+    """Make one fuzzed call. Return "OK", a raflora error reason, or gRPC's own error."""
     message = odd_message(random, method, present)
     if method.name == "PollTask" and message.wait_seconds > 0.1:  # type: ignore[attr-defined]
         message.wait_seconds = random.choice((0.05, float("nan"), float("inf")))  # type: ignore[attr-defined]
@@ -246,7 +247,7 @@ def _metadata(random: Random, present: Present) -> tuple[tuple[str, str], ...]:
 
 
 def wrong_with(outcome: str) -> str:
-    """What is wrong with an outcome; empty if nothing is."""
+    """Return why an outcome is a violation, or an empty string if it is acceptable."""
     if outcome in ("OK", CUT_OFF) or (outcome != "internal" and by_reason(outcome) is not RafloraError):
         return ""
     if outcome.startswith("UNIMPLEMENTED") or "larger than max" in outcome or "metadata" in outcome.lower():
@@ -257,14 +258,14 @@ def wrong_with(outcome: str) -> str:
 async def bombard(
     address: str, seed: int, numbers: Iterable[int], trace: Callable[[], str], progress: Progress
 ) -> Tally:
-    """Makes these calls one after another. `trace` is what nobody may change who is refused."""
+    """Make these calls in sequence. A rejected call must not change the value of `trace`."""
     tally, present = Tally(), Present()
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(address))
         await stack.enter_async_context(clients_of(address, {"ada": 4, "bob": 2, "eve": 1}))
         before = ""
         for number in numbers:
-            if trace() != before:  # something was accepted: what is good now is something else
+            if trace() != before:  # a request was accepted, so the valid values have changed
                 await _look_around(channel, address, present)
                 before = trace()
             method = METHODS[number % len(METHODS)]
@@ -286,7 +287,7 @@ async def bombard(
 
 
 async def _look_around(channel: grpc.aio.Channel, address: str, present: Present) -> None:
-    """Both are members with their own profiles again, the round is open, and bob has a task and an upload for it."""
+    """Restore a known state: both clients have their profiles, the round is open, and bob has a task and an upload."""
     await channel.unary_unary("/raflora.v1.AdminService/Resume")(b"", timeout=ANSWER_SECONDS)
     present.good = {
         "protocol": 1,
@@ -304,14 +305,14 @@ async def _look_around(channel: grpc.aio.Channel, address: str, present: Present
             for task in (await ada.rpc.poll_task(0.0)).tasks:
                 with suppress(RafloraError):
                     await ada.do(task)
-        # A round that is being merged changes the journal by itself, whatever is asked meanwhile.
+        # Aggregation changes the journal regardless of requests, so wait for it to finish.
         while status_pb2.GetStatusResponse.FromString(await status(b"")).status.phase == status_pb2.PHASE_AGGREGATING:
             polled = await bob.rpc.poll_task(0.05)
         for task in polled.tasks:
             present.update = await bob.train(task)
             digest, size = digest_of(present.update), len(present.update)
             with suppress(RafloraError):  # an odd profile may have given bob another rank than his task's
-                whole = bool(task.round % 2)  # else half of it is for an odd stream to go on with
+                whole = bool(task.round % 2)  # otherwise upload half, so that a fuzzed stream can resume it
                 await bob.upload(task, present.update, stop_at=None if whole else size // 2)
             present.good |= {"lease_token": task.lease_token, "round": task.round, "attempt": task.attempt}
             present.good |= {"digest": digest, "size_bytes": size, "slice_digest": task.adapter.digest, "offset": 0}
@@ -319,14 +320,14 @@ async def _look_around(channel: grpc.aio.Channel, address: str, present: Present
 
 
 async def _answers(channel: grpc.aio.Channel) -> None:
-    """Raises unless the coordinator still says how it is."""
+    """Raise unless the coordinator still reports its status."""
     call = channel.unary_unary("/raflora.v1.StatusService/GetStatus")
     status_pb2.GetStatusResponse.FromString(await call(b"", timeout=ANSWER_SECONDS))
 
 
 async def against_a_coordinator(folder: Path, seed: int, numbers: Sequence[int]) -> Tally:
-    """The same against a new coordinator on a free port, with two members and an open round."""
-    # Nobody counts as lost while it is merely not asked, so that only requests change the journal.
+    """Run `bombard` against a new coordinator on a free port, with two members and an open round."""
+    # Long leases keep idle clients from being marked lost, so that only requests change the journal.
     rounds = {"rounds__min_clients": 2, "rounds__lease_ttl_seconds": 3600, "rounds__max_attempts": 100_000}
     rounds |= {"rounds__num_rounds": 100_000, "rounds__max_failures": 1000}
     config = config_of(folder, **rounds, limits__changes=1_000_000)  # odd requests are many, and all of two members
@@ -337,7 +338,7 @@ async def against_a_coordinator(folder: Path, seed: int, numbers: Sequence[int])
 
 
 def in_a_process(folder: Path, seed: int, count: int) -> Tally:
-    """The same in a new process: the memory of one that has run other tests tells of those as well."""
+    """Fuzz in a new process, so that earlier tests do not affect the memory measurement."""
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         return pool.submit(_alone, folder, seed, count).result()
 
@@ -348,14 +349,14 @@ def _alone(folder: Path, seed: int, count: int) -> Tally:
 
 
 class _Reader:
-    """How far the journal has come, read beside the coordinator that writes it."""
+    """Reads the journal's latest entry while the coordinator is writing it."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._connection: sqlite3.Connection | None = None
 
     def trace(self) -> str:
-        """Changes with every entry, and with nothing else."""
+        """Return a value that changes exactly when an entry is appended."""
         if self._connection is None:
             self._connection = sqlite3.connect(f"file:{self._path}?mode=ro", uri=True)
         newest = f"SELECT sequence, checksum FROM {ENTRIES.name} ORDER BY sequence DESC LIMIT 1"  # noqa: S608 - ours
@@ -363,7 +364,7 @@ class _Reader:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """0 if nothing is wrong, 1 if something is."""
+    """Return 1 if there was a violation or a memory leak, otherwise 0."""
     parser = argparse.ArgumentParser(description="Odd requests against a real coordinator.")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--requests", type=int, default=5_000)

@@ -1,4 +1,4 @@
-"""How many seeded kills find each planted bug: `make hunt SEED=99`. Nothing tells the seed where the bugs are."""
+"""Count the seeded kills needed to find each planted bug: `make hunt SEED=99`. The schedule is unaware of the bugs."""
 
 import argparse
 import asyncio
@@ -12,12 +12,12 @@ from faults.kills import Campaign, Nursery, Setting, nursery
 from faults.planted import BUGS
 from rich.console import Console
 
-STUCK_SECONDS = 20.0  # a bug may be that nothing goes on
+STUCK_SECONDS = 20.0  # a bug may stall the federation
 
 
 @dataclass(frozen=True)
 class Catch:
-    """What came of one bug."""
+    """The result of the search for one bug."""
 
     bug: str
     kills: int

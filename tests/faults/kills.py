@@ -1,7 +1,7 @@
-"""A federation whose processes are killed at chosen steps and started again, until it is over.
+"""Run a federation to completion while its processes are killed at chosen steps and restarted.
 
-`play` runs one; `Campaign` runs one after the other until there were enough kills. What went wrong is in the outcome,
-by name; nothing is asserted here.
+`play` runs one federation, and `Campaign` runs federations until enough kills have happened. A "life" is one run of a
+process, from start to exit. Violations are reported in the outcome; nothing is asserted here.
 """
 
 import asyncio
@@ -29,30 +29,30 @@ from raflora.common.system.failpoints import parse_plan
 TESTS = Path(__file__).resolve().parents[1]
 RANKS = (2, 2, 4, 4, 8, 8, 16, 16)
 WORKERS_SHARE = 0.3  # of the kills of a federation, at most
-STUCK_SECONDS = 60.0  # nothing happened for so long: somebody would have to help
-PlanOf = Callable[[str, int], str]  # process, its how-manieth life from 0: a plan of failpoints
+STUCK_SECONDS = 60.0  # after this long without an event, the federation counts as stalled
+PlanOf = Callable[[str, int], str]  # (process, zero-based life) -> failpoint plan
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What kind of federation; the same setting gives the same adapter, whatever happens to it."""
+    """A federation's parameters. The same parameters must give the same adapter, regardless of faults."""
 
     rounds: int = 20
     ranks: tuple[int, ...] = RANKS
     evaluate_every: int = 5
     stuck_seconds: float = STUCK_SECONDS
     bug: str = ""
-    is_masked: bool = False  # the coordinator learns sums alone
+    is_masked: bool = False  # secure aggregation
 
     @property
     def ranks_of(self) -> Mapping[str, int]:
-        """By client id."""
+        """The ranks by client id."""
         return {f"site-{number}": rank for number, rank in enumerate(self.ranks, start=1)}
 
 
 @dataclass(frozen=True)
 class Kill:
-    """One that interrupted work."""
+    """A kill that interrupted work."""
 
     key: str
     life: int
@@ -62,7 +62,7 @@ class Kill:
 
 @dataclass
 class Outcome:
-    """What became of a federation."""
+    """The outcome of a federation."""
 
     kills: list[Kill] = field(default_factory=list)
     breaches: list[str] = field(default_factory=list)
@@ -75,11 +75,11 @@ class Outcome:
 
 
 class DisturbedByItself(Exception):
-    """A promise was broken although nobody was killed."""
+    """A guarantee was violated although no process was killed."""
 
 
 class Nursery:
-    """The process that forks the others."""
+    """A handle to the fork server."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -89,16 +89,16 @@ class Nursery:
         self._write(asdict(order))
 
     def signal(self, key: str, number: int) -> None:
-        """Sends it a signal, if it lives."""
+        """Send a signal to a process, if it is running."""
         self._write({"key": key, "signal": number})
 
     async def event(self, seconds: float) -> tuple[str, str, int]:
-        """What happened next, to whom, with which exit status. Raises TimeoutError."""
+        """Return the next event, its process and the exit status. Raises TimeoutError."""
         assert self._process.stdout is not None
         async with asyncio.timeout(seconds):
             line = await self._process.stdout.readline()
         if not line:
-            raise RuntimeError("the nursery ended")
+            raise RuntimeError("the fork server exited")
         said = json.loads(line)
         return said["what"], said["key"], said.get("status", 0)
 
@@ -109,7 +109,7 @@ class Nursery:
 
 @contextlib.asynccontextmanager
 async def nursery() -> AsyncIterator[Nursery]:
-    """One for many federations; with it end all processes that it started."""
+    """Run a fork server for any number of federations. Its processes are killed when it exits."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "faults.nursery"),
         stdin=asyncio.subprocess.PIPE,
@@ -127,7 +127,7 @@ async def nursery() -> AsyncIterator[Nursery]:
 
 
 async def play(place: Nursery, folder: Path, setting: Setting, expected: History | None, plan_of: PlanOf) -> Outcome:
-    """One federation from its founding to its end, or to the first breach. An empty plan lets a life go on."""
+    """Run one federation to its end or to the first violation. A process with an empty plan is not killed."""
     federation = _Federation(place, folder, setting, expected, plan_of)
     started = time.perf_counter()
     try:
@@ -139,7 +139,7 @@ async def play(place: Nursery, folder: Path, setting: Setting, expected: History
 
 
 async def undisturbed(place: Nursery, folder: Path, setting: Setting) -> History:
-    """What such a federation does if nothing happens to it. Raises DisturbedByItself."""
+    """Return the history of a fault-free run. Raises DisturbedByItself."""
     outcome = await play(place, folder, setting, None, lambda *_: f"trace={folder / 'trace'}")
     if outcome.breaches:
         raise DisturbedByItself(f"undisturbed, and yet: {outcome.breaches}")
@@ -157,7 +157,7 @@ class _Federation:
         self._expected = expected
         self._plan_of = plan_of
         self._lives: Counter[str] = Counter()
-        self._plans: dict[str, str] = {}  # of those who live
+        self._plans: dict[str, str] = {}  # for the running processes
         self._died_at: dict[str, float] = {}
         write_settings(folder, setting)
 
@@ -168,7 +168,7 @@ class _Federation:
             while self._plans.keys() - {COORDINATOR} and not self.outcome.breaches:
                 await self._next()
             await self._stop_coordinator()
-            if not self.outcome.breaches:  # once more, so that it tidies up what the last kill left
+            if not self.outcome.breaches:  # restart once more, to clean up after the last kill
                 self._start(COORDINATOR, plan="")
                 await self._until_ready()
                 await self._stop_coordinator()
@@ -181,7 +181,7 @@ class _Federation:
         self.outcome.receipts = sum(note.kind == "receipt" for note in notes)
 
     async def end(self) -> None:
-        """Leaves nobody behind."""
+        """Kill all remaining processes."""
         for key in self._plans:
             self._place.signal(key, signal.SIGKILL)
         while self._plans:
@@ -226,7 +226,7 @@ class _Federation:
                 self._bury(key, status)
 
     async def _stop_coordinator(self) -> None:
-        """SIGTERM; a kill that was planned may come first, then it starts again."""
+        """Stop the coordinator with SIGTERM. If a planned kill comes first, restart it and try again."""
         while not self.outcome.breaches:
             self._place.signal(COORDINATOR, signal.SIGTERM)
             what, key, status = await self._place.event(self._setting.stuck_seconds)
@@ -273,7 +273,7 @@ class _Federation:
 
 
 def _was_planned(plan: str, steps: Sequence[str]) -> bool:
-    """Whether a process with this plan had to die at the last of these steps."""
+    """Return whether this plan kills a process at the last of these steps."""
     if not steps:
         return False
     last, number = steps[-1], len(steps)
@@ -283,22 +283,22 @@ def _was_planned(plan: str, steps: Sequence[str]) -> bool:
 
 @dataclass
 class Campaign:
-    """Federations until there were enough kills, or one that broke a promise."""
+    """Runs federations until enough kills have happened or a guarantee is violated."""
 
     place: Nursery
     folder: Path
     seed: int
     setting: Setting = Setting()
-    kills_each: int = 60  # of one federation; then it ends in peace
+    kills_each: int = 60  # per federation, which then finishes without faults
     outcomes: list[Outcome] = field(default_factory=list)
 
     @property
     def kills(self) -> int:
-        """So far."""
+        """The number of kills so far."""
         return sum(len(outcome.kills) for outcome in self.outcomes)
 
     async def run(self, kills: int, on_federation: Callable[[Outcome], None] = lambda _: None) -> None:
-        """Until so many kills or a breach."""
+        """Run until this many kills have happened, or until a violation."""
         peaceful = _fresh(self.folder / "undisturbed")
         expected = await undisturbed(self.place, peaceful, replace(self.setting, bug=""))
         names = {COORDINATOR: _names_in(peaceful, COORDINATOR), "": _names_in(peaceful, "site-1")}
@@ -315,15 +315,15 @@ class Campaign:
 
 
 def _names_in(folder: Path, key: str) -> tuple[str, ...]:
-    """The steps that this process came to while nobody disturbed it, each once."""
+    """Return the distinct steps that this process reached in a fault-free run."""
     lines = [line for file in folder.glob(f"{key}.*.trace") for line in file.read_text().splitlines()]
     return tuple(sorted({line.split()[1] for line in lines}))
 
 
 def _quota(schedule: Schedule, kills: int) -> PlanOf:
-    """The schedule's plans until as many lives as kills are wanted were given one; most of them the coordinator's.
+    """Return the schedule's plans, limited to `kills` lives in total.
 
-    There are eight workers and one coordinator, and what must not be lost is the coordinator's.
+    Most of them go to the coordinator: there are eight workers, but the coordinator holds the state that must survive.
     """
     of_workers = int(kills * WORKERS_SHARE)
     lives = {True: iter(range(kills - of_workers)), False: iter(range(of_workers))}
@@ -341,7 +341,7 @@ def _fresh(folder: Path) -> Path:
 
 
 def process_environment() -> dict[str, str]:
-    """Of every process of a federation: little, so that nothing of the caller's shell matters."""
+    """Return a minimal environment for a federation's processes, independent of the caller's shell."""
     return {
         "PATH": "/usr/bin:/bin",
         "PYTHONPATH": f"{TESTS.parent}:{TESTS.parent / 'proto'}",

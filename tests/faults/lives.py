@@ -1,7 +1,7 @@
-"""Processes of the nursery one by one: started, waited for, killed at a step; what they said, which steps they took.
+"""Control single processes of the fork server: start, await or kill them, and read their output and their steps.
 
-Where kills.py plays whole federations, this is for what happens once: a worker that comes in, an operator's command.
-Nothing is asserted about what they leave behind.
+kills.py runs entire federations. This module is for one-time operations, such as enrollment or an operator's command.
+It asserts nothing about the state that they leave behind.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ class Life:
 
     @property
     def steps(self) -> list[str]:
-        """That it came to, so far; of a coordinator since it was ready."""
+        """The steps reached so far. For a coordinator, only those since it became ready."""
         file = _trace_of(self.order)
         return [line.split()[1] for line in file.read_text().splitlines()] if file.exists() else []
 
@@ -36,12 +36,12 @@ class Life:
         return (Path(self.order.folder) / f"{self.order.key}.log").read_text(errors="replace")
 
     async def end(self) -> int:
-        """Waits until it has ended; its exit status."""
+        """Wait for the process to exit and return its status."""
         async with asyncio.timeout(STUCK_SECONDS):
             return await asyncio.shield(self.ended)
 
     async def until_ready(self) -> bool:
-        """Waits until it is ready; False if it ended before."""
+        """Wait until the process is ready. Return False if it exited first."""
         either: set[asyncio.Future[Any]] = {self.ready, self.ended}
         async with asyncio.timeout(STUCK_SECONDS):
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -50,7 +50,7 @@ class Life:
 
 @dataclass
 class Lives:
-    """All of one test."""
+    """All processes of one test."""
 
     place: Nursery
     folder: Path  # of the logs and traces of commands
@@ -59,7 +59,7 @@ class Lives:
     _count: int = 0
 
     def start(self, order: Order) -> Life:
-        """Starts it under a key that is its own, writes its steps down."""
+        """Start a process under its unique key and trace its steps."""
         loop = asyncio.get_running_loop()
         self._count += 1
         traced = f"trace={_trace_of(order)}"
@@ -75,7 +75,7 @@ class Lives:
         return life
 
     async def command(self, *arguments: object, plan: str = "") -> Life:
-        """A verb of the command line, to its end."""
+        """Run a CLI command to completion."""
         words = tuple(str(word) for word in arguments)
         life = self.start(Order(f"command-{self._count}", "command", str(self.folder), plan, arguments=words))
         if await life.end() == -signal.SIGKILL:
@@ -83,7 +83,7 @@ class Lives:
         return life
 
     async def killed(self, life: Life) -> str:
-        """Waits until it was killed as planned; the step. Raises RuntimeError for any other end."""
+        """Wait for the planned kill and return its step. Raises RuntimeError for any other exit."""
         status = await life.end()
         if status != -signal.SIGKILL or not life.steps:
             raise RuntimeError(f"{life.order.key} was to be killed, but ended with {status}: {life.said}")
@@ -91,12 +91,12 @@ class Lives:
         return life.steps[-1]
 
     async def kill(self, life: Life) -> None:
-        """Ends it from outside, wherever it is."""
+        """Kill the process now."""
         self.place.signal(life.order.key, signal.SIGKILL)
         await life.end()
 
     async def listen(self) -> None:
-        """Hears what the nursery says, for ever; what keeps it from hearing, everybody who waits is told."""
+        """Dispatch the fork server's events until canceled. If reading fails, pass the error to every waiter."""
         try:
             while True:
                 what, key, status = await self.place.event(10 * STUCK_SECONDS)

@@ -1,6 +1,6 @@
-"""What one worker remembers of the coordinator's promises, durable the moment it is told: a file of JSON lines.
+"""A durable JSON Lines record of what the coordinator has acknowledged to one worker.
 
-The worker itself knows nothing of it; the harness compares the notes with the journal.
+The worker's own code does not use it. The harness compares the notes with the journal.
 """
 
 import json
@@ -13,7 +13,7 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class Note:
-    """One thing that the coordinator said, or did wrong."""
+    """One answer from the coordinator, or one violation."""
 
     kind: Literal["task", "committed", "receipt", "breach"]
     client: str
@@ -22,8 +22,8 @@ class Note:
     attempt: int = 0
     lease: int = 0
     digest: str = ""
-    number: int = 0  # of a receipt: examples; of what is committed: bytes
-    sentence: str = ""  # of a breach
+    number: int = 0  # examples for "receipt", bytes for "committed"
+    sentence: str = ""  # the description of a violation
 
     @property
     def which(self) -> tuple[str, int, int]:
@@ -39,7 +39,7 @@ class Notebook:
         self.notes = list(read_notes(file))
 
     def write(self, note: Note) -> None:
-        """Durable when it returns."""
+        """Append a note and sync it to disk."""
         self.notes.append(note)
         descriptor = os.open(self._file, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -50,7 +50,7 @@ class Notebook:
 
 
 def read_notes(file: Path) -> Iterator[Note]:
-    """The notes of a file, in order; none if it is not there. A last line that is not whole was never a note."""
+    """Yield a file's notes in order, or none if it is missing. An incomplete last line is ignored."""
     if file.exists():
         for line in file.read_bytes().split(b"\n")[:-1]:
             yield Note(**json.loads(line))

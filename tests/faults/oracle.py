@@ -1,6 +1,6 @@
-"""What must be true after any kill, and at the end: read from the disk alone, compared with an undisturbed run.
+"""The invariants that must hold after any kill and at the end, read from disk and compared with a fault-free run.
 
-Every check names what it found. The journal is read from a copy, so that looking changes nothing.
+Every check describes the violation that it found. The journal is read from a copy, so checking changes nothing.
 """
 
 import hashlib
@@ -39,7 +39,7 @@ KEEP_ROUNDS = 2
 
 @dataclass(frozen=True)
 class Round:
-    """What a round took in and gave out; nothing in it may depend on what happened on the way."""
+    """A round's inputs and output, which must not depend on faults."""
 
     number: int
     attempts: int
@@ -56,7 +56,7 @@ class History:
 
     @property
     def adapter_digest(self) -> str:
-        """Of the newest adapter."""
+        """The digest of the latest adapter."""
         return self.rounds[-1].adapter_digest if self.rounds else ""
 
 
@@ -70,17 +70,17 @@ class Journaled:
 
     @property
     def history(self) -> History:
-        """What it says."""
+        """The history that the journal records."""
         rules = self.state.rules
         frozen = _frozen_inputs(self.events)
-        if rules is not None and rules.masks_updates:  # whose bytes are new noise each time
+        if rules is not None and rules.masks_updates:  # masked updates have different bytes in every run
             frozen = (tuple(replace(c, update=replace(c.update, digest="")) for c in inputs) for inputs in frozen)
         rounds = map(_round, self.state.history, frozen)
         return History(self.state.manifest_digest, tuple(rounds))
 
 
 def breaches_of_the_dead(folder: Path, expected: History | None) -> list[str]:
-    """What is wrong on the coordinator's disk just after its death, before anybody tidies up."""
+    """Return the violations on the coordinator's disk right after a kill, before any cleanup."""
     journaled = read_journal(folder / "state")
     return [
         *journaled.breaches,
@@ -91,7 +91,7 @@ def breaches_of_the_dead(folder: Path, expected: History | None) -> list[str]:
 
 
 def breaches_at_the_end(folder: Path, expected: History | None) -> list[str]:
-    """The same after the federation is over and was started and ended once more, and that nothing lies about."""
+    """Return the violations, including leftover files, after the federation has finished and restarted once more."""
     journaled, state_dir = read_journal(folder / "state"), folder / "state"
     found = [*breaches_of_the_dead(folder, expected)]
     if expected is not None and journaled.history.rounds != expected.rounds:
@@ -103,12 +103,12 @@ def breaches_at_the_end(folder: Path, expected: History | None) -> list[str]:
 
 
 def notes_of(folder: Path) -> list[Note]:
-    """Of all workers."""
+    """Return the notes of all workers."""
     return [note for file in sorted(folder.glob("*.notes")) for note in read_notes(file)]
 
 
 def read_journal(state_dir: Path) -> Journaled:
-    """Through the product's own code, snapshot and all, and event by event beside it."""
+    """Read the journal twice: as the engine does, using its snapshot, and by replaying every event."""
     with tempfile.TemporaryDirectory(prefix="raflora-kills-") as name:
         copy = Path(name)
         for file in state_dir.glob("journal.sqlite*"):
@@ -170,7 +170,7 @@ def _history_breaches(found: History, expected: History) -> Iterator[str]:
 
 
 def _acceptances(events: Iterable[Event]) -> Iterator[tuple[str, str, int, str, int]]:
-    """Client, task, round, digest, examples of every acceptance; the round is that of the state then."""
+    """Yield the client, task, round, digest and number of examples of every accepted result."""
     state = State()
     for event in events:
         opened = state.open
@@ -216,7 +216,7 @@ def _blob_breaches(state_dir: Path, needed: set[str]) -> Iterator[str]:
 
 
 def _egress_breaches(folder: Path) -> Iterator[str]:
-    """What a site sent, but did not write down before."""
+    """Yield a violation for each result that a site sent without recording it in its egress report."""
     for file in sorted(folder.glob("*.notes")):
         report = folder / file.stem / REPORT
         lines = report.read_text(encoding="utf-8") if report.exists() else ""
@@ -231,7 +231,7 @@ def _strays(folder: Path) -> list[Path]:
 
 
 def _frozen_inputs(events: Iterable[Event]) -> Iterator[tuple[Contribution, ...]]:
-    """Of every published round, as the coordinator wrote them down and not as the journal's other entries add up."""
+    """Yield each published round's inputs as its RoundClosed event lists them, not as other events imply them."""
     inputs: tuple[Contribution, ...] = ()
     for event in events:
         if isinstance(event, RoundClosed):

@@ -1,7 +1,7 @@
-"""The order of every write, as the kernel saw it: `kill -9` never tests fsync, because the page cache outlives us.
+"""Check the order of writes and syncs at the system call level. `kill -9` cannot test fsync: the page cache survives.
 
-A federation of one client runs with its coordinator under strace. For each submission that was answered, the calls
-that make it durable must be there, on the right files and in this order. A failpoint's trace marks the answers.
+A federation of one client runs with its coordinator under strace. Before each response to a submission, the calls that
+make it durable must appear, on the right files and in the right order. A failpoint's trace marks the responses.
 """
 
 import json
@@ -27,7 +27,7 @@ _CALL = re.compile(r"(?P<name>\w+)\((?P<arguments>.*)")
 _RESUMED = re.compile(r"<\.\.\. (?P<name>\w+) resumed>")
 _SUBMISSION_ANSWERED = "update.answering"
 
-# What must come before the answer, in this order: the call, and what its arguments must say.
+# The calls that must precede the response, in order: a description, the call, and a pattern for its arguments.
 DURABLE = (
     ("the bytes are written", r"write", r"/uploads/[^>]*\.part>"),
     ("the file is synced", r"fsync", r"/uploads/[^>]*\.part>"),
@@ -69,7 +69,7 @@ def traced(folder: Path, bug: str = "") -> list[Call]:
 
 
 def order_breaches(calls: Sequence[Call], submissions: int) -> list[str]:
-    """What was missing, or came too late, before an answer."""
+    """Return the calls that were missing or late before each response."""
     found: list[str] = []
     begin = answers = 0
     for index, call in enumerate(calls):
@@ -105,7 +105,7 @@ def calls_of(lines: Iterable[str]) -> Iterator[Call]:
 
 
 def _first_missing(calls: Sequence[Call]) -> str:
-    """The first condition that these calls do not fulfil after all those before it; empty: none."""
+    """Return the first step of DURABLE that these calls do not contain in order, or an empty string."""
     left = iter(calls)
     for said, name, arguments in DURABLE:
         if not any(re.fullmatch(name, call.name) and re.search(arguments, call.arguments) for call in left):
@@ -126,13 +126,13 @@ def _start(prefix: Sequence[str], order: Order, folder: Path) -> subprocess.Pope
 
 
 def _end(traced_process: subprocess.Popen[bytes]) -> None:
-    """Ends the traced one; strace ends with it. Nobody of its session is left, also if strace died first."""
+    """Stop the traced process, and strace with it. Then kill the rest of its session, in case strace died first."""
     try:
         children = Path(f"/proc/{traced_process.pid}/task/{traced_process.pid}/children")
         for child in children.read_text().split() if children.exists() else []:
             os.kill(int(child), signal.SIGTERM)
         traced_process.wait(SECONDS)
     finally:
-        with suppress(ProcessLookupError):  # as it should be
+        with suppress(ProcessLookupError):  # the normal case: the session is already empty
             os.killpg(traced_process.pid, signal.SIGKILL)
         traced_process.wait(SECONDS)

@@ -1,4 +1,4 @@
-"""Plans that kill where a bug is suspected: at every step once, or around a few steps again and again."""
+"""Failpoint plans that target suspected bugs: kill once at every step, or repeatedly at a few steps."""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -6,11 +6,11 @@ from pathlib import Path
 
 from faults.schedule import COORDINATOR
 
-_COMMITS = 100  # of one life, at most
+_COMMITS = 100  # the maximum per life
 
 
 class EachStep:
-    """Plans that kill these processes at every step once, at the first time they come to it; then they may live."""
+    """Plans that kill these processes once at every step, the first time they reach it, and then let them run."""
 
     def __init__(self, steps: Iterable[str], folder: Path, keys: Collection[str]) -> None:
         self._steps = sorted(steps)
@@ -41,14 +41,14 @@ class Around:
         if key in self.keys and life < self.kills:
             plan.append(f"kill@{self.steps[life % len(self.steps)]}:{1 + life * 2 % 7}")
         if self.refuses_commits and key == COORDINATOR:
-            # Requests share commits as they happen to meet, so nobody can say which commit will hold an update; and
-            # who is refused once is recorded the next time.
+            # Concurrent requests share commits, so the commit that holds an update is unpredictable. A request
+            # that is rejected once is recorded on its next attempt.
             full = range(4 + life % 2, _COMMITS, 2)
             plan += [f"fail@journal.committing:{at}=ENOSPC" for at in full]
         return ",".join(plan)
 
 
 def last_step(trace: Path) -> str:
-    """At which a process ended; empty if it came to none."""
+    """Return the last step that a process reached, or an empty string."""
     lines = trace.read_text().splitlines() if trace.exists() else []
     return lines[-1].split()[1] if lines else ""

@@ -1,16 +1,16 @@
-"""A TCP line that breaks when it is told to: between a client and a server of a test, every fault by name and by byte.
+"""A TCP proxy between a test's client and server that injects network faults, down to an exact byte.
 
     async with FaultProxy(target) as line:
         connect(line.address)
-        line.cut_after(Way.DOWN, 10_000)       # the 10,000th byte from the server is the last; then a reset
-        line.hold(Way.UP); line.release()      # a partition: nothing is lost, as TCP would send it again
-        line.lose(Way.DOWN)                    # bytes vanish: whatever was answered, nobody hears of it
-        line.delay(0.1)                        # a long line: every byte is so many seconds under way
-        line.refuse(); line.heal()             # nobody can connect; everything is as before
+        line.cut_after(Way.DOWN, 10_000)       # reset the connection after the 10,000th byte from the server
+        line.hold(Way.UP); line.release()      # a partition: nothing is lost, because TCP would retransmit it
+        line.lose(Way.DOWN)                    # discard bytes, so that responses never arrive
+        line.delay(0.1)                        # add this many seconds of latency
+        line.refuse(); line.heal()             # refuse new connections; remove all faults
         line.sent[Way.UP], line.lost[Way.DOWN], line.under_way[Way.UP], line.connections
 
-It knows bytes and connections, not HTTP/2: what a single answer is, faults.answers knows. Nothing here waits for
-time but a limited rate and a delay.
+The proxy handles bytes and connections, not HTTP/2; faults.answers works on single calls. Only the rate limit and the
+delay depend on time.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from types import TracebackType
 from typing import Self
 
 READ_BYTES = 64 << 10
-FLIGHT_BYTES = 4 << 20  # each way of a connection: with so many under way nothing more is read
+FLIGHT_BYTES = 4 << 20  # per direction of a connection; reading pauses while this much is in flight
 # With this and nothing unsent, close() sends a reset; the other side sees its connection die, not end.
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -40,8 +40,8 @@ class Way(Enum):
 class Cut(Enum):
     """How a connection ends."""
 
-    RESET = "reset"  # RST: a process died, a firewall forgot
-    END = "end"  # FIN: an orderly end in the middle of something
+    RESET = "reset"  # RST: a process died, or a firewall dropped the connection
+    END = "end"  # FIN: an orderly close in the middle of a transfer
 
 
 class _Flow(Enum):
@@ -52,7 +52,7 @@ class _Flow(Enum):
 
 @dataclass(eq=False)
 class _Flight:
-    """What was read of one way of a connection and has not arrived; whoever reads keeps to FLIGHT_BYTES."""
+    """The bytes in flight in one direction of a connection. The reader limits them to FLIGHT_BYTES."""
 
     size_bytes: int = 0
     parts: asyncio.Queue[tuple[float, bytes]] = field(default_factory=asyncio.Queue)  # due when, by the loop's clock
@@ -84,7 +84,7 @@ class _Connection:
 
 
 class FaultProxy:
-    """Forwards every connection to `target` ("host:port"); all faults hold for the connections of now and later."""
+    """Forwards every connection to `target` ("host:port"). Faults apply to current and future connections."""
 
     def __init__(self, target: str) -> None:
         self.address = ""  # once it is entered
@@ -118,20 +118,20 @@ class FaultProxy:
     # ------------------------------------------------------------ faults
 
     def cut(self, how: Cut = Cut.RESET) -> None:
-        """Ends every connection that is open now; new ones are welcome."""
+        """Close every open connection. New connections are still accepted."""
         for connection in list(self._open):
             connection.close(how)
 
     def cut_after(self, way: Way, size_bytes: int, how: Cut = Cut.RESET) -> None:
-        """Ends the connection that brings the next so many bytes this way, once, after exactly that byte."""
+        """Close a connection once, after exactly this many more bytes in this direction."""
         self._cuts[way], self._cut_how = self.sent[way] + size_bytes, how
 
     def hold(self, *ways: Way) -> None:
-        """Lets nothing through, and keeps it: a partition. None named: both."""
+        """Hold all bytes, as a network partition does. The default is both directions."""
         self._set(_Flow.HOLD, ways)
 
     def lose(self, *ways: Way) -> None:
-        """Takes bytes and throws them away. A stream with a hole is no stream: cut it before it is healed."""
+        """Discard bytes. This corrupts the stream, so cut the connection before calling `heal`."""
         self._set(_Flow.LOSE, ways)
 
     def release(self, *ways: Way) -> None:
@@ -139,11 +139,11 @@ class FaultProxy:
         self._set(_Flow.OPEN, ways)
 
     def limit(self, way: Way, bytes_per_second: float) -> None:
-        """A thin line."""
+        """Limit the bandwidth."""
         self._rate[way] = bytes_per_second
 
     def delay(self, seconds: float, *ways: Way) -> None:
-        """A long line: bytes arrive so much later, in their order. A reset overtakes them. None named: both."""
+        """Add latency, preserving order. A reset is not delayed. The default is both directions."""
         self._delay.update(dict.fromkeys(ways or tuple(Way), seconds))
         self._wake()
 
@@ -152,19 +152,19 @@ class FaultProxy:
         self._refuses = True
 
     def heal(self) -> None:
-        """Everything as at the start, but for the counters; open connections and what is under way stay."""
+        """Remove all faults. Counters, open connections and bytes in flight are kept."""
         self._refuses, self._rate, self._delay = False, {}, {}
         self._cuts.clear()
         self.release()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Returns as soon as the counters say so; a test's own limit bounds it."""
+        """Wait until the condition on the counters holds. The test's timeout bounds the wait."""
         async with self._changed:
             await self._changed.wait_for(condition)
 
     @property
     def open_connections(self) -> int:
-        """Right now."""
+        """The number of open connections."""
         return len(self._open)
 
     @property
@@ -195,7 +195,7 @@ class FaultProxy:
         host, _, port = self._target.rpartition(":")
         try:
             connection.readers[Way.DOWN], connection.writers[Way.UP] = await asyncio.open_connection(host, int(port))
-        except OSError:  # the target is not there: neither are we
+        except OSError:  # the target is unreachable, so the client sees a reset
             connection.close(Cut.RESET)
             return
         self.connections += 1
@@ -209,7 +209,7 @@ class FaultProxy:
         await self._notify()
 
     async def _take_in(self, connection: _Connection, way: Way) -> None:
-        """Reads one way of one connection to its end, no more at a time than may be under way."""
+        """Read one direction of a connection to its end, within the limit on bytes in flight."""
         reader, flight, data = connection.readers[way], connection.flights[way], b"?"
         try:
             while data:
@@ -222,11 +222,11 @@ class FaultProxy:
             connection.close(Cut.RESET)
 
     def _has_room(self, flight: _Flight, way: Way) -> bool:
-        # Without a delay a part arrives before the next is read: what the receiver does not take, the sender feels.
+        # Without a delay, each part is delivered before the next is read, so backpressure reaches the sender.
         return flight.size_bytes < FLIGHT_BYTES if way in self._delay else not flight.size_bytes
 
     async def _bring(self, connection: _Connection, way: Way) -> None:
-        """Passes on what was read when it is due; the end goes through as an end."""
+        """Forward each part when it is due, and propagate the end of the stream."""
         writer, flight = connection.writers[way], connection.flights[way]
         try:
             while not connection.is_closed:

@@ -1,9 +1,9 @@
-"""Who is killed at which step: a function of the seed and nothing else, so that any run can be had again.
+"""The kill schedule: which process is killed at which step. It depends only on the seed, so runs are reproducible.
 
-Every process of a federation has a list of lives. Some end at a step whose number is drawn; early steps are drawn more
-often, because a start has many of them that a long life would hide. The others, half of a worker's and three of four of
-the coordinator's, end at a step whose name is drawn, because a few kinds of steps are most of all steps. The
-coordinator's names are dealt like cards: none comes twice before every other has come once, over a whole campaign.
+Every process has a sequence of lives. Some end at a random step number, biased toward early steps, because long
+lives would rarely be killed during startup. The others (half for a worker, three quarters for the coordinator) end at
+a random step name, because a few kinds of step make up most of all steps. The coordinator's names are dealt like
+cards: across a campaign, no name repeats until every other name has been used.
 """
 
 import math
@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 
 COORDINATOR = "coordinator"
 LONGEST_LIFE = {COORDINATOR: 900, "": 400}  # steps; "": a worker
-MOST_HITS = 12  # a name is drawn with the how-manieth time that the process comes to it
-COMMON = ("alive.touched", "bytes.")  # drawn by number often enough: not by name
-DEALT_EACH = 30  # names to the coordinator of one federation, about; the next federation goes on behind them
-REFUSED_COMMITS = 6  # one life of the coordinator in so many finds its disk full at one commit
+MOST_HITS = 12  # a kill by name happens at the n-th occurrence of the step, with n up to this
+COMMON = ("alive.touched", "bytes.")  # drawn often enough by number, so never drawn by name
+DEALT_EACH = 30  # approximate number of names per federation; the next federation continues after them
+REFUSED_COMMITS = 6  # in one of this many coordinator lives, one commit fails with a full disk
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Schedule:
         return max(1, round(math.exp(chance.uniform(0.0, math.log(longest)))))
 
     def plan_of(self, key: str, life: int) -> str:
-        """The same as a plan of failpoints."""
+        """Return the failpoint plan for this life of this process."""
         plan = f"kill@{self.step_of(key, life)}"
         names = [name for name in self.names.get(key, self.names.get("", ())) if not name.startswith(COMMON)]
         if names and self._is_by_name(key, life):
@@ -42,7 +42,7 @@ class Schedule:
             # Mostly the first time: some steps come once in a life, or once in a federation.
             hit = 1 if chance.randrange(2) else round(math.exp(chance.uniform(0.0, math.log(MOST_HITS))))
             name = self._dealt(names, life) if key == COORDINATOR else chance.choice(names)
-            # The number too: a life that never comes to that step so often must end all the same.
+            # Also kill by number, so that the life ends even if the step does not occur that often.
             plan = f"kill@{name}:{hit},kill@{LONGEST_LIFE.get(key, LONGEST_LIFE[''])}"
         chance = self._chance(f"{key} full", life)
         if key == COORDINATOR and chance.randrange(REFUSED_COMMITS) == 0:
@@ -57,8 +57,8 @@ class Schedule:
         before = sum(self._is_by_name(COORDINATOR, earlier) for earlier in range(life))
         deck, place = divmod(self.federation * DEALT_EACH + before, len(names))
         cards = list(names)
-        random.Random(f"{self.seed}/deck/{deck}").shuffle(cards)  # noqa: S311 - to be had again
+        random.Random(f"{self.seed}/deck/{deck}").shuffle(cards)  # noqa: S311 - reproducible
         return cards[place]
 
     def _chance(self, key: str, life: int) -> random.Random:
-        return random.Random(f"{self.seed}/{self.federation}/{key}/{life}")  # noqa: S311 - to be had again
+        return random.Random(f"{self.seed}/{self.federation}/{key}/{life}")  # noqa: S311 - reproducible

@@ -1,4 +1,4 @@
-"""A real disk of a few megabytes, that a test can fill to the byte."""
+"""A real file system of a few megabytes that a test can fill completely."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-MUST_RUN = bool(os.environ.get("RAFLORA_TEST_MUST_MOUNT"))  # as CI says, which may mount
+MUST_RUN = bool(os.environ.get("RAFLORA_TEST_MUST_MOUNT"))  # set in CI, where mounting is allowed
 
 
 @asynccontextmanager
@@ -20,7 +20,7 @@ async def small_disk(folder: Path, mebibytes: int) -> AsyncIterator[Path]:
     if mounted.returncode != 0:
         why = f"no file system can be mounted here: {mounted.stderr.decode().strip()}"
         if MUST_RUN:
-            pytest.fail(why)  # a row of the fault matrix that is skipped in silence holds nothing
+            pytest.fail(why)  # a silent skip would leave a row of the fault matrix untested
         pytest.skip(why)
     try:
         yield folder
@@ -29,7 +29,7 @@ async def small_disk(folder: Path, mebibytes: int) -> AsyncIterator[Path]:
 
 
 def fill(folder: Path) -> Path:
-    """Leaves not a byte."""
+    """Fill the file system to the last byte and return the filler file."""
     filler = folder / "filler"
     with suppress(OSError), filler.open("wb", buffering=0) as file:
         while True:

@@ -1,9 +1,9 @@
-"""A federation with two coordinators: the one that serves is killed, put to sleep or cut off, and the other takes over.
+"""Failover under faults: the leader of two coordinators is killed, suspended or disconnected from the database.
 
     make takeovers SEED=7 TROUBLES=200
 
-Every life of a coordinator has a plan that the seed draws. At the end the journal, which all of them wrote in turn, is
-held against an undisturbed federation with one coordinator and SQLite.
+The seed determines a failpoint plan for every life of a coordinator. At the end, the shared journal is compared with
+that of a fault-free federation with one coordinator and SQLite.
 """
 
 import argparse
@@ -41,31 +41,31 @@ from raflora.coordinator.stores.journal_copy import copy_from_server
 from raflora.coordinator.stores.leader_lock import folder_of
 
 SETTING = Setting(rounds=12, ranks=(2, 4, 8, 16), evaluate_every=4)
-MOST_EACH = 50  # troubles of one federation
+MOST_EACH = 50  # faults per federation
 STUCK_SECONDS = 60.0
-WAKE_SECONDS = 3.0  # nobody took over from a sleeper: the other one slept, too
+WAKE_SECONDS = 3.0  # if there is no failover within this time, both coordinators are suspended
 LONGEST_LIFE = 400  # steps
 RECEIPTS_BETWEEN_CUTS = 12
 SUSPECTED = (  # steps
     *("journal.committing", "journal.committed", "seat.locked", "seat.taken", "seat.moved", "room.linked"),
     *("blob.linking", "blob.unlinking", "update.stored", "adapter.stored", "round.published"),
 )
-_ALLOWED = re.compile(r"bytes of \w+ were durable, now")  # where the old one may still be writing, uploads begin anew
+_ALLOWED = re.compile(r"bytes of \w+ were durable, now")  # uploads restart if the old leader may still be writing
 
 
 @dataclass
 class Trouble:
-    """What a federation went through, and which promises it broke."""
+    """The faults injected into a federation, and the violations found."""
 
     killed: Counter[str] = field(default_factory=Counter)  # by step
-    slept: Counter[str] = field(default_factory=Counter)  # likewise
+    slept: Counter[str] = field(default_factory=Counter)  # suspensions, by step
     cut: int = 0  # from the database
     began_anew: int = 0
     breaches: list[str] = field(default_factory=list)
 
     @property
     def count(self) -> int:
-        """Of everything that was done to coordinators."""
+        """The total number of faults."""
         return self.killed.total() + self.slept.total() + self.cut
 
 
@@ -93,17 +93,17 @@ class Two:
         self._url = make_url(url)
         self._given = plans
         self._seed = seed
-        self._most = most  # troubles that are drawn; then it ends in peace
+        self._most = most  # the number of random faults, after which the federation runs undisturbed
         self._lives: Counter[str] = Counter()
         self._plans: dict[str, str] = {}
         self._alive: set[str] = set()
         self._woken: set[tuple[str, int]] = set()  # lives
         self._lines: dict[str, FaultProxy] = {}
         self._first = ""
-        self._chance = random.Random(f"{seed}/cuts")  # noqa: S311 - to be had again
+        self._chance = random.Random(f"{seed}/cuts")  # noqa: S311 - reproducible
 
     async def play(self, expected: History) -> Trouble:
-        """From its founding to its end, or to the first breach."""
+        """Run the federation to its end or to the first violation."""
         async with contextlib.AsyncExitStack() as stack:
             for key in ("a", "b"):
                 target = f"{self._url.host}:{self._url.port}"
@@ -151,7 +151,7 @@ class Two:
         return what
 
     def _wake(self, *keys: str) -> None:
-        """Whoever sleeps or is cut off hears of the world again."""
+        """Resume these coordinators and restore their database connections."""
         for key in keys:
             self._lines[key].heal()
             life = (key, self._lives[key])
@@ -161,7 +161,7 @@ class Two:
             self._place.signal(key, signal.SIGCONT)
 
     def _cut_off(self) -> None:
-        """From the database: for a moment, or until the other one serves."""
+        """Disconnect the leader from the database, either briefly or until the standby takes over."""
         if self.trouble.count < self._most and self._first in self._alive:
             self.trouble.cut += 1
             if self._chance.randrange(2):
@@ -186,7 +186,7 @@ class Two:
         self._start(key)
 
     def _met(self, key: str, sent: int) -> str:
-        """The step at which this life was to get this signal, if it came to it last."""
+        """Return this life's last step if its plan sends this signal there, otherwise an empty string."""
         trace = self._folder / key / f"{self._lives[key]}.trace"
         steps = [line.split()[1] for line in trace.read_text().splitlines()] if trace.exists() else []
         points = parse_plan(self._plans[key]).points if self._plans[key] else ()
@@ -217,7 +217,7 @@ class Two:
         return f"{what}@{step}"
 
     async def _end_in_peace(self) -> None:
-        """Both end, and one starts once more, so that it tidies up what the last trouble left."""
+        """Stop both coordinators, then run one again to clean up after the last fault."""
         await self._kill_all()
         if self.trouble.breaches:
             return
@@ -239,8 +239,8 @@ class Two:
                 self._alive.discard(key)
 
     def _judge(self, expected: History) -> None:
-        """Puts the journal and the last folder where those of a single coordinator lie."""
-        for key in self._lines:  # who serves on tidies up there after a moment, and both have ended
+        """Move the journal and the last term's folder to a single coordinator's layout, and run the oracle."""
+        for key in self._lines:  # a running coordinator would clean this up shortly, but both have exited
             shutil.rmtree(self._folder / key / "export", ignore_errors=True)
         url, state = self._url.render_as_string(hide_password=False), self._folder / "state"
         if current := folder_of(url, FEDERATION):
@@ -277,7 +277,7 @@ def _write(file: Path, settings: Mapping[str, Any]) -> None:
 
 
 async def campaign(folder: Path, server: str, seed: int, troubles: int) -> list[Trouble]:
-    """Federations until there was so much trouble, or one that broke a promise."""
+    """Run federations until this many faults were injected, or until a violation."""
     found: list[Trouble] = []
     (folder / "undisturbed").mkdir()
     async with nursery() as place:
@@ -294,7 +294,7 @@ async def campaign(folder: Path, server: str, seed: int, troubles: int) -> list[
 
 
 def main() -> int:
-    """Exit status 1 if a promise was broken."""
+    """Return exit status 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(prog="make takeovers")
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--troubles", type=int, default=200)

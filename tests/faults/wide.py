@@ -1,4 +1,4 @@
-"""A federation whose updates are several chunks long, and workers' ends of its transfers: for faults in the middle."""
+"""A federation whose updates span several chunks, and its clients, for testing faults in the middle of a transfer."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -35,19 +35,19 @@ def wide_config(folder: Path, **changes: Any) -> CoordinatorConfig:
 
 
 def content(number: int) -> bytes:
-    """Another update each time, of the same size."""
+    """Return a distinct update of the same size for each number."""
     header = len(Layout(WIDE, RANK).header)
     return CONTENT[:header] + number.to_bytes(2, "little") + CONTENT[header + 2 :]
 
 
 async def at_once(seconds: float) -> None:
-    """A pause of a clock that does not wait."""
+    """A replacement for `sleep` that does not wait."""
     await asyncio.sleep(0)
 
 
 @dataclass
 class WideClient:
-    """A worker's own transfers over one line, without an agent."""
+    """The worker's real transfer code on one connection, without an agent."""
 
     rpc: CoordinatorClient
     folder: Path
@@ -80,7 +80,7 @@ class WideClient:
 
 @asynccontextmanager
 async def wide_client(address: str, folder: Path, name: str = "ada") -> AsyncIterator[WideClient]:
-    """One client with a folder and a line of its own; it has not joined."""
+    """Yield a client with its own folder and connection. It has not joined yet."""
     home = folder / name
     home.mkdir(exist_ok=True)
     who = Credentials(name, f"key-of-{name}", "0")
@@ -93,7 +93,7 @@ async def wide_client(address: str, folder: Path, name: str = "ada") -> AsyncIte
 
 @asynccontextmanager
 async def beside(address: str, folder: Path) -> AsyncIterator[WideClient]:
-    """Bob, who joins over an undisturbed line so that a round opens."""
+    """Yield bob, who joins over a fault-free connection so that a round opens."""
     async with wide_client(address, folder, "bob") as bob:
         await bob.join()
         yield bob

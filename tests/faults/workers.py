@@ -1,6 +1,6 @@
-"""Real workers of a real coordinator: the agent in this process or in one of its own, the trainer without torch.
+"""Real workers for a real coordinator. The agent runs in-process or as a subprocess, with a torch-free trainer.
 
-As a program it is a worker: `python -m faults.workers ADDRESS FOLDER NAME`, in the folder of the tests.
+To run this module as a worker, use `python -m faults.workers ADDRESS FOLDER NAME` in `tests/`.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ RANK = 4
 
 
 def tiny_federation(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """One round of one client, of what the trainer without torch trains."""
+    """Return the config of a one-round, one-client federation for the torch-free trainer."""
     changes = {"rounds__min_clients": 1, "rounds__num_rounds": 1, **changes}
     return config_of(folder, adapter__global_rank=RANK, adapter__modules_to_save=["head"], **changes)
 
@@ -46,7 +46,7 @@ def worker_config(address: str, folder: Path, name: str) -> WorkerConfig:
 
 @asynccontextmanager
 async def working(address: str, folder: Path, name: str, clock: Clock = Clock()) -> AsyncIterator[asyncio.Task[None]]:
-    """An agent in this process; its task."""
+    """Run an agent in this process and yield its task."""
     config = worker_config(address, folder, name)
     config.state_dir.mkdir(exist_ok=True)
     task = asyncio.create_task(work(config, TRAINER, clock))
@@ -59,7 +59,7 @@ async def working(address: str, folder: Path, name: str, clock: Clock = Clock())
 
 @contextmanager
 def worker_process(address: str, folder: Path, name: str) -> "Iterator[subprocess.Popen[str]]":
-    """An agent in a process of its own, killed at the end if it still runs; its lines come out of stdout."""
+    """Run an agent as a subprocess that logs to stdout. It is killed on exit if it is still running."""
     command = [sys.executable, "-m", "faults.workers", address, str(folder), name]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=TESTS) as process:
         try:
@@ -69,13 +69,13 @@ def worker_process(address: str, folder: Path, name: str) -> "Iterator[subproces
 
 
 def mishap(folder: Path, *what: str) -> None:
-    """What the trainer of this folder should do wrong next."""
+    """Set the next faults of the trainer in this folder."""
     folder.mkdir(exist_ok=True)
     (folder / "mishaps").write_text("".join(f"{one}\n" for one in what))
 
 
 async def main(address: str, folder: str, name: str) -> None:
-    """What `raflora worker` does, with the trainer without torch."""
+    """Run the equivalent of `raflora worker` with the torch-free trainer."""
     config = worker_config(address, Path(folder), name)
     with lock_state_dir(config.state_dir):
         await work(config, TRAINER)

@@ -1,4 +1,4 @@
-"""A language model on a CUDA device, also on one that is not the first: taught an answer, then asked for it."""
+"""A language model learns an answer and reproduces it, on the first and the last CUDA device."""
 
 import dataclasses
 import json
@@ -20,7 +20,7 @@ from raflora.worker.trainer.tasks.language import language_trainer  # noqa: E402
 from raflora.worker.trainer.training import train  # noqa: E402
 from raflora.worker.trainer_protocol import CHOICE, EXACT, GENERATION, EvaluationPlan  # noqa: E402
 
-# What libraries warn of on a GPU is shown.
+# Show the warnings that libraries emit on a GPU.
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 if not torch.cuda.is_available():

@@ -1,4 +1,4 @@
-"""Quantised bases on a CUDA device, also on one that is not the first; and memory that runs out there for real."""
+"""Quantized base models on the first and the last CUDA device, and real out-of-memory errors."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,7 @@ from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory  # noqa
 from raflora.worker.trainer.tasks.data import load_data  # noqa: E402
 from raflora.worker.trainer.training import train  # noqa: E402
 
-# What libraries warn of on a GPU is shown: bitsandbytes does of layers as narrow as a test's.
+# Show the warnings that libraries emit on a GPU: bitsandbytes warns about layers as narrow as these.
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 if not torch.cuda.is_available():
@@ -26,9 +26,7 @@ if not torch.cuda.is_available():
 
 @pytest.mark.parametrize("bits", ["4bit", "8bit"])
 @pytest.mark.parametrize("number", sorted({0, torch.cuda.device_count() - 1}))
-def test_a_quantised_base_lies_and_is_trained_on_the_device_that_was_named(
-    tmp_path: Path, bits: Any, number: int
-) -> None:
+def test_a_quantized_base_model_stays_and_trains_on_the_named_device(tmp_path: Path, bits: Any, number: int) -> None:
     folder = save_vit(tmp_path)
     (folder / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(16)))
     device = f"cuda:{number}"
@@ -47,7 +45,7 @@ def test_a_quantised_base_lies_and_is_trained_on_the_device_that_was_named(
     assert {str(parameter.device) for parameter in model.live.parameters()} == {device}
 
 
-def test_memory_of_a_gpu_that_runs_out_is_given_back_before_the_next_try() -> None:
+def test_gpu_memory_is_released_before_the_retry_after_running_out() -> None:
     free = torch.cuda.mem_get_info(0)[0]
     tried = []
 

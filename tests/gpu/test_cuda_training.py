@@ -1,4 +1,4 @@
-"""The trainer on a CUDA device: the same slice in, trained factors out. Skipped where there is none."""
+"""The trainer process trains a rank slice on a CUDA device. Skipped without one."""
 
 import sys
 from pathlib import Path
@@ -30,7 +30,7 @@ PLAN = TrainingPlan(
 )
 
 
-async def test_training_on_cuda_teaches_the_slice(tmp_path: Path) -> None:
+async def test_training_on_cuda_improves_the_slice(tmp_path: Path) -> None:
     write_jsonl(sites_for(["site"])["site"], tmp_path / "train.jsonl")
     write_jsonl(digits_task().test, tmp_path / "test.jsonl")
     config = WorkerConfig(

@@ -1,4 +1,4 @@
-"""Two federations on one GPU: its memory is free when the turn goes to the other. Skipped where there is none."""
+"""GPU time-sharing between two federations releases the memory at each switch. Skipped without a GPU."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 
-async def test_the_memory_is_free_when_the_next_one_has_its_turn(tmp_path: Path) -> None:
+async def test_the_memory_is_free_when_the_next_worker_acquires_the_gpu(tmp_path: Path) -> None:
     write_jsonl(sites_for(["site"])["site"], tmp_path / "train.jsonl")
     lungs, eyes = (
         WorkerConfig(

@@ -1,4 +1,4 @@
-"""A group of two processes with a GPU each, over NCCL. Skipped where there are fewer."""
+"""Multi-GPU training over NCCL, with two processes and one GPU each. Skipped with fewer GPUs."""
 
 import asyncio
 import json
@@ -35,7 +35,7 @@ RANK = 4
 
 
 def settings(folder: Path, launch: LaunchConfig) -> WorkerConfig:
-    """Of a worker with a GPU for each of its processes."""
+    """Return the config of a worker with one GPU per process."""
     return WorkerConfig(
         rank=RANK,
         launch=launch,
@@ -53,7 +53,7 @@ def settings(folder: Path, launch: LaunchConfig) -> WorkerConfig:
 async def adapted(
     folder: Path, launch: LaunchConfig, order: ModelOrder = VIT_ORDER
 ) -> tuple[Adapter, dict[str, float]]:
-    """What a worker that is launched so makes of a slice, and how it measures it."""
+    """Train and evaluate a slice with this launch config, and return the update and the metrics."""
     trainer = TrainerProcess(600, launch=launch)
     try:
         loaded = await trainer.load(Load(settings(folder, launch).model_dump_json(), order))
@@ -88,7 +88,7 @@ def site(folder: Path, order: ModelOrder = VIT_ORDER) -> Path:
     [(VIT_ORDER, False), (VIT_ORDER, True), (LLAMA_ORDER, False), (LLAMA_ORDER, True)],
     ids=["vit", "vit-sharded", "llama", "llama-sharded"],
 )
-async def test_two_gpus_teach_and_measure_what_one_does(order: ModelOrder, shard_base: bool, tmp_path: Path) -> None:
+async def test_two_gpus_train_and_evaluate_like_one(order: ModelOrder, shard_base: bool, tmp_path: Path) -> None:
     folder = site(tmp_path, order)
     alone, measured_alone = await adapted(folder, LaunchConfig(), order)
     grouped, measured = await adapted(folder, LaunchConfig(processes=2, shard_base=shard_base), order)

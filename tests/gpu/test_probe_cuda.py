@@ -1,4 +1,4 @@
-"""Dry runs on a CUDA device: memory that follows the rank, an out-of-memory that costs one measurement, the command."""
+"""Dry runs on a CUDA device: memory as a function of rank, recovery from out-of-memory errors, and `raflora probe`."""
 
 import json
 import sys
@@ -56,7 +56,7 @@ async def test_peak_memory_is_a_straight_line_over_the_rank(model: Path) -> None
             for rank, done in found
         ]
     )
-    # Two factors of WIDTH numbers a rank, each as weight, gradient and two moments; some are there twice in a step.
+    # Per rank: two factors of WIDTH values, each with a weight, a gradient and two moments. A step copies some.
     at_least = 2 * WIDTH * 4 * 4
     assert at_least <= line.bytes_per_rank <= 2 * at_least
     # torch reserves in blocks of up to 20 MiB.
@@ -65,7 +65,7 @@ async def test_peak_memory_is_a_straight_line_over_the_rank(model: Path) -> None
 
 
 async def test_an_out_of_memory_costs_one_measurement(model: Path) -> None:
-    # The trainer's GPU is the first; this process may have turned to another one for an earlier test.
+    # The trainer uses the first GPU, but an earlier test may have changed this process's current device.
     free_bytes, _ = torch.cuda.mem_get_info(0)
     # What is left holds rank 8 (0.3 GiB) beside the CUDA context of any GPU, but not rank 8192 (2 GiB more).
     taken = torch.empty(free_bytes - (3 << 29), dtype=torch.uint8, device="cuda:0")

@@ -24,7 +24,7 @@ def rivals() -> Rivals:
 
 
 def check_adapter(folder: Path) -> None:
-    """A PEFT folder of rank 8 whose upper directions, which one site alone has, were trained."""
+    """Check for a rank-8 PEFT folder whose upper directions, which only one site has, were trained."""
     assert json.loads((folder / "adapter_config.json").read_text())["r"] == 8
     state = load_file(folder / "adapter_model.safetensors")
     lora_B = state["base_model.model.up.lora_B.weight"]

@@ -1,8 +1,7 @@
-"""The real engine on a real database that dies at any commit: what was answered is there afterwards, nothing twice.
+"""The real engine on a real database, crashing at any commit: acknowledged results survive, and none counts twice.
 
-The other machine (test_random_histories) plays the rules without a disk. Here requests are sent whose answers may be
-lost, commits fail before or after they are durable, the process is dropped and the database opened again, and clocks
-jump. The model is what was answered.
+test_random_histories.py checks the rules without a disk. Here responses may be lost, commits fail before or after they
+are durable, the process is dropped and the database reopened, and clocks jump. The model is the set of acknowledgments.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ ENDINGS = st.sampled_from(["before the commit", "after the commit"])
 
 
 class PowerCut(BaseException):
-    """The process is gone: nothing of it runs on."""
+    """Simulates the death of the process: no more of its code runs."""
 
 
 class DyingJournal(SqlJournal):
@@ -94,7 +93,7 @@ class Crashes(RuleBasedStateMachine):
         return self.send(request)
 
     def send(self, request: Request) -> Transition | None:
-        """A request and its answer, which is remembered."""
+        """Submit a request and record its acknowledgment."""
         try:
             transition: Transition = self.wait(self.engine.submit(request))
         except RafloraError:
@@ -151,7 +150,7 @@ class Crashes(RuleBasedStateMachine):
 
     @rule(client_id=CLIENTS, kind=st.sampled_from([claims, uploads]))
     def lose_the_answer(self, client_id: str, kind) -> None:
-        """A request whose answer nobody sees; it may have counted."""
+        """Send a request and discard the response. The request may have taken effect."""
         with contextlib.suppress(AssertionError):
             request = kind(client_id)(self.state)
             before = dict(self.receipts)
@@ -172,7 +171,7 @@ class Crashes(RuleBasedStateMachine):
 
     @rule(client_id=CLIENTS, kind=st.sampled_from([claims, uploads]), ending=ENDINGS)
     def die_in_a_commit(self, client_id: str, kind, ending: str) -> None:
-        """Nobody is answered; afterwards the request has counted whole or not at all."""
+        """Crash without responding. Afterwards the request has taken effect completely or not at all."""
         with contextlib.suppress(AssertionError):
             request = kind(client_id)(self.state)
             self.asked.append(request)
@@ -211,7 +210,7 @@ class Crashes(RuleBasedStateMachine):
 
     @invariant()
     def federation_time_never_goes_back(self) -> None:
-        # A restart goes on at the last event: what passed since was nobody's.
+        # A restart continues from the last event, so the time since then does not count.
         entries = list(self.journal.read("digits"))
         assert [e.at for e in entries] == sorted(e.at for e in entries)
 

@@ -52,7 +52,7 @@ def _content(path: Path) -> bytes:
 
 
 def _on_changed(change: Callable[[bytes], bytes]) -> Check:
-    """The product's check of other bytes than those that came."""
+    """Return the product's check, applied to a modified copy of the uploaded bytes."""
 
     def check(path: Path, layout: Layout, whose: str) -> None:
         path.write_bytes(change(_content(path)))
@@ -127,7 +127,7 @@ def trusts_the_header(path: Path, layout: Layout, whose: str) -> None:
 
 
 def forgets_its_manners(path: Path, layout: Layout, whose: str) -> None:
-    """Quotes what came as it came."""
+    """Quote the uploaded bytes without escaping them."""
     try:
         check_file(path, layout, whose)
     except WrongSize as error:
@@ -172,7 +172,7 @@ def test_a_weakness_is_found(tmp_path: Path, weak: Check) -> None:
     pytest.fail(f"{tally.mutants} mutants, and nothing was found")
 
 
-def test_a_mutant_is_always_the_same() -> None:
+def test_mutants_are_reproducible() -> None:
     good = bases()
     assert [mutant_of(3, n, good) for n in range(50)] == [mutant_of(3, n, bases()) for n in range(50)]
     assert mutant_of(3, 1, good).content != mutant_of(4, 1, good).content
@@ -187,7 +187,7 @@ def test_a_leak_is_seen() -> None:
     assert not leaking.is_flat
 
 
-def test_the_command_says_what_it_found(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_reports_its_findings(capsys: pytest.CaptureFixture[str]) -> None:
     assert fuzz_codec.main(["--mutants", "200", "--processes", "1"]) == 0
     said = capsys.readouterr().out
     assert "200 mutants of seed 1" in said
@@ -200,5 +200,5 @@ def test_the_command_says_what_it_found(capsys: pytest.CaptureFixture[str]) -> N
     ("outcome", "is_wrong"),
     [("OK", False), ("too_busy", False), ("internal", True), ("no_such_reason", True), ("INTERNAL: boom", True)],
 )
-def test_only_reasons_that_exist_are_right(outcome: str, is_wrong: bool) -> None:
+def test_only_known_error_reasons_are_acceptable(outcome: str, is_wrong: bool) -> None:
     assert bool(wrong_with(outcome)) is is_wrong

@@ -1,4 +1,4 @@
-"""An upgrade that has to be taken back: the older coordinator goes on from the backup that was made before."""
+"""Rolling back an upgrade: the older coordinator resumes from the backup that was made before it."""
 
 import asyncio
 import shutil
@@ -16,7 +16,7 @@ RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 
 async def play_a_round(release: Release, file: Path, settings: dict[str, object]) -> int:
-    """Its number."""
+    """Run one round with this release and return its number."""
     async with running(release, "coordinator", file, settings) as coordinator:
         address = str((await coordinator.says("listening"))["address"])
         async with clients_of(address, RANKS) as clients, observing(address) as observer:
@@ -24,13 +24,13 @@ async def play_a_round(release: Release, file: Path, settings: dict[str, object]
             for client, task in zip(clients, tasks, strict=True):
                 assert await client.do(task) is Outcome.ACCEPTED
             while (status := await observer.see()).last_round.round < tasks[0].round:
-                pass  # each look is a call that waits for its answer
+                pass  # each poll blocks until its response arrives
         assert await coordinator.stop() == 0
     return status.last_round.round
 
 
 @pytest.mark.parametrize("revision", OLDER)
-async def test_an_older_coordinator_refuses_a_newer_state_and_goes_on_from_the_backup(
+async def test_an_older_coordinator_rejects_a_newer_state_and_resumes_from_the_backup(
     revision: str, tmp_path: Path
 ) -> None:
     older = await asyncio.to_thread(release_of, revision, tmp_path / "older")

@@ -1,4 +1,4 @@
-"""A coordinator that nobody speaks to: time passes on the loop itself, and what is counted is steps, not seconds."""
+"""An idle coordinator does little work. The event loop's clock is simulated, and steps are counted, not seconds."""
 
 import asyncio
 import selectors
@@ -24,7 +24,7 @@ PATIENT = replace(RULES, lease_ttl_seconds=90.0)
 
 
 class VirtualSelector(selectors.DefaultSelector):  # type: ignore[misc, valid-type]
-    """Never waits for time: it moves the loop's clock instead. Waits for threads, so that nothing is overtaken."""
+    """Advances the loop's clock instead of sleeping. It still waits for threads, so that time cannot overtake them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class VirtualSelector(selectors.DefaultSelector):  # type: ignore[misc, valid-ty
 
 
 class BusyJournal(MemoryJournal):
-    """Says while it is at work."""
+    """A journal that reports when an append is in progress."""
 
     is_busy = False
 

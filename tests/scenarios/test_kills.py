@@ -1,4 +1,4 @@
-"""kill -9 at the k-th durable step, in real processes: the promises of docs/reliability.md hold."""
+"""kill -9 at the k-th durable step, in real processes: the guarantees of docs/explanation/reliability.md hold."""
 
 import re
 from collections.abc import AsyncIterator
@@ -64,26 +64,26 @@ def test_every_step_is_accounted_for_once() -> None:
         assert f"def {name}(" in (ROOT / file).read_text(encoding="utf-8"), f"there is no {test}"
 
 
-def test_a_seed_is_a_schedule() -> None:
+def test_the_seed_determines_the_schedule() -> None:
     drawn = [Schedule(7, 0).plan_of(key, life) for key in (COORDINATOR, "site-1") for life in range(50)]
     assert drawn == [Schedule(7, 0).plan_of(key, life) for key in (COORDINATOR, "site-1") for life in range(50)]
     assert drawn != [Schedule(8, 0).plan_of(key, life) for key in (COORDINATOR, "site-1") for life in range(50)]
     assert any("=ENOSPC" in plan for plan in drawn)
 
 
-def test_a_schedule_comes_to_rare_steps_as_often_as_to_common_ones() -> None:
+def test_a_schedule_picks_rare_steps_as_often_as_common_ones() -> None:
     names = tuple(f"step.{number}" for number in range(40))
     plans = [Schedule(7, 0, {COORDINATOR: names}).plan_of(COORDINATOR, life) for life in range(800)]
     assert all(any(f"kill@{name}:" in plan for plan in plans) for name in names)
     assert 540 < sum("step." in plan for plan in plans) < 660
 
 
-def test_the_coordinators_names_are_dealt_once_each_before_one_comes_again() -> None:
+def test_no_step_name_repeats_until_all_were_used() -> None:
     names = tuple(f"step.{number}" for number in range(40))
     federations = [Schedule(7, number, {COORDINATOR: (*names, "bytes.synced")}) for number in range(2)]
     first, second = ({*_names_of(federation)} for federation in federations)
     assert len(first) == DEALT_EACH
-    assert set(names) <= first | second  # the second goes on where the first ended
+    assert set(names) <= first | second  # the second federation continues where the first stopped
 
 
 def _names_of(federation: Schedule) -> list[str]:
@@ -93,5 +93,5 @@ def _names_of(federation: Schedule) -> list[str]:
 
 
 def _after_half_a_blob(plan_of: PlanOf) -> PlanOf:
-    """The same, but the coordinator's first life ends while it writes a blob, so that the next has to tidy up."""
+    """Wrap a plan to kill the first coordinator while it writes a blob, so that the next one must clean up."""
     return lambda key, life: "kill@file.written:6" if (key, life) == (COORDINATOR, 0) else plan_of(key, life)

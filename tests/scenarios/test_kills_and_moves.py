@@ -1,4 +1,4 @@
-"""kill -9 of a coordinator with its adapters in an object store; the next one has the journal, and an empty folder."""
+"""kill -9 of a coordinator that uses an object store. Its replacement has the journal and an empty state folder."""
 
 import asyncio
 import signal
@@ -23,7 +23,7 @@ KILLED_AT = range(41, 400, 41)  # steps of the process
 
 
 async def work(client: NumpyClient, acknowledged: set[str]) -> None:
-    """To the end, whatever the coordinator forgets or refuses meanwhile."""
+    """Work until the federation finishes, retrying after any error."""
     has_joined = False
     while True:
         try:

@@ -1,6 +1,6 @@
-"""kill -9 where no federation comes by in test_kills.py: enrolment, the operator's commands, backup and restore.
+"""kill -9 at the steps that test_kills.py does not reach: enrollment, the operator's commands, backup and restore.
 
-Each is killed once at every step that it comes to undisturbed, and then the same command is started again.
+Each operation is killed once at every step of its fault-free run, and then the same command is run again.
 """
 
 import asyncio
@@ -35,8 +35,8 @@ from raflora.coordinator.stores.replay import replay
 from raflora.worker.auth.certificates import identity_in
 
 pytestmark = [pytest.mark.search, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
-AT_ONCE = 4  # scenes that are played beside each other
-MOST_OF_A_LIFE_SECONDS = 25 * 86_400.0  # of a certificate that is good for 30 days
+AT_ONCE = 4  # scenes that run concurrently
+MOST_OF_A_LIFE_SECONDS = 25 * 86_400.0  # for a certificate that is valid for 30 days
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -54,7 +54,7 @@ async def lives(tmp_path: Path, place: Nursery) -> AsyncIterator[Lives]:
 
 
 async def at_each(numbers: Iterable[int], scene: Callable[[int], Awaitable[None]]) -> None:
-    """Plays the scene for every number, a few at a time."""
+    """Run the scene for every number, a few at a time."""
     places = asyncio.Semaphore(AT_ONCE)
 
     async def play(number: int) -> None:
@@ -66,10 +66,10 @@ async def at_each(numbers: Iterable[int], scene: Callable[[int], Awaitable[None]
             group.create_task(play(number))
 
 
-# ---------------------------------------------------------------- coming in
+# ---------------------------------------------------------------- enrollment
 
 
-async def test_a_worker_killed_on_its_way_in_comes_in_with_one_key(tmp_path: Path, lives: Lives) -> None:
+async def test_a_worker_killed_in_enrollment_ends_with_one_key(tmp_path: Path, lives: Lives) -> None:
     house = House(tmp_path / "house", lives)
     assert await house.open().until_ready()
     house.invite("first")
@@ -87,10 +87,10 @@ async def test_a_worker_killed_on_its_way_in_comes_in_with_one_key(tmp_path: Pat
 
     await at_each(range(1, steps.index("identity.certificate_written") + 2), scene)
     no_parts_in(house.identities.folder)
-    assert lives.killed_at & killed_elsewhere() == owed_by("test_a_worker_killed_on_its_way_in_comes_in_with_one_key")
+    assert lives.killed_at & killed_elsewhere() == owed_by("test_a_worker_killed_in_enrollment_ends_with_one_key")
 
 
-async def test_a_coordinator_killed_while_it_enrols_lets_in_one_key(tmp_path: Path, lives: Lives) -> None:
+async def test_a_coordinator_killed_in_enrollment_admits_one_key(tmp_path: Path, lives: Lives) -> None:
     house = House(tmp_path / "undisturbed", lives)
     coordinator = house.open()
     assert await coordinator.until_ready()
@@ -109,15 +109,15 @@ async def test_a_coordinator_killed_while_it_enrols_lets_in_one_key(tmp_path: Pa
         assert await worker.until_ready(), worker.said
         await lives.kill(worker)
         house.check_in(site)
-        house.invite("another")  # whatever is written next tidies up
+        house.invite("another")  # the next write cleans up
         no_parts_in(house.identities.folder)
         await lives.kill(again)
 
     await at_each(range(1, steps.index("identity.answering") + 2), scene)
-    assert lives.killed_at & killed_elsewhere() == owed_by("test_a_coordinator_killed_while_it_enrols_lets_in_one_key")
+    assert lives.killed_at & killed_elsewhere() == owed_by("test_a_coordinator_killed_in_enrollment_admits_one_key")
 
 
-async def test_a_worker_killed_while_it_renews_stays_in_with_its_key(tmp_path: Path, lives: Lives) -> None:
+async def test_a_worker_killed_in_renewal_stays_enrolled_with_its_key(tmp_path: Path, lives: Lives) -> None:
     house = House(tmp_path / "house", lives)
     assert await house.open().until_ready()
 
@@ -146,7 +146,7 @@ async def test_a_worker_killed_while_it_renews_stays_in_with_its_key(tmp_path: P
 # ---------------------------------------------------------------- the operator's commands
 
 
-async def test_a_killed_init_goes_on_with_if_missing(tmp_path: Path, lives: Lives) -> None:
+async def test_a_killed_init_resumes_with_if_missing(tmp_path: Path, lives: Lives) -> None:
     command = ("--name", "127.0.0.1", "--if-missing")
     steps = (await lives.command("init", tmp_path / "first", *command)).steps
     check_initialised(tmp_path / "first", is_whole=True)
@@ -165,7 +165,7 @@ async def test_a_killed_init_goes_on_with_if_missing(tmp_path: Path, lives: Live
 
 
 def check_initialised(folder: Path, *, is_whole: bool) -> None:
-    """What has its name is whole."""
+    """Check that everything that exists under its final name is complete."""
     authority, operator, settings = folder / "authority", folder / "operator", folder / "federation.toml"
     if is_whole or authority.exists():
         load_authority(authority, lambda: 0.0)
@@ -177,7 +177,7 @@ def check_initialised(folder: Path, *, is_whole: bool) -> None:
 
 
 def check_identity(folder: Path, authority: Path) -> None:
-    """All files are there, they fit each other, and the registry lets them in."""
+    """Check that all files exist and match, and that the registry accepts the certificate."""
     IdentityFolder(folder).check()
     pem = IdentityFolder(folder).tls.read()
     assert pem.certificate
@@ -189,19 +189,17 @@ def check_identity(folder: Path, authority: Path) -> None:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def fed(tmp_path: Path, lives: Lives) -> Path:
-    """What `raflora init` makes, to be copied."""
+    """A folder created by `raflora init`, for tests to copy."""
     await lives.command("init", tmp_path / "fed", "--name", "127.0.0.1")
     return tmp_path / "fed"
 
 
 def works(token: str, authority: Path) -> None:
-    """The token lets somebody in."""
+    """Check that the registry accepts the token."""
     Registry(authority).check(read_certificate(parse_join_token(token).certificate.encode()))
 
 
-async def test_a_site_whose_adding_was_killed_has_a_token_that_works_after_the_same_command(
-    tmp_path: Path, lives: Lives, fed: Path
-) -> None:
+async def test_rerunning_a_killed_site_add_writes_a_valid_token(tmp_path: Path, lives: Lives, fed: Path) -> None:
     async def add(folder: Path, plan: str = "") -> Life:
         out = ("--out", folder / "token", "--if-missing")
         return await lives.command("site", "add", "clinic-a", "--folder", folder, *out, plan=plan)
@@ -221,7 +219,7 @@ async def test_a_site_whose_adding_was_killed_has_a_token_that_works_after_the_s
     await at_each(range(1, len(steps) + 1), scene)
 
 
-async def test_a_site_whose_adding_was_killed_before_its_token_was_printed_gets_one_again(
+async def test_a_site_add_killed_before_printing_its_token_can_be_repeated(
     tmp_path: Path, lives: Lives, fed: Path
 ) -> None:
     async def add(folder: Path, *more: str, plan: str = "") -> Life:
@@ -236,7 +234,7 @@ async def test_a_site_whose_adding_was_killed_before_its_token_was_printed_gets_
         assert killed.said == "", "a token was printed that may not be known"
         again = await add(folder)
         if again.ended.result() != ExitCode.OK:
-            assert "site clinic-a is known; --again gives it a new token" in again.said
+            assert "site clinic-a already exists; --again replaces its token" in again.said
             again = await add(folder, "--again")
         works(next(line for line in again.said.splitlines() if line.startswith("raflora-join-")), folder / "authority")
         no_parts_in(folder)
@@ -244,7 +242,7 @@ async def test_a_site_whose_adding_was_killed_before_its_token_was_printed_gets_
     await at_each(range(1, len(steps) + 1), scene)
 
 
-async def test_a_site_whose_revocation_was_killed_is_in_or_out(tmp_path: Path, lives: Lives, fed: Path) -> None:
+async def test_rerunning_a_killed_site_revoke_revokes_the_site(tmp_path: Path, lives: Lives, fed: Path) -> None:
     added = await lives.command("site", "add", "clinic-a", "--folder", fed)
     token = next(line for line in added.said.splitlines() if line.startswith("raflora-join-"))
 
@@ -267,7 +265,7 @@ async def test_a_site_whose_revocation_was_killed_is_in_or_out(tmp_path: Path, l
 
 
 @pytest.mark.parametrize("again", [(), ("--again",)], ids=["new", "again"])
-async def test_access_whose_giving_was_killed_is_whole_after_the_same_command(
+async def test_rerunning_a_killed_access_add_leaves_a_complete_identity(
     tmp_path: Path, lives: Lives, fed: Path, again: tuple[str, ...]
 ) -> None:
     async def add(folder: Path, plan: str = "") -> Life:
@@ -285,7 +283,7 @@ async def test_access_whose_giving_was_killed_is_whole_after_the_same_command(
             check_identity(folder / "eve", folder / "authority")
         second = await add(folder)
         if second.ended.result() != ExitCode.OK:
-            assert "holds an identity already" in second.said
+            assert "already holds an identity" in second.said
         check_identity(folder / "eve", folder / "authority")
         no_parts_in(folder)
 
@@ -314,7 +312,7 @@ async def played(tmp_path: Path) -> Path:
     return tmp_path / "federation.toml"
 
 
-async def test_a_killed_backup_is_never_taken_for_whole(tmp_path: Path, lives: Lives, played: Path) -> None:
+async def test_a_killed_backup_is_never_treated_as_complete(tmp_path: Path, lives: Lives, played: Path) -> None:
     steps = (await lives.command("backup", played, tmp_path / "first")).steps
 
     async def scene(number: int) -> None:
@@ -326,17 +324,17 @@ async def test_a_killed_backup_is_never_taken_for_whole(tmp_path: Path, lives: L
             check_state(state)
         else:
             assert restored.ended.result() == ExitCode.USAGE
-            assert "not a finished backup" in restored.said
+            assert "not a complete backup" in restored.said
             assert not state.exists()
 
     await at_each(range(1, len(steps) + 1), scene)
     again = await lives.command("backup", played, tmp_path / "backup-1")
-    assert "exists already; name a folder that does not" in again.said
+    assert "already exists; choose a new folder" in again.said
     assert (await lives.command("backup", played, tmp_path / "last")).ended.result() == ExitCode.OK
     assert (await lives.command("restore", tmp_path / "last", tmp_path / "state")).ended.result() == ExitCode.USAGE
     assert (await lives.command("restore", tmp_path / "last", tmp_path / "state-of-last")).ended.result() == ExitCode.OK
     check_state(tmp_path / "state-of-last")
-    assert lives.killed_at & killed_elsewhere() == owed_by("test_a_killed_backup_is_never_taken_for_whole")
+    assert lives.killed_at & killed_elsewhere() == owed_by("test_a_killed_backup_is_never_treated_as_complete")
 
 
 async def test_a_killed_restore_left_nothing_or_everything(tmp_path: Path, lives: Lives, played: Path) -> None:
@@ -355,21 +353,21 @@ async def test_a_killed_restore_left_nothing_or_everything(tmp_path: Path, lives
             check_state(folder / "state")
         again = await restore(folder)
         if was_there:
-            assert "something is there already; nothing is ever restored over it" in again.said
+            assert "exists and is not empty; a restore never overwrites anything" in again.said
         else:
             assert again.ended.result() == ExitCode.OK, again.said
         check_state(folder / "state")
         assert (folder / "authority" / "ca.key").read_bytes() == b"secret"
         assert (folder / "authority" / "sites" / "ada.json").read_bytes() == b"{}"
         left = {path.name.partition("-")[0] for path in folder.iterdir()} - {"state", "authority"}
-        assert left <= {"state.restoring", "authority.restoring"}, "which the page says to delete"
+        assert left <= {"state.restoring", "authority.restoring"}, "the documentation says to delete only these"
 
     await at_each(range(1, len(steps) + 1), scene)
     assert lives.killed_at & killed_elsewhere() >= owed_by("test_a_killed_restore_left_nothing_or_everything")
 
 
 def check_state(state_dir: Path) -> None:
-    """A coordinator can go on from it, after the leases that were skipped."""
+    """Check that a coordinator can resume from this state, whose last event skips leases."""
     journal = SqlJournal(f"sqlite:///{state_dir / JOURNAL_FILE}")
     try:
         assert isinstance(event_of(list(journal.read("digits"))[-1]), LeasesSkipped)

@@ -1,4 +1,4 @@
-"""kill -9 in federations whose coordinator learns sums alone: nothing is lost, and no sum is made twice."""
+"""kill -9 in federations with secure aggregation: nothing is lost, and no sum is computed twice."""
 
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -38,7 +38,7 @@ async def test_a_kill_at_every_step_of_a_masked_round_changes_nothing(tmp_path: 
 
 @pytest.mark.search
 @pytest.mark.timeout(900)
-async def test_two_hundred_kills_change_no_masked_sum(tmp_path: Path, place: Nursery) -> None:
+async def test_two_hundred_kills_change_no_secure_aggregate(tmp_path: Path, place: Nursery) -> None:
     campaign = Campaign(place, tmp_path, SEED, replace(SMALL, rounds=10))
     await campaign.run(200)
     breaches = [breach for outcome in campaign.outcomes for breach in outcome.breaches]

@@ -1,4 +1,4 @@
-"""The harness against bugs: each of them breaks a promise, and the harness must say which."""
+"""Tests of the harness itself: each planted bug violates a guarantee, and the harness must report which one."""
 
 import re
 import shutil
@@ -22,7 +22,7 @@ needs_strace = pytest.mark.skipif(shutil.which("strace") is None, reason="strace
 
 @dataclass(frozen=True)
 class Ground:
-    """Where bugs are planted: the processes' nursery and what the federation should do."""
+    """The fork server, and the expected history of a federation without bugs."""
 
     place: Nursery
     expected: History

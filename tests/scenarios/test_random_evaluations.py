@@ -1,7 +1,8 @@
-"""Whole rounds one after the other, with any evaluations: the best adapter and the early stop are the model's.
+"""Complete rounds with random evaluations: the best adapter and early stopping must match a reference model.
 
-test_random_histories asks a federation everything, and seldom comes far; here every step is a round, so that patience
-runs out often. Evaluators come, go silent and train for once; the operator changes what counts; the journal is folded.
+test_random_histories.py sends arbitrary requests and rarely gets far. Here every step is a round, so patience often
+runs out. Evaluators join, go silent or switch to training, the operator changes the stopping rules, and the journal is
+replayed.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,7 +23,7 @@ from raflora.coordinator.federation.step import step
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of
 
-EVE = "eve"  # who only evaluates, as a rule
+EVE = "eve"  # normally an evaluator
 # Sums of these are exact: the model may add them up in any order.
 METRICS = st.sampled_from([{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}])
 STOPPINGS = st.builds(
@@ -39,9 +40,9 @@ STOPPINGS = st.builds(
 class Step:
     """One round, and what happens before it."""
 
-    told: Mapping[str, Mapping[str, float]]  # by client: what it measures; who is not here tells nothing
+    told: Mapping[str, Mapping[str, float]]  # metrics by client; a missing client reports nothing
     eve_is: str  # what she does when the round opens
-    stopping: StoppingRules | None  # the operator's new wish
+    stopping: StoppingRules | None  # new stopping rules from the operator
 
 
 STEPS = st.builds(
@@ -118,7 +119,7 @@ class Story:
 
 
 def stops_of(steps: Iterable[Step], stopping: StoppingRules, every: int) -> Story:
-    """A story played to its end, with what must hold whatever it was."""
+    """Run these steps and check the invariants after each."""
     story = Story(stopping, every)
     for each in steps:
         story.play(each)
@@ -132,15 +133,15 @@ def stops_of(steps: Iterable[Step], stopping: StoppingRules, every: int) -> Stor
 
 
 @given(steps=st.lists(STEPS, min_size=3, max_size=8), stopping=STOPPINGS, every=st.sampled_from([1, 1, 2]))
-@settings(deadline=None)  # of how many examples: tests/conftest.py
+@settings(deadline=None)  # tests/conftest.py sets the number of examples
 def test_the_best_adapter_and_the_early_stop_are_what_a_small_model_finds(
     steps: list[Step], stopping: StoppingRules, every: int
 ) -> None:
     stops_of(steps, stopping, every)
 
 
-def test_such_stories_do_stop_early() -> None:
-    """The property above is not empty: the same evaluation again and again ends a federation."""
+def test_the_generated_steps_can_stop_early() -> None:
+    """The property above is not vacuous: repeating the same evaluation stops a federation."""
     again = Step({client_id: {"accuracy": 0.5} for client_id in [*EVERYBODY, EVE]}, "here", None)
     story = stops_of([again] * 6, StoppingRules("accuracy", patience=2), 1)
     assert (story.state.round, story.state.phase) == (3, Phase.FINISHED)

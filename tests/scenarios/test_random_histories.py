@@ -1,8 +1,8 @@
-"""Any history at all: requests in any order, repeated, late, with clocks that jump and restarts in between.
+"""Arbitrary histories: requests in any order, repeated or late, with clock jumps and restarts in between.
 
-The model is small: what was acknowledged, the highest lease, the highest round. Whatever happens, the journal folds
-to the state that is served, nothing acknowledged is lost or counted twice, and a refusal changes nothing.
-Evaluators come and go among the clients: they train nothing, and the best adapter is the one that the model has found.
+The model is small: the acknowledgments, the highest lease and the highest round. In every history, the journal replays
+to the served state, nothing acknowledged is lost or counted twice, and a rejected request changes nothing.
+Evaluators join and leave among the clients. They never train, and the best adapter must match the model's.
 """
 
 from collections.abc import Iterable
@@ -98,7 +98,7 @@ RULE_SETS = st.builds(
 
 
 class Histories(RuleBasedStateMachine):
-    """One federation, asked everything."""
+    """One federation that receives arbitrary requests."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -132,7 +132,7 @@ class Histories(RuleBasedStateMachine):
             assert request.lease_token == held, "a dead lease was honoured"
 
     def follow(self, events: Iterable[Event]) -> None:
-        """What the model makes of the events: an update counts until its round is given up or its client shut out."""
+        """Update the model: an update counts until its round is abandoned or its client is removed."""
         state = self.state
         for event in events:
             opened = state.open
@@ -201,7 +201,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(metrics=METRICS)
     def everybody_works(self, metrics: dict[str, float]) -> None:
-        """The open round to its end, so that many are published and evaluated."""
+        """Complete the open round, so that many rounds are published and evaluated."""
         for part in self.state.open.assignments if self.state.open else ():
             self.work(part.client_id, metrics)
         if self.state.phase is Phase.AGGREGATING:
@@ -332,7 +332,7 @@ class Histories(RuleBasedStateMachine):
     @invariant()
     def nothing_is_left_over_that_was_due(self) -> None:
         if self.state.rules is not None:
-            # The clock may have gone on since the last request, but only a Tick or a request looks at it.
+            # The clock may have advanced since the last request, but only a Tick or a request reads it.
             assert due(self.state, self.now) is None, "the cascade ended too early"
 
     @invariant()

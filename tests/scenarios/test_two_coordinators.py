@@ -1,4 +1,4 @@
-"""Two coordinators in trouble: no round is lost, nothing acknowledged is gone, and they never both write."""
+"""Failover under faults: no round or acknowledged result is lost, and two coordinators never both write."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ pytestmark = [needs_postgres, pytest.mark.search, pytest.mark.slow]
 
 
 @pytest.mark.timeout(900)
-async def test_a_hundred_troubles_change_nothing(tmp_path: Path, postgres: str) -> None:
+async def test_a_hundred_faults_change_nothing(tmp_path: Path, postgres: str) -> None:
     found = await campaign(tmp_path, postgres, SEED, TROUBLES)
     assert [trouble.breaches for trouble in found if trouble.breaches] == [], f"make takeovers SEED={SEED}"
     assert sum(trouble.slept.total() for trouble in found) >= 5

@@ -11,7 +11,7 @@ NAME = "stand_in_gpu"
 
 
 def main() -> None:
-    """Some minutes the first time; nothing if it is newer than its source."""
+    """Build the library, which takes a few minutes, unless it is newer than its source."""
     source, target = HERE / "stand_in.cpp", HERE / "site" / f"{NAME}.so"
     if target.exists() and target.stat().st_mtime > source.stat().st_mtime:
         return

@@ -1,6 +1,6 @@
-"""Puts the stand-in under torch as it is imported, in every process that has this folder on its PYTHONPATH.
+"""Installs the stand-in GPU when torch is imported, in every process that has this folder on its PYTHONPATH.
 
-NCCL's place is taken by gloo, and bitsandbytes computes with plain torch, as it does where it sees no GPU.
+gloo replaces NCCL, and bitsandbytes uses plain torch, as it does without a GPU.
 """
 
 import ctypes
@@ -45,7 +45,7 @@ class _Finder(importlib.abc.MetaPathFinder):
 
 
 def _load_libraries(spec: Any) -> None:
-    """What registers itself as CUDA must be there before torch looks for it."""
+    """Load the library that registers itself as CUDA before torch looks for it."""
     for name in ("libc10.so", "libtorch_cpu.so", "libtorch.so", "libtorch_python.so"):
         ctypes.CDLL(str(Path(spec.origin).parent / "lib" / name), ctypes.RTLD_GLOBAL)
     ctypes.CDLL(str(HERE / "stand_in_gpu.so"))
@@ -67,7 +67,7 @@ def _distributed(loader: Any, module: Any) -> None:
 
 
 def _bitsandbytes(loader: Any, module: Any) -> None:
-    import torch  # noqa: PLC0415 - not before somebody wants it
+    import torch  # noqa: PLC0415 - imported only when needed
 
     seen, version = torch.cuda.is_available, torch.version.cuda
     torch.cuda.is_available, torch.version.cuda = lambda: False, None

@@ -1,7 +1,7 @@
-"""torch.cuda over the stand-in: what stand_in.cpp does not answer itself.
+"""The parts of torch.cuda that stand_in.cpp does not implement itself.
 
-STAND_IN_GPUS="16000,8000" are two GPUs of so many MiB; CUDA_VISIBLE_DEVICES chooses among them as usual.
-Processes that name one file in STAND_IN_MEMORY share them, and fill them for each other.
+STAND_IN_GPUS="16000,8000" defines two GPUs with that many MiB; CUDA_VISIBLE_DEVICES selects among them as usual.
+Processes that name the same file in STAND_IN_MEMORY share the GPUs and compete for their memory.
 """
 
 import os
@@ -13,7 +13,7 @@ import torch
 
 
 def visible() -> list[tuple[int, int]]:
-    """Number and bytes of each GPU that this process may see; as CUDA does, up to the first that is not there."""
+    """Return the index and bytes of each visible GPU. As in CUDA, the list ends at the first invalid index."""
     sizes = [int(size) << 20 for size in os.environ["STAND_IN_GPUS"].split(",") if size]
     chosen = os.environ.get("CUDA_VISIBLE_DEVICES")
     if chosen is None:
@@ -30,7 +30,7 @@ GPUS = visible()
 
 
 def install() -> None:
-    """Answers in torch's place from now on."""
+    """Replace torch's CUDA functions."""
     gpu.begin([size for _, size in GPUS], [number for number, _ in GPUS])
     for owner, answers in (
         (torch.cuda, {**_devices(), **_memory(), **_seeds(), **_streams()}),
@@ -146,7 +146,7 @@ def _seeds() -> dict[str, Any]:
 
 
 class _Event:
-    """All is done as soon as it is asked for."""
+    """An event that is always complete, because all work is synchronous."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
         self.record = self.wait = self.synchronize = lambda *_: None
@@ -208,7 +208,7 @@ def _internals() -> dict[str, Any]:
 
 
 def _install_products() -> None:
-    """Products of half precision with a result in full, which only CUDA has kernels for."""
+    """Install half-precision matrix products with full-precision output, for which only CUDA has kernels."""
 
     def addmm(added: Any, left: Any, right: Any, dtype: Any, *, beta: float = 1, alpha: float = 1) -> Any:
         return beta * added.to(dtype) + alpha * (left.to(dtype) @ right.to(dtype))
@@ -227,7 +227,7 @@ def _install_products() -> None:
         "bmm.dtype": product,
     }.items():
         library.impl(name, kernel, "CUDA")
-    _KEPT.append(library)  # its kernels go with it
+    _KEPT.append(library)  # the kernels are unregistered if the library is collected
 
 
 _KEPT: list[Any] = []
