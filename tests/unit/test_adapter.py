@@ -1,4 +1,4 @@
-"""Adapters as values: their invariants, rank slices, and the first global adapter."""
+"""Adapter invariants, rank slices, and the initial global adapter."""
 
 import numpy as np
 import pytest
@@ -24,7 +24,7 @@ SPEC = AdapterSpec(
 
 
 def trained(spec: AdapterSpec = SPEC, rank: int = 4, seed: int = 7) -> Adapter:
-    """An adapter in which no number is zero."""
+    """Return an adapter with no zero parameters."""
     numbers = np.random.default_rng(seed)
 
     def drawn(*shape: int) -> np.ndarray:
@@ -40,7 +40,7 @@ def product(factors: Factors) -> np.ndarray:
     return factors.lora_B.astype(np.float64) @ factors.lora_A.astype(np.float64)
 
 
-def test_a_spec_is_the_same_in_whatever_order_it_was_written() -> None:
+def test_a_spec_does_not_depend_on_the_order_of_its_entries() -> None:
     turned = AdapterSpec(SPEC.modules[::-1], SPEC.tensors[::-1])
     assert turned == SPEC
     assert [module.name for module in SPEC.modules] == ["query", "value"]
@@ -72,19 +72,19 @@ def test_an_impossible_spec_is_refused(modules: tuple[ModuleShape, ...], tensors
         AdapterSpec(modules, tensors)
 
 
-def test_an_adapter_knows_its_spec() -> None:
+def test_an_adapter_derives_its_spec_and_rank_from_its_factors() -> None:
     assert trained().spec == SPEC
     assert trained(rank=3).rank == 3
 
 
-def test_factors_share_a_rank_and_modules_too() -> None:
+def test_all_factors_and_modules_must_have_the_same_rank() -> None:
     with pytest.raises(AdapterMismatch, match="do not share a rank"):
         Factors(np.ones((2, 5), np.float32), np.ones((8, 3), np.float32))
     with pytest.raises(AdapterMismatch, match=r"\[2, 3\]"):
         Adapter({"a": trained(rank=2).modules["query"], "b": trained(rank=3).modules["query"]}, {})
 
 
-def test_nobody_can_change_an_adapters_numbers() -> None:
+def test_adapter_parameters_are_read_only() -> None:
     adapter = trained()
     for array in (adapter.modules["query"].lora_A, adapter.modules["query"].lora_B, adapter.tensors["head.bias"]):
         with pytest.raises(ValueError, match="read-only"):
@@ -92,7 +92,7 @@ def test_nobody_can_change_an_adapters_numbers() -> None:
 
 
 @pytest.mark.parametrize("scaling", [1.0, 0.5, 16.0, 0.1])
-def test_what_a_client_computes_from_its_slice_is_the_first_directions(scaling: float) -> None:
+def test_a_scaled_slice_equals_the_leading_directions(scaling: float) -> None:
     adapter = trained(rank=4)
     for rank in range(1, 5):
         received = slice_adapter(adapter, rank, scaling=scaling)
@@ -117,7 +117,7 @@ def test_a_slice_of_a_slice_is_the_smaller_slice() -> None:
     np.testing.assert_array_equal(directly.modules["value"].lora_B, twice.modules["value"].lora_B)
 
 
-def test_a_share_of_a_rank_is_rounded_down_but_not_for_a_binary_error() -> None:
+def test_a_fraction_of_a_rank_is_rounded_down_ignoring_floating_point_error() -> None:
     found = [shrunk_rank(rank, share) for rank, share in [(90, 0.7), (10, 0.7), (4, 0.7), (64, 0.99), (4, 0.2), (8, 0)]]
     assert found == [63, 7, 2, 63, 0, 0]
 
@@ -128,7 +128,7 @@ def test_a_rank_that_the_adapter_does_not_have_is_refused(rank: int) -> None:
         slice_adapter(trained(rank=4), rank, scaling=1.0)
 
 
-def test_the_first_adapter_changes_nothing_and_has_no_dead_direction() -> None:
+def test_the_initial_adapter_changes_nothing_and_has_no_dead_direction() -> None:
     adapter = initial_adapter(SPEC, rank=5, seed=1)
     for factors in adapter.modules.values():
         assert not factors.lora_B.any()
@@ -137,7 +137,7 @@ def test_the_first_adapter_changes_nothing_and_has_no_dead_direction() -> None:
     assert 0 < np.abs(adapter.tensors["head.weight"]).max() < 0.2
 
 
-def test_the_first_adapter_follows_from_the_seed_and_the_names_alone() -> None:
+def test_the_initial_adapter_depends_only_on_the_seed_and_the_module_names() -> None:
     alone = AdapterSpec((ModuleShape("query", 8, 5),))
     first = initial_adapter(SPEC, rank=4, seed=1).modules["query"].lora_A
     np.testing.assert_array_equal(first, initial_adapter(alone, rank=4, seed=1).modules["query"].lora_A)
@@ -156,5 +156,5 @@ def test_a_spec_that_would_fill_the_memory_is_refused_before_anything_is_allocat
     with pytest.raises(InvalidRequest, match=r"at most 1073741824 are allowed"):
         AdapterSpec((ModuleShape("a", 2, 2),), (TensorShape("head", (side, side)),))
     wide = AdapterSpec((ModuleShape("a", side, side),))
-    with pytest.raises(InvalidRequest, match="numbers at rank 64"):
+    with pytest.raises(InvalidRequest, match="parameters at rank 64"):
         initial_adapter(wide, 64, seed=0)

@@ -1,4 +1,4 @@
-"""Patience and what the log says meanwhile, with a clock that the test turns."""
+"""Retries of calls to the coordinator and their log messages, tested with a fake clock."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
@@ -18,8 +18,8 @@ from raflora.worker.transport.retry import REMIND_SECONDS, Clock, Retrier, pause
 DOWN = Unavailable("coordinator 10.0.0.5:7070 cannot be reached: connection refused")
 
 
-class Hands:
-    """A clock whose hands move only while somebody sleeps."""
+class FakeClock:
+    """A clock that advances only in `sleep`."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -48,14 +48,14 @@ def test_pauses_double_from_half_a_second_to_thirty_with_full_jitter() -> None:
     assert [pause_seconds(failures, 0.0) for failures in (0, 3, 1_000_000)] == [0.5, 0.5, 0.5]
 
 
-def test_heartbeats_are_spread_by_a_fifth_and_never_hot() -> None:
+def test_heartbeat_pauses_have_twenty_percent_jitter_and_are_bounded() -> None:
     assert [heartbeat_pause_seconds(30, chance) for chance in (0.0, 0.5, 1.0)] == [24, 30, 36]
     assert heartbeat_pause_seconds(0, 0.5) == 0.1
     assert heartbeat_pause_seconds(float("inf"), 0.5) == 3600
 
 
-async def test_an_outage_is_told_at_once_then_every_thirty_seconds_then_its_end(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, Hands().clock)
+async def test_an_outage_is_logged_at_once_every_thirty_seconds_and_when_it_ends(tmp_path: Path) -> None:
+    contact = Retrier(tmp_path, FakeClock().clock)
     with capture_logs() as logs:
         assert await contact.insist(failing(*[DOWN] * 8)) == "answer"
     # The attempts are at 0, 1, 3, 7, 15, 31, 61 and 91 seconds; the answer comes at 121.
@@ -66,29 +66,29 @@ async def test_an_outage_is_told_at_once_then_every_thirty_seconds_then_its_end(
     assert logs[-1]["after_seconds"] == 121
 
 
-async def test_a_coordinator_that_was_only_busy_is_not_said_to_be_back(tmp_path: Path) -> None:
+async def test_a_coordinator_that_was_only_busy_is_not_logged_as_back(tmp_path: Path) -> None:
     with capture_logs() as logs:
-        await Retrier(tmp_path, Hands().clock).insist(failing(TooBusy("no room")))
+        await Retrier(tmp_path, FakeClock().clock).insist(failing(TooBusy("no room")))
     assert [line["event"] for line in logs] == ["no room; trying again", "the coordinator goes on"]
 
 
-async def test_the_log_is_never_silent_for_longer_than_that_also_within_a_pause(tmp_path: Path) -> None:
-    hands, said_at = Hands(), list[float]()
+async def test_reminders_are_also_logged_during_a_long_backoff(tmp_path: Path) -> None:
+    fake, said_at = FakeClock(), list[float]()
 
     def note(_logger: object, _method: str, line: MutableMapping[str, object]) -> MutableMapping[str, object]:
-        said_at.append(hands.seconds)
+        said_at.append(fake.seconds)
         return line
 
     structlog.configure(processors=[note, structlog.testing.LogCapture()])
     try:
-        await Retrier(tmp_path, hands.clock).insist(failing(*[DOWN] * 12))
+        await Retrier(tmp_path, fake.clock).insist(failing(*[DOWN] * 12))
     finally:
         structlog.reset_defaults()
     assert said_at[-1] == 241
     assert max(later - earlier for earlier, later in pairwise(said_at)) <= REMIND_SECONDS
 
 
-async def test_an_attempt_that_nobody_answers_is_no_reason_to_be_silent(
+async def test_reminders_are_logged_while_an_attempt_is_unanswered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raflora.worker.transport.retry, "REMIND_SECONDS", 0.01)
@@ -112,25 +112,25 @@ async def test_an_attempt_that_nobody_answers_is_no_reason_to_be_silent(
 
     structlog.configure(processors=[count, structlog.testing.LogCapture()])
     try:
-        assert await asyncio.wait_for(Retrier(tmp_path, Hands().clock).insist(operation), 30) == "answer"
+        assert await asyncio.wait_for(Retrier(tmp_path, FakeClock().clock).insist(operation), 30) == "answer"
     finally:
         structlog.reset_defaults()
 
 
-async def test_what_may_pass_is_tried_again(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, Hands().clock)
+async def test_transient_errors_are_retried(tmp_path: Path) -> None:
+    contact = Retrier(tmp_path, FakeClock().clock)
     assert await contact.insist(failing(TooBusy("8 uploads"), RafloraError("a bug over there"))) == "answer"
 
 
-async def test_a_refusal_is_an_answer_and_is_not_repeated(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, Hands().clock)
+async def test_a_rejection_counts_as_contact_and_is_not_retried(tmp_path: Path) -> None:
+    contact = Retrier(tmp_path, FakeClock().clock)
     with pytest.raises(InvalidRequest):
         await contact.insist(failing(InvalidRequest("no")))
     assert is_alive(tmp_path, max_age_seconds=10, now=505)
 
 
 async def test_a_worker_without_contact_is_not_alive(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, Hands().clock)
+    contact = Retrier(tmp_path, FakeClock().clock)
     contact.lost(DOWN)
     assert not is_alive(tmp_path, max_age_seconds=10, now=500)
     contact.made()

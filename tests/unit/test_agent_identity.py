@@ -1,4 +1,4 @@
-"""The state folder: an identity that stays, and one worker at a time."""
+"""A worker's state folder holds a persistent identity and is locked by one worker at a time."""
 
 import socket
 import stat
@@ -10,12 +10,12 @@ from raflora.common.errors import ConfigError
 from raflora.worker.auth.identity import client_id_of, enrol_key_of, lock_state_dir
 
 
-def test_a_worker_without_a_name_goes_by_its_host() -> None:
+def test_a_worker_without_a_name_uses_its_hostname() -> None:
     assert client_id_of("ada") == "ada"
     assert client_id_of("") == socket.gethostname()
 
 
-def test_the_enrolment_key_is_made_once_and_is_secret(tmp_path: Path) -> None:
+def test_the_enrollment_key_is_created_once_and_readable_only_by_its_owner(tmp_path: Path) -> None:
     key = enrol_key_of(tmp_path / "state")
 
     assert enrol_key_of(tmp_path / "state") == key
@@ -23,9 +23,9 @@ def test_the_enrolment_key_is_made_once_and_is_secret(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "state" / "enrol-key").stat().st_mode) == 0o600
 
 
-def test_a_file_that_is_no_key_is_named(tmp_path: Path) -> None:
+def test_an_invalid_key_file_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "enrol-key").write_text("")
-    with pytest.raises(ConfigError, match="enrol-key: not an enrolment key"):
+    with pytest.raises(ConfigError, match="enrol-key: not an enrollment key"):
         enrol_key_of(tmp_path)
 
 
@@ -37,10 +37,10 @@ def test_two_workers_never_share_a_folder(tmp_path: Path) -> None:
     ):
         pass
     with lock_state_dir(tmp_path):
-        pass  # the first has ended
+        pass  # the first lock has been released
 
 
-def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with (
         pytest.raises(ConfigError, match="cannot be used: Not a directory"),

@@ -1,4 +1,4 @@
-"""What a status means to a worker. The details are texts that gRPC 1.85 really wrote."""
+"""How a worker maps gRPC statuses to errors. The status details were recorded from gRPC 1.85."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ from raflora.worker.transport.address import tls_of
 ADDRESS = "10.0.0.5:7070"
 
 
-def test_a_reason_from_the_coordinator_is_its_class_again() -> None:
+def test_a_reason_from_the_coordinator_maps_back_to_its_error_class() -> None:
     error = error_from_status(
         "ALREADY_EXISTS", "another worker is ada", {"raflora-reason": "identity_conflict"}, ADDRESS
     )
@@ -34,7 +34,7 @@ def test_a_reason_that_this_version_does_not_know_is_still_an_error() -> None:
 
 
 @pytest.mark.parametrize(("text", "committed_bytes"), [("4096", 4096), ("-1", 0), ("many", 0)])
-def test_a_wrong_offset_carries_the_right_one(text: str, committed_bytes: int) -> None:
+def test_a_wrong_offset_error_carries_the_committed_offset(text: str, committed_bytes: int) -> None:
     trailing = {"raflora-reason": "wrong_offset", "raflora-committed-bytes": text}
     error = error_from_status("OUT_OF_RANGE", "byte 7", trailing, ADDRESS)
     assert isinstance(error, WrongOffset)
@@ -64,10 +64,10 @@ def test_a_wrong_offset_carries_the_right_one(text: str, committed_bytes: int) -
             "INTERNAL",
             "Internal error from Core",
             "Internal error from Core",
-        ),  # gRPC on this side, of a call reset early
+        ),  # raised by the local gRPC library when a call is reset early
     ],
 )
-def test_silence_is_told_in_plain_words(code: str, details: str, words: str) -> None:
+def test_connection_failures_are_described_in_plain_words(code: str, details: str, words: str) -> None:
     error = error_from_status(code, details, {}, ADDRESS)
     assert (type(error), str(error)) == (Unavailable, f"coordinator 10.0.0.5:7070 cannot be reached: {words}")
 
@@ -83,11 +83,11 @@ def test_a_failed_tls_handshake_keeps_the_cause() -> None:
 
 
 @pytest.mark.parametrize("code", ["UNIMPLEMENTED", "UNKNOWN", "INTERNAL"])
-def test_a_proxy_that_breaks_off_is_silence_too(code: str) -> None:
+def test_an_http_error_from_a_proxy_counts_as_unavailable(code: str) -> None:
     assert type(error_from_status(code, "Received http2 header with status: 404", {}, ADDRESS)) is Unavailable
 
 
-def test_a_server_that_is_no_coordinator_is_not_tried_again() -> None:
+def test_a_server_that_is_not_a_coordinator_is_not_retried() -> None:
     assert type(error_from_status("UNIMPLEMENTED", "Method not found!", {}, ADDRESS)) is ProtocolTooOld
 
 
@@ -100,7 +100,7 @@ def test_other_statuses_keep_their_name() -> None:
     )
 
 
-def test_in_the_clear_only_on_this_machine_or_on_demand() -> None:
+def test_tls_is_optional_only_on_loopback_or_with_the_insecure_setting() -> None:
     assert tls_of(CoordinatorAddress(address="127.0.0.1:7070")) is None
     assert tls_of(CoordinatorAddress(address=ADDRESS, insecure=True)) is None
     tls = TlsConfig(ca_file=Path("ca.pem"))

@@ -1,4 +1,4 @@
-"""Every rival against its equation in the dense reference, and the identities that tie the methods to each other."""
+"""Each baseline method matches its equation in the dense reference, and the identities between methods hold."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -59,7 +59,7 @@ REPLICATION = MethodOptions("replication")
 FLORIST = MethodOptions("florist")
 
 
-# --- Each method is its equation
+# --- Each method matches its equation
 
 
 @quick
@@ -71,7 +71,7 @@ def test_a_factor_mean_is_the_mean_of_both_factors(f: Federation, method: tuple)
     covered = max(f.ranks)
     np.testing.assert_allclose(factors.lora_B, B, atol=2e-6 * np.abs(B).max())
     np.testing.assert_allclose(factors.lora_A[:covered], A[:covered], atol=2e-6 * np.abs(A).max())
-    assert not A[covered:].any()  # the reference has zeros there, we the previous rows: no product tells them apart
+    assert not A[covered:].any()  # the reference has zeros where we keep the previous rows; the products are equal
 
 
 @quick
@@ -101,7 +101,7 @@ def test_floras_stack_is_flexloras_average(f: Federation) -> None:
     assert not merged.singular_values.any()
 
 
-def test_flora_starts_every_round_anew_and_reproducibly() -> None:
+def test_flora_reinitializes_every_round_reproducibly() -> None:
     rng = np.random.default_rng(3)
     previous = global_module(rng, 12, 9, 4)
     update = Factors(rng.standard_normal((2, 9)), rng.standard_normal((12, 2)))
@@ -143,7 +143,7 @@ def test_ffa_lora_refuses_a_trained_lora_A_but_not_a_rounded_one(factor: float, 
 
 @quick
 @given(federations())
-def test_fedex_lora_is_fedit_and_the_base_takes_what_that_lacks(f: Federation) -> None:
+def test_fedex_lora_is_fedit_plus_a_residual_in_the_base_model(f: Federation) -> None:
     merged = merge(f, FEDEX_LORA)
     B, A = fedit(f.clients, f.rank)
     size = f.scale() + np.linalg.norm(B) * np.linalg.norm(A)
@@ -157,7 +157,7 @@ def test_fedex_lora_is_fedit_and_the_base_takes_what_that_lacks(f: Federation) -
 
 @quick
 @given(federations(), st.sampled_from([0.3, 0.8, 0.99]))
-def test_florist_keeps_the_least_rank_with_enough_energy(f: Federation, threshold: float) -> None:
+def test_florist_keeps_the_smallest_rank_with_enough_energy(f: Federation, threshold: float) -> None:
     W = flexlora(f.clients)
     rank = florist_rank(W, threshold, f.rank)
     merged = merge(f, replace(FLORIST, energy_threshold=threshold))
@@ -169,7 +169,7 @@ def test_florist_keeps_the_least_rank_with_enough_energy(f: Federation, threshol
 
 
 def test_florist_by_hand() -> None:
-    # Singular values 4, 2, 2, 1: energies 16, 4, 4, 1 of 25; three directions are what the global rank holds.
+    # Singular values 4, 2, 2, 1 have energies 16, 4, 4, 1 of 25. The global rank holds three directions.
     previous = global_module(np.random.default_rng(6), 7, 5, 3)
     one = Factors(np.eye(2, 5), np.eye(7, 2) * [8.0, 4.0])
     other = Factors(np.eye(2, 5, k=2), np.eye(7, 2, k=-2) * [4.0, 2.0])
@@ -189,11 +189,11 @@ def test_florist_without_a_threshold_is_flexlora(f: Federation) -> None:
     assert merged.energy_lost == plain.energy_lost
 
 
-# --- What stands in the base
+# --- Changes to the base model
 
 
 def rounds_without_training(f: Federation, options: MethodOptions, count: int) -> np.ndarray:
-    """What clients compute with after so many rounds of nothing: the adapter, and all that was added to the base."""
+    """Return the adapter plus all changes to the base model after `count` rounds without training."""
     base = np.zeros_like(product(f.previous))
     for _ in range(count):
         merged = merge(untrained(f), options)
@@ -205,7 +205,7 @@ def rounds_without_training(f: Federation, options: MethodOptions, count: int) -
 @pytest.mark.parametrize("count", [1, 2, 6])
 @quick
 @given(f=federations())
-def test_what_stands_in_the_base_is_damped_once_and_never_again(count: int, f: Federation) -> None:
+def test_a_change_folded_into_the_base_model_is_damped_only_once(count: int, f: Federation) -> None:
     q = np.array([sum(c.num_examples for c in f.clients if c.rank > i) for i in range(f.rank)]) / sum(f.num_examples)
     left = {"flora": q, "fedex-lora": (q + q ** (2 * count)) / (1 + q), "flexlora": q**count}
     for name, factor in left.items():
@@ -224,12 +224,12 @@ def test_an_index_that_half_of_the_examples_own_keeps_half_in_flora_and_a_third_
         np.testing.assert_allclose(found, expected, atol=1e-5, err_msg=name)
 
 
-# --- What ties them together
+# --- Identities between methods
 
 
 @quick
 @given(federations(equal_ranks=True))
-def test_with_equal_ranks_nobody_is_padded(f: Federation) -> None:
+def test_with_equal_ranks_no_update_is_padded(f: Federation) -> None:
     plain = merge(f, FEDIT)
     for options in (REPLICATION, RB_LORA):
         size = np.linalg.norm(plain.factors.lora_B.astype(float)) * np.linalg.norm(plain.factors.lora_A.astype(float))
@@ -238,7 +238,7 @@ def test_with_equal_ranks_nobody_is_padded(f: Federation) -> None:
 
 @quick
 @given(federations(equal_ranks=True))
-def test_what_factor_means_lack_are_the_cross_terms(f: Federation) -> None:
+def test_the_error_of_a_factor_mean_equals_the_cross_terms(f: Federation) -> None:
     lacking = flexlora(f.clients) - product(merge(f, FEDIT).factors)
     assert_same(lacking, factor_mean_error(f.clients), f)
 
@@ -255,7 +255,7 @@ def test_replication_with_two_levels_is_the_factor_mean_of_every_partition_above
 
 
 def test_hetlora_weighs_by_norms_and_not_by_examples() -> None:
-    # Norms 6 and 2 (scaling 2 and 1 times 3 and 2): three quarters and a quarter, whatever the examples.
+    # Norms 6 and 2 (scalings 2 and 1 times 3 and 2) give weights 3/4 and 1/4, regardless of the examples.
     one = Client(np.eye(7, 1) * 3.0, np.eye(1, 5), num_examples=1, scaling=2.0)
     other = Client(np.eye(7, 1, k=-1), np.eye(1, 5, k=1) * 2.0, num_examples=100)
     f = Federation(global_module(np.random.default_rng(8), 7, 5, 2), (one, other), seed=8)
@@ -292,7 +292,7 @@ def test_all_modules_decide_about_the_rank_together() -> None:
 
     assert pruned_rank(adapter(1.0, 1.0), adapter(1.5, 0.4), prune_share=0.5) == 2
     assert pruned_rank(adapter(1.0, 1.0), adapter(1.5, 0.6), prune_share=0.5) == 4
-    assert pruned_rank(adapter(1.0, 1.0), adapter(0.1, 0.1), prune_share=0.2) == 4  # floor(0.8) is no rank
+    assert pruned_rank(adapter(1.0, 1.0), adapter(0.1, 0.1), prune_share=0.2) == 4  # floor(0.8) = 0 is not a valid rank
     assert pruned_rank(adapter(0.0, 0.0), adapter(1.0, 1.0), prune_share=0.5) == 4  # the first round
 
 
@@ -323,7 +323,7 @@ def test_shrinkage_moves_every_partition_by_lam_towards_its_owners(f: Federation
 
 @quick
 @given(federations(), POLICIES)
-def test_what_owners_do_not_take_stays_with_the_previous(f: Federation, options: MethodOptions) -> None:
+def test_the_previous_adapter_gets_the_weight_that_the_owners_do_not(f: Federation, options: MethodOptions) -> None:
     weights = raflora_weights(f.ranks, f.num_examples, f.rank, shrinkage=options.shrinkage, kappa=options.kappa)
     np.testing.assert_allclose(weights.previous + weights.updates.sum(axis=0), 1.0, rtol=1e-12)
     assert weights.previous.min() >= -1e-15
@@ -332,7 +332,9 @@ def test_what_owners_do_not_take_stays_with_the_previous(f: Federation, options:
 
 @quick
 @given(federations())
-def test_the_share_is_the_average_of_changes_and_the_floor_of_one(f: Federation) -> None:  # I18 (lam = q)
+def test_share_shrinkage_equals_the_average_of_changes_and_a_weight_floor_of_one(
+    f: Federation,
+) -> None:  # I18 (lam = q)
     merged = merge(f, replace(RAFLORA, shrinkage="share"))
     assert_same(product(merged.factors), truncated(average_of_changes(f.clients, f.PB, f.PA), f.rank), f)
     floored = merge(f, replace(RAFLORA, weight_floor=1.0))
@@ -341,7 +343,7 @@ def test_the_share_is_the_average_of_changes_and_the_floor_of_one(f: Federation)
 
 @quick
 @given(federations())
-def test_a_kappa_of_zero_is_the_paper_to_the_bit(f: Federation) -> None:  # I18 (lam = 1)
+def test_a_kappa_of_zero_is_bitwise_equal_to_the_rule_of_the_paper(f: Federation) -> None:  # I18 (lam = 1)
     merged = merge(f, replace(RAFLORA, shrinkage="effective-owners", kappa=0.0))
     assert merged.factors.lora_B.tobytes() == merge(f).factors.lora_B.tobytes()
     assert merged.factors.lora_A.tobytes() == merge(f).factors.lora_A.tobytes()

@@ -1,7 +1,7 @@
-"""What is true of every aggregation method, whatever it computes; and of which methods it is not, and why.
+"""Properties that hold for every aggregation method, and the exceptions to them.
 
-Each method runs on non-square layers with unequal ranks and scalings. A method added to METHODS is held to all of
-this as soon as it stands in EVERY_METHOD (tests/aggregation_cases.py).
+Each method runs on non-square layers with heterogeneous ranks and scalings. A method added to METHODS is covered
+by these tests once it is listed in EVERY_METHOD (tests/aggregation_cases.py).
 """
 
 from dataclasses import fields, replace
@@ -38,14 +38,14 @@ from raflora.coordinator.initialization import check_settings
 few = settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 every_method = pytest.mark.parametrize("options", EVERY_METHOD, ids=label)
 FACTOR_MEANS = {"fedit", "hetlora", "raflora-factors", "rb-lora", "replication"}
-CARRY = {"raflora", "raflora-factors"}  # keep what nobody of the round owns
+CARRY = {"raflora", "raflora-factors"}  # these methods keep the rank indices that no client of the round trains
 
 
 def test_no_method_is_left_out() -> None:
-    assert {options.name for options in EVERY_METHOD} == set(METHODS) - {"core"}  # which has no factors to merge
+    assert {options.name for options in EVERY_METHOD} == set(METHODS) - {"core"}  # core has no factors
 
 
-# --- What comes out
+# --- Properties of the result
 
 
 @every_method
@@ -78,7 +78,7 @@ def test_singular_values_are_those_of_the_product(options: MethodOptions, f: Fed
 @few
 @given(f=federations())
 def test_every_direction_can_still_be_trained(options: MethodOptions, f: Federation) -> None:
-    # A gradient G of the update reaches lora_B as G lora_A^T and lora_A as lora_B^T G: one of them must not be zero.
+    # A gradient G of the update reaches lora_B as G lora_A^T and lora_A as lora_B^T G. One of them must be nonzero.
     factors = merge(fitting(f, options), options).factors
     assert np.all(factors.lora_A.any(axis=1) | factors.lora_B.any(axis=0))
 
@@ -100,7 +100,7 @@ def bytes_of(factors: Factors) -> tuple[bytes, bytes]:
     return factors.lora_A.tobytes(), factors.lora_B.tobytes()
 
 
-# --- What must not matter
+# --- Invariances
 
 
 @every_method
@@ -123,12 +123,12 @@ def test_only_shares_of_examples_matter(options: MethodOptions, f: Federation, t
 
 
 def with_a_client_in_halves(f: Federation) -> tuple[Federation, Federation]:
-    """The federation with all examples doubled, and with the first client as two of half its examples."""
+    """Return the federation with all examples doubled, and a copy whose first client is split into two halves."""
     doubled = tuple(replace(c, num_examples=2 * c.num_examples) for c in f.clients)
     return replace(f, clients=doubled), replace(f, clients=(f.clients[0], f.clients[0], *doubled[1:]))
 
 
-# hetlora weighs by norms, effective-owners counts heads: to both, two halves are more than one whole.
+# hetlora weights by norms and effective-owners counts clients, so two halves outweigh the unsplit client.
 COUNTS_HEADS = [o for o in EVERY_METHOD if o.name == "hetlora" or o.shrinkage == "effective-owners"]
 
 
@@ -141,7 +141,7 @@ def test_a_client_in_two_halves_changes_nothing(options: MethodOptions, f: Feder
 
 
 @pytest.mark.parametrize("options", COUNTS_HEADS, ids=label)
-def test_a_client_in_two_halves_weighs_more_where_heads_are_counted(options: MethodOptions) -> None:
+def test_a_split_client_weighs_more_in_methods_that_count_clients(options: MethodOptions) -> None:
     whole, halves = with_a_client_in_halves(two_clients(2, 6))
     assert moved(effect(merge(halves, options)), effect(merge(whole, options))) > 0.02
 
@@ -160,7 +160,7 @@ def test_signs_of_pairs_matter_to_a_mean_of_factors(options: MethodOptions) -> N
 
 
 def flipped(f: Federation) -> Federation:
-    """Every client's products as they were, by other factors."""
+    """Flip the signs of random factor pairs, which leaves every client's product unchanged."""
     rng = np.random.default_rng(f.seed)
     clients = []
     for c in f.clients:
@@ -192,25 +192,25 @@ def test_folding_the_scaling_into_lora_B_changes_nothing(options: MethodOptions,
 @every_method
 @few
 @given(f=federations(trained=False), scaling=st.sampled_from([0.5, 3.0, 16.0]))
-def test_a_scaling_that_all_share_scales_the_result(options: MethodOptions, f: Federation, scaling: float) -> None:
-    # It stands in lora_B once. Left out, counted twice or taken of one client it would not come out as a factor.
+def test_a_common_scaling_scales_the_result(options: MethodOptions, f: Federation, scaling: float) -> None:
+    # The scaling enters lora_B once. If it were omitted, applied twice or applied to one client, this would fail.
     f = fitting(f, options)
     plain = replace(f, clients=tuple(replace(c, scaling=1.0) for c in f.clients))
     scaled = replace(f, clients=tuple(replace(c, scaling=scaling) for c in f.clients))
     assert_same(effect(merge(scaled, options)), scaling * effect(merge(plain, options)), scaled)
 
 
-# --- Who decides what
+# --- Influence of each client
 
 
 @pytest.mark.parametrize("options", [o for o in EVERY_METHOD if o.energy_threshold >= 0.99], ids=label)
 @few
 @given(f=federations())
-def test_one_client_alone_decides_its_rank(options: MethodOptions, f: Federation) -> None:  # I3
+def test_a_single_client_determines_the_indices_up_to_its_rank(options: MethodOptions, f: Federation) -> None:  # I3
     f = fitting(replace(f, clients=f.clients[:1]), options)
     [client] = f.clients
     above = f.PB[:, client.rank :] @ f.PA[client.rank :] if options.name in CARRY else 0.0
-    if options.shrinkage == "effective-owners":  # n_eff = 1 and kappa = 1: half of the way
+    if options.shrinkage == "effective-owners":  # n_eff = 1 and kappa = 1 give a weight of 1/2
         W = 0.5 * (client.update() + f.PB[:, : client.rank] @ f.PA[: client.rank]) + above
     else:
         W = client.update() + above
@@ -223,7 +223,7 @@ def test_one_client_alone_decides_its_rank(options: MethodOptions, f: Federation
 )
 @few
 @given(f=federations())
-def test_an_index_that_nobody_owns_is_zero_and_keeps_its_lora_A(options: MethodOptions, f: Federation) -> None:
+def test_an_untrained_index_is_zero_and_keeps_its_lora_A(options: MethodOptions, f: Federation) -> None:
     rank = max(f.ranks)
     factors = merge(f, options).factors
     assert not factors.lora_B[:, rank:].any()
@@ -233,8 +233,10 @@ def test_an_index_that_nobody_owns_is_zero_and_keeps_its_lora_A(options: MethodO
 @every_method
 @few
 @given(f=federations())
-def test_without_training_each_method_does_its_own_to_every_direction(options: MethodOptions, f: Federation) -> None:
-    # I13. Everybody returns the slice it was sent: index i comes back multiplied by exactly this.
+def test_without_training_each_method_scales_every_direction_by_a_known_factor(
+    options: MethodOptions, f: Federation
+) -> None:
+    # I13. Every client returns its slice unchanged, so index i is multiplied by exactly factor[i].
     f = untrained(f)
     q = np.array([sum(c.num_examples for c in f.clients if c.rank > i) for i in range(f.rank)]) / sum(f.num_examples)
     owned = (q > 0).astype(float)
@@ -260,7 +262,7 @@ def test_without_training_each_method_does_its_own_to_every_direction(options: M
     np.testing.assert_allclose(effect(merge(f, options)), (f.PB * factor) @ f.PA, atol=1e-6)
 
 
-# --- What a caller can get wrong
+# --- Invalid input
 
 
 @every_method
@@ -349,9 +351,12 @@ def test_a_value_out_of_range_is_refused(options: MethodOptions, message: str) -
 @pytest.mark.parametrize(
     ("aggregation", "refusal"),
     [
-        ({"method": "flora"}, "flora: every client, also one that is not invited, .*; run it with raflora simulate"),
+        ({"method": "flora"}, "flora: every client, even outside the cohort, .*; run it with raflora simulate"),
         ({"method": "fedex-lora"}, "fedex-lora: every client, .* residual .*; run it with raflora simulate"),
-        ({"method": "hetlora", "prune_share": 0.5}, "hetlora: clients prune .*; run it with raflora simulate"),
+        (
+            {"method": "hetlora", "prune_share": 0.5},
+            "hetlora: the protocol does not support clients that prune .*; run it with raflora simulate",
+        ),
     ],
 )
 def test_a_coordinator_refuses_what_it_cannot_serve(
@@ -369,7 +374,7 @@ def test_a_coordinator_serves_all_other_methods(tmp_path_factory: pytest.TempPat
     assert make_method(MethodOptions(name)).freezes_lora_A == (name == "ffa-lora")
 
 
-def test_a_method_that_changes_the_base_is_not_served() -> None:
+def test_a_method_that_changes_the_base_model_is_not_served() -> None:
     f = two_clients(2, 6)
     for options in EVERY_METHOD:
         method = make_method(options)

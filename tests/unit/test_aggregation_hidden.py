@@ -1,4 +1,4 @@
-"""Directions that an iteration could lose: too many for its probes, or too small beside its rounding."""
+"""The iterative SVD finds directions that outnumber its probes or are close to its rounding error."""
 
 from dataclasses import replace
 
@@ -12,11 +12,11 @@ from raflora.common.lora.adapter import Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.svd import subspace
 
-# --- More directions than probes that the start cannot see, of values so close that a Krylov space holds eight of them
+# --- More hidden directions than probes, with values so close that a Krylov space holds only eight of them
 
 
 def hidden(values: Matrix, *, lora_A_scale: float, has_opposite: bool) -> Cohort:
-    """Clients in one row space, and one in another that the mean of the lora_A has not, or hardly."""
+    """Return clients that share a row space, plus one whose row space is (almost) absent from the mean lora_A."""
     rank = len(values)
     U, V = orthonormal_columns(400, 2 * rank, seed=0), orthonormal_columns(360, 2 * rank, seed=1)
     ordinary = Client(single(U[:, :rank] * np.linspace(1.0, 0.5, rank)), single(V[:, :rank].T), 10)
@@ -40,12 +40,14 @@ def test_more_hidden_directions_than_probes_are_all_found(
     assert merged.energy_lost == pytest.approx(np.sum(expected[32:] ** 2), rel=0.01)
 
 
-def test_a_look_that_can_rule_out_what_is_hidden_costs_no_half_pass() -> None:
-    # Everybody in round 1 has the same row space: nothing is left outside of it, and the second half pass says so.
+def test_ruling_out_hidden_directions_costs_no_extra_half_pass() -> None:
+    # In round 1 all clients share one row space. The second half pass shows that nothing lies outside it.
     assert merge(cohort("first")).certificate.half_passes == 2
 
 
-def test_a_look_is_made_again_if_the_triplets_gain_what_it_took_for_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_search_is_repeated_if_the_triplets_gain_energy_that_it_counted_as_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     c = cohort("flat")
     energies = np.linalg.svd(flexlora(c.clients), compute_uv=False) ** 2
     lost = energies[RANK:].sum()
@@ -55,19 +57,19 @@ def test_a_look_is_made_again_if_the_triplets_gain_what_it_took_for_lost(monkeyp
     assert merge(c, FLEXLORA).certificate.half_passes < passes
 
 
-def test_a_large_residual_is_no_convergence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_residual_prevents_convergence(monkeypatch: pytest.MonkeyPatch) -> None:
     c = cohort("flat")
-    monkeypatch.setattr(subspace, "TOLERANCE", 1e9)  # the prediction is content with anything
+    monkeypatch.setattr(subspace, "TOLERANCE", 1e9)  # the predicted gain always passes
     assert merge(c).certificate.residual <= 0.01
     monkeypatch.setattr(subspace, "_REFUSED", 1e9)
     assert merge(c).certificate.residual > 0.01
 
 
-# --- Beside the rounding
+# --- Near the rounding error
 
 
 def test_updates_of_nearly_one_direction_that_cancel_leave_zero() -> None:
-    # Then the roundings add up within a client: its directions' norms count by their sum.
+    # Rounding errors then add up within a client, so the noise estimate must sum the norms of its directions.
     rng = np.random.default_rng(0)
     a, b = rng.standard_normal((1, 97)), rng.standard_normal((150, 1))
     made = []
@@ -79,8 +81,8 @@ def test_updates_of_nearly_one_direction_that_cancel_leave_zero() -> None:
     assert not merged.factors.lora_B.any()
 
 
-def test_a_lone_owner_s_small_directions_are_kept_and_accurate() -> None:
-    # Eight clients of rank 16 with values of 10; a ninth has 16 directions more, of 1e-4, and nobody outweighs those.
+def test_small_directions_of_a_single_owner_are_kept_and_accurate() -> None:
+    # Eight clients of rank 16 have values of 10. A ninth is the only owner of 16 more directions of 1e-4.
     U, V = orthonormal_columns(400, 32, seed=0), orthonormal_columns(360, 32, seed=1)
     small, large = np.full(16, 10.0), np.repeat([10.0, 1e-4], 16)
     clients = [Client(single(U[:, :16] * small), single(V[:, :16].T), 10)] * 8

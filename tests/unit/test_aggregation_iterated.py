@@ -1,4 +1,4 @@
-"""Large stacks, which are decomposed by iteration on the raw factors: as exact as the dense average."""
+"""The iterative SVD of large stacks works on the raw factors and is as accurate as the dense average."""
 
 import tracemalloc
 from collections.abc import Callable, Sequence
@@ -34,7 +34,7 @@ from raflora.coordinator.aggregation.svd.subspace import leading_triplets
 from raflora.coordinator.aggregation.updates import InMemoryPart
 
 few = settings(max_examples=4, deadline=None)
-PROMISED = 1e-6  # of the error over that of the optimal truncation: docs/method.md
+PROMISED = 1e-6  # relative excess over the error of the optimal truncation; see docs/method.md
 
 SHRINKAGES: tuple[tuple[MethodOptions, dict[str, object]], ...] = (
     (RAFLORA, {}),
@@ -45,7 +45,7 @@ SHRINKAGES: tuple[tuple[MethodOptions, dict[str, object]], ...] = (
 )
 
 
-# --- As exact as the dense average
+# --- Accuracy compared with the dense average
 
 
 @pytest.mark.parametrize(("kind", "bound"), [("real", PROMISED), ("first", 1e-8), ("flat", PROMISED)])
@@ -61,22 +61,22 @@ def test_the_error_is_that_of_the_optimal_truncation(
 
 
 @pytest.mark.parametrize(("options", "reference"), SHRINKAGES, ids=[label(options) for options, _ in SHRINKAGES])
-def test_every_shrinkage_weighs_as_the_blackboard_says(options: MethodOptions, reference: dict[str, object]) -> None:
+def test_every_shrinkage_matches_the_dense_reference(options: MethodOptions, reference: dict[str, object]) -> None:
     c = cohort("real")
-    # Only small clients, so that the previous global's own directions have their part.
+    # Use only low-rank clients, so that the directions of the previous global adapter contribute.
     c = replace(c, clients=tuple(x for x in cohort("real", clients=100).clients if x.rank <= 12))
     W = raflora(c.clients, c.PB, c.PA, **reference)  # type: ignore[arg-type]
     assert excess(product(merge(c, options).factors), W) <= PROMISED
 
 
 class _Mistaken:
-    """An operator whose transpose is another one's."""
+    """An operator whose transpose comes from a different stack."""
 
     def __init__(self, right: Stack, wrong: Stack) -> None:
         self.shape, self.forward, self.backward = right.shape, right.forward, wrong.backward
 
 
-def test_a_planted_mistake_is_seen_by_the_same_measure() -> None:
+def test_the_error_measure_detects_an_injected_bug() -> None:
     c = cohort("real")
     W = flexlora(c.clients)
     right, wrong = stack_of(c), stack_of(replace(c, clients=c.clients[::-1]), weights_of=c.clients)
@@ -85,7 +85,7 @@ def test_a_planted_mistake_is_seen_by_the_same_measure() -> None:
 
 
 def stack_of(c: Cohort, *, kept_bytes: int = 1 << 30, weights_of: Sequence[Client] = ()) -> Stack:
-    """With FlexLoRA's weights."""
+    """Return the cohort's stack with FlexLoRA's weights."""
     total = sum(x.num_examples for x in c.clients)
     shares = [x.num_examples / total for x in (weights_of or c.clients)]
     entries = [
@@ -103,7 +103,7 @@ def triplets(operator: subspace.Operator, stack: Stack) -> Matrix:
 
 
 class _Recorded:
-    """An operator, and how many columns it has multiplied each time."""
+    """An operator that records the number of columns in each multiplication."""
 
     def __init__(self, stack: Stack) -> None:
         self.shape, self._stack = stack.shape, stack
@@ -118,7 +118,7 @@ class _Recorded:
         return self._stack.backward(columns)
 
 
-def test_the_last_half_pass_is_of_the_triplets_alone_and_others_follow_if_it_was_not_the_last(
+def test_the_final_half_pass_covers_only_the_triplets_and_iteration_continues_if_it_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     c = cohort("real")
@@ -129,15 +129,15 @@ def test_the_last_half_pass_is_of_the_triplets_alone_and_others_follow_if_it_was
     assert last == RANK
     assert all(width > RANK for width in blocks[1:])
 
-    monkeypatch.setattr(subspace, "_REFUSED", 1e-4)  # a residual that such a half pass does not have yet
+    monkeypatch.setattr(subspace, "_REFUSED", 1e-4)  # stricter than the residual of that half pass
     stricter = _Recorded(stack)
     assert excess(triplets(stricter, stack), W) <= PROMISED
-    assert stricter.widths[: len(recorded.widths)] == recorded.widths, "it was tried"
-    assert len(stricter.widths) > len(recorded.widths), "and did not vouch for itself"
+    assert stricter.widths[: len(recorded.widths)] == recorded.widths, "the final half pass was attempted"
+    assert len(stricter.widths) > len(recorded.widths), "the iteration continued after it"
 
 
 def agreeing(seed: int, directions: int) -> list[Factors]:
-    """Thirty clients that agree on the leading directions of a 1/i spectrum, and share the others among them."""
+    """Return thirty updates that agree on the leading directions of a 1/i spectrum and split the rest."""
     rng = np.random.default_rng(seed)
     (U, _), (V, _) = (np.linalg.qr(rng.standard_normal((side, directions))) for side in (150, 97))
     values, clients = 1.0 / np.arange(1, directions + 1), 30
@@ -154,8 +154,8 @@ def agreeing(seed: int, directions: int) -> list[Factors]:
 
 
 @pytest.mark.parametrize(("seed", "directions"), [(107, 96), (274, 96), (8, 20), (52, 20)])
-def test_a_direction_that_the_start_hardly_knows_overtakes_the_last_one(seed: int, directions: int) -> None:
-    # The last triplet has settled, but on the value behind the cut: the one that is a little larger still grows.
+def test_a_direction_nearly_absent_from_the_start_overtakes_the_last_triplet(seed: int, directions: int) -> None:
+    # The last triplet converges to the first value past the truncation, while a slightly larger one still grows.
     updates = agreeing(seed, directions)
     W = sum(update.lora_B.astype(float) @ update.lora_A for update in updates)
     stack = Stack(
@@ -178,7 +178,7 @@ def test_rows_are_orthonormal_columns_orthogonal_and_signs_fixed(kind: str) -> N
     assert np.all(factors.lora_A[np.arange(RANK), largest] > 0)
 
 
-def test_directions_that_nobody_trained_are_exactly_zero_and_alive() -> None:
+def test_untrained_directions_are_exactly_zero_and_still_trainable() -> None:
     c = cohort("first", clients=60)
     small = replace(c, clients=tuple(x for x in c.clients if x.rank <= 8))
     merged = merge(small)
@@ -191,22 +191,22 @@ def test_directions_that_nobody_trained_are_exactly_zero_and_alive() -> None:
 def test_updates_that_cancel_leave_zero_and_not_noise() -> None:
     c = cohort("real")
     opposite = tuple(replace(x, B=-x.B[:, ::-1], A=x.A[::-1]) for x in c.clients)
-    # FlexLoRA's weights, for raFLoRA's differ by index.
+    # Use FlexLoRA's weights, because raFLoRA's differ by index.
     merged = merge(replace(c, clients=(*c.clients, *opposite)), FLEXLORA)
     assert not merged.factors.lora_B.any()
     assert_alive(merged.factors)
 
 
-def test_a_start_that_says_nothing_is_made_up_for() -> None:
-    # Every lora_A has its opposite, so that their mean is nothing; the products are the same.
+def test_the_iteration_recovers_from_a_zero_start() -> None:
+    # Every lora_A has its negative, so their mean is zero. The products are unchanged.
     c = cohort("real")
     opposite = tuple(replace(x, B=-x.B, A=-x.A) for x in c.clients)
     both = replace(c, clients=(*c.clients, *opposite))
     assert excess(product(merge(both, FLEXLORA).factors), flexlora(c.clients)) <= PROMISED
 
 
-def test_a_client_alone_in_another_row_space_is_found() -> None:
-    # In no direction of the others, and nearly absent from the mean of the lora_A.
+def test_a_single_client_in_another_row_space_is_found() -> None:
+    # This client shares no direction with the others and is nearly absent from the mean lora_A.
     c = cohort("real")
     rng = np.random.default_rng(1)
     A = single(1e-3 * rng.standard_normal((2, 97)))
@@ -219,7 +219,7 @@ def test_a_client_alone_in_another_row_space_is_found() -> None:
 
 
 @pytest.mark.parametrize("kind", ["real", "flat"])
-def test_the_certificate_bounds_the_residual_and_knows_the_energy(kind: str) -> None:
+def test_the_certificate_bounds_the_residual_and_estimates_the_energy(kind: str) -> None:
     c = cohort(kind)
     merged = merge(c)
     W = raflora(c.clients, c.PB, c.PA)
@@ -227,7 +227,7 @@ def test_the_certificate_bounds_the_residual_and_knows_the_energy(kind: str) -> 
     rows, S = merged.factors.lora_A.astype(float), merged.singular_values
     U = merged.factors.lora_B / S
     residual = np.linalg.norm(W.T @ U - rows.T * S) / S[-1]
-    assert residual <= merged.certificate.residual + 2e-5  # what float32 leaves
+    assert residual <= merged.certificate.residual + 2e-5  # float32 rounding
     assert merged.certificate.residual < 0.02
     energies = values**2
     assert merged.certificate.captured == pytest.approx(energies[:RANK].sum() / energies.sum(), rel=0.05)
@@ -235,7 +235,7 @@ def test_the_certificate_bounds_the_residual_and_knows_the_energy(kind: str) -> 
     assert 3 <= merged.certificate.half_passes <= subspace.MAX_HALF_PASSES
 
 
-def test_what_does_not_converge_is_multiplied_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_iteration_that_does_not_converge_falls_back_to_a_dense_svd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subspace, "MAX_HALF_PASSES", 3)
     c = cohort("flat")
     updates, examples = [factors_of(x) for x in c.clients], [x.num_examples for x in c.clients]
@@ -245,7 +245,7 @@ def test_what_does_not_converge_is_multiplied_out(monkeypatch: pytest.MonkeyPatc
     assert_alive(merged.factors)
 
 
-# --- The same bytes
+# --- Determinism
 
 
 SPEC = AdapterSpec((ModuleShape("q", 150, 97), ModuleShape("v", 90, 97)))
@@ -254,7 +254,7 @@ SPEC = AdapterSpec((ModuleShape("q", 150, 97), ModuleShape("v", 90, 97)))
 def stored(
     folder: Path, *, clients: int = 40, scaling: float = 1.0, dtype: WireDtype = WireDtype.FLOAT32
 ) -> AggregationJob:
-    """A round in files."""
+    """Write a round's inputs to files and return its job."""
     made = {m.name: cohort("real", shape=(m.out_features, m.in_features), clients=clients) for m in SPEC.modules}
     previous = Adapter({name: c.previous for name, c in made.items()}, {})
     (folder / "previous").write_bytes(encode(previous))
@@ -268,7 +268,7 @@ def stored(
 
 
 def held(job: AggregationJob) -> tuple[Adapter, list[EffectiveUpdate]]:
-    """The same in memory."""
+    """Load a job's previous adapter and updates into memory."""
     previous = decode(job.previous.read_bytes(), Layout(SPEC, RANK), whose="previous")
     updates = []
     for entry in job.inputs:
@@ -279,7 +279,9 @@ def held(job: AggregationJob) -> tuple[Adapter, list[EffectiveUpdate]]:
 
 @pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize("scaling", [1.0, 0.3])
-def test_from_files_in_memory_shuffled_and_in_threads(tmp_path: Path, dtype: WireDtype, scaling: float) -> None:
+def test_files_memory_shuffling_and_threads_give_the_same_bytes(
+    tmp_path: Path, dtype: WireDtype, scaling: float
+) -> None:
     job = stored(tmp_path, scaling=scaling, dtype=dtype)
     expected = aggregate(job)
     assert expected.report.certificate.iterated == 2
@@ -296,7 +298,7 @@ def test_from_files_in_memory_shuffled_and_in_threads(tmp_path: Path, dtype: Wir
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 600_000])
-def test_blocks_that_are_read_again_give_the_bits_of_those_that_are_kept(kept_bytes: int) -> None:
+def test_reloaded_blocks_give_the_same_bits_as_cached_blocks(kept_bytes: int) -> None:
     c = cohort("real", clients=100)
     kept, again = stack_of(c), stack_of(c, kept_bytes=kept_bytes)
     assert kept.directions > 2 * BLOCK_ROWS
@@ -335,11 +337,11 @@ def peak_of(work: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
-# --- What must be refused
+# --- Invalid input
 
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf])
-def test_a_number_that_is_not_finite_names_module_and_client(tmp_path: Path, poison: float) -> None:
+def test_a_non_finite_value_is_reported_with_its_module_and_client(tmp_path: Path, poison: float) -> None:
     job = stored(tmp_path)
     previous, updates = held(job)
     culprit = updates[7]
@@ -349,7 +351,7 @@ def test_a_number_that_is_not_finite_names_module_and_client(tmp_path: Path, poi
     updates[7] = replace(culprit, adapter=Adapter(modules, {}))
     with pytest.raises(NotFinite, match="v: an update holds NaN or infinity; the largest update is client-007's"):
         aggregate_adapters(previous, updates, RAFLORA)
-    # In a file that went bad after it was checked.
+    # The same error for a file that was corrupted after validation.
     layout = Layout(SPEC, job.inputs[7].rank)
     with job.inputs[7].path.open("r+b") as file:
         file.seek(layout.offsets[name_of_lora_A("v")] + 12)
@@ -363,5 +365,7 @@ def test_a_product_beyond_float32_is_refused_and_named(tmp_path: Path) -> None:
     huge = updates[4].adapter.modules["q"]
     modules = {**updates[4].adapter.modules, "q": Factors(huge.lora_A * 1e30, huge.lora_B * 1e30)}
     updates[4] = replace(updates[4], adapter=Adapter(modules, {}))
-    with pytest.raises(NotFinite, match=r"q: the merged update .* beyond float32; the largest update is client-004's"):
+    with pytest.raises(
+        NotFinite, match=r"q: the aggregated update .* beyond float32; the largest update is client-004's"
+    ):
         aggregate_adapters(previous, updates, RAFLORA)

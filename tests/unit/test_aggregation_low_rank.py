@@ -1,4 +1,4 @@
-"""The truncated SVD under stress: rank-deficient, cancelling, oversized and huge stacks; nothing dies or explodes."""
+"""The truncated SVD stays finite and trainable on rank-deficient, canceling, oversized and huge stacks."""
 
 from dataclasses import replace
 
@@ -30,7 +30,7 @@ from raflora.coordinator.aggregation.methods import make_method
 @quick
 @given(federations(trained=False))
 def test_the_first_rounds_shared_lora_A_leaves_no_dead_direction(f: Federation) -> None:
-    # Everybody trains lora_B only, on nested slices of one lora_A: the stack's rank is the largest client's.
+    # All clients train only lora_B, on nested slices of one lora_A, so the stack has the largest client's rank.
     clients = tuple(replace(c, A=f.PA[: c.rank]) for c in f.clients)
     factors = merge(replace(f, clients=clients)).factors
     live = min(max(f.ranks), f.PB.shape[0])
@@ -71,7 +71,7 @@ def test_directions_are_alive_when_the_live_ones_left_the_previous_row_space() -
     assert_alive(merged.factors)
 
 
-def test_more_directions_than_the_layer_has_sides() -> None:
+def test_a_stack_may_have_more_directions_than_the_layer_has_dimensions() -> None:
     rng = np.random.default_rng(4)
     clients = tuple(
         Client(single(rng.standard_normal((7, 4))), single(rng.standard_normal((4, 5))), 2) for _ in range(6)
@@ -80,7 +80,7 @@ def test_more_directions_than_the_layer_has_sides() -> None:
     assert_same(product(merge(f).factors), raflora(f.clients, f.PB, f.PA), f)
 
 
-def test_huge_but_finite_values_end_in_a_typed_error() -> None:
+def test_huge_but_finite_values_raise_a_typed_error() -> None:
     previous = global_module(np.random.default_rng(6), 6, 4, 2)
     huge = Factors(np.full((2, 4), 1e30), np.full((6, 2), 1e30))
     with pytest.raises(NotFinite, match="beyond float32"):

@@ -30,7 +30,7 @@ from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.methods.flexlora import flexlora_weights
 from raflora.coordinator.aggregation.methods.raflora import raflora_weights
 
-# --- The result is what the blackboard says
+# --- The result matches the dense reference
 
 
 @quick
@@ -72,7 +72,7 @@ def test_a_slice_times_its_scaling_is_the_truncated_svd(f: Federation, rank: int
     assert_same(handed_down, truncated(raflora(f.clients, f.PB, f.PA), rank), f)
 
 
-# --- What must not matter
+# --- Invariances
 
 
 @quick
@@ -132,7 +132,7 @@ def test_mixing_inside_a_partition_changes_nothing(f: Federation) -> None:  # I1
 
 
 def rotated(client: Client, bounds: Sequence[int], rng: np.random.Generator) -> Client:
-    """The same product, its directions mixed within each of these partitions."""
+    """Mix the directions within each partition, which leaves the product unchanged."""
     Q = np.zeros((client.rank, client.rank))
     for low, high in zip([0, *bounds], bounds, strict=False):
         if high <= client.rank:
@@ -140,7 +140,7 @@ def rotated(client: Client, bounds: Sequence[int], rng: np.random.Generator) -> 
     return replace(client, B=client.B @ Q, A=Q.T @ client.A)
 
 
-def test_mixing_across_partitions_changes_raflora_but_not_flexlora() -> None:  # I10, the other way round
+def test_mixing_across_partitions_changes_raflora_but_not_flexlora() -> None:  # I10, converse
     rng = np.random.default_rng(5)
     clients = tuple(Client(rng.standard_normal((12, r)), rng.standard_normal((r, 10)), 10) for r in (2, 6))
     f = Federation(global_module(rng, 12, 10, 6), clients, seed=5)
@@ -158,7 +158,7 @@ def test_folding_the_scaling_into_lora_B_changes_nothing(f: Federation, options:
     assert np.array_equal(other.factors.lora_B, merge(f, options).factors.lora_B)  # exact: powers of two
 
 
-# --- Who decides what
+# --- Influence of each client
 
 
 @quick
@@ -197,7 +197,7 @@ def test_weights_of_every_index_sum_to_one(f: Federation, floor: float) -> None:
 
 @quick
 @given(federations(), st.integers(1, 1000))
-def test_a_client_has_no_say_above_its_rank(f: Federation, num_examples: int) -> None:  # I16
+def test_a_client_has_no_influence_above_its_rank(f: Federation, num_examples: int) -> None:  # I16
     rank = f.clients[0].rank
     before = raflora_weights(f.ranks, f.num_examples, f.rank)
     after = raflora_weights(f.ranks, [num_examples, *f.num_examples[1:]], f.rank)
@@ -225,9 +225,9 @@ def test_a_partition_is_no_larger_than_its_largest_owner_makes_it(f: Federation,
 
 @quick
 @given(federations(trained=False), st.floats(-3, 3), st.sampled_from([RAFLORA, FLEXLORA]))
-def test_the_merge_is_linear_in_the_updates(f: Federation, times: float, options: MethodOptions) -> None:  # I8
+def test_aggregation_is_linear_in_the_updates(f: Federation, times: float, options: MethodOptions) -> None:  # I8
     rng = np.random.default_rng(f.seed)
-    # As many clients as fit into the global rank together: nothing is cut off, so sums stay sums.
+    # The ranks of these clients sum to at most the global rank, so nothing is truncated.
     fitting = [c for c, total in zip(f.clients, np.cumsum(f.ranks), strict=True) if total <= f.rank]
     others = [rng.standard_normal(c.B.shape) for c in fitting]
 
@@ -241,7 +241,7 @@ def test_the_merge_is_linear_in_the_updates(f: Federation, times: float, options
     assert np.linalg.norm(found - expected) <= TOLERANCE * (f.scale() + 3 * sum(sizes))
 
 
-# --- The collapse, and that there is none
+# --- Rank collapse
 
 
 @quick
@@ -320,10 +320,10 @@ def test_weights_by_hand() -> None:
     assert not flexlora_weights([1, 3], [30, 10], 4).previous.any()
 
 
-# --- What a caller can get wrong
+# --- Invalid input
 
 
-def test_an_unknown_method_is_named_with_those_that_exist() -> None:
+def test_the_error_for_an_unknown_method_lists_the_known_ones() -> None:
     with pytest.raises(
         ConfigError, match=r"'fedavg' is not known; the methods are core, fedex-lora, fedit, .*, raflora"
     ):

@@ -1,4 +1,4 @@
-"""Panels and bases in float32: orthonormal however graded the panel is, and the panel is what its parts make of it."""
+"""Float32 panels give orthonormal bases even when ill-conditioned, and their factors reconstruct them."""
 
 import numpy as np
 import pytest
@@ -15,7 +15,7 @@ def random(columns: int, seed: int) -> Array:
 
 
 def skew(columns: Array) -> float:
-    """The largest entry of what the Gram matrix has beside the identity."""
+    """Return the largest deviation of the Gram matrix from the identity."""
     wide: Matrix = columns.astype(np.float64)
     return float(np.abs(wide.T @ wide - np.eye(columns.shape[1])).max())
 
@@ -50,7 +50,7 @@ def test_a_start_of_few_directions_is_filled_with_others() -> None:
     assert np.linalg.norm(start - block @ (block.T @ start)) <= 1e-4
 
 
-def test_random_columns_outside_of_a_basis_and_combinations_within_it() -> None:
+def test_probes_are_orthogonal_to_a_basis_and_combinations_of_it_stay_orthonormal() -> None:
     known = orthonormal(random(20, 0), 0.0)[0]
     probes = outside(known, 8, np.random.default_rng(1))
     assert skew(np.hstack([known, probes])) <= 1e-6

@@ -12,7 +12,7 @@ from raflora.coordinator.aggregation.report import Participation, RankPartition,
 
 
 def spectra(*singular_values: list[float]) -> list[np.ndarray]:
-    """One module each."""
+    """Return one spectrum per module."""
     return [np.array(values) for values in singular_values]
 
 
@@ -30,7 +30,7 @@ def test_a_report_by_hand() -> None:
     assert (low.low, low.high, low.contributors) == (0, 1, 3)
     assert low.effective_contributors == pytest.approx(80**2 / (100 + 900 + 1600))
     assert middle == RankPartition(1, 3, pytest.approx(9 / 25), 1, 1.0)  # type: ignore[arg-type]
-    assert high == RankPartition(3, 4, 0.0, 0, 0.0)  # the global rank is above everybody's
+    assert high == RankPartition(3, 4, 0.0, 0, 0.0)  # the global rank exceeds every client's rank
     shares = np.sqrt([16, 5, 4]) / np.sqrt([16, 5, 4]).sum()
     assert report.effective_rank == pytest.approx(math.exp(-sum(p * math.log(p) for p in shares)))
 
@@ -42,7 +42,7 @@ def test_the_effective_rank_counts_equal_directions(spectrum: list[float], rank:
     assert report.rank_99 == int(rank)
 
 
-def test_levels_are_the_federations_and_a_changed_rank_has_its_place() -> None:
+def test_partitions_follow_the_levels_of_the_federation_and_any_other_client_rank() -> None:
     participation = Participation(ranks=(3,), num_examples=(5,), levels=(2, 4))
     partitions = report_round(spectra([1.0] * 4), 0.0, participation).partitions
     assert [(p.low, p.high, p.contributors) for p in partitions] == [(0, 2, 1), (2, 3, 1), (3, 4, 0)]
@@ -63,7 +63,7 @@ def test_the_spectrum_is_the_root_of_the_modules_energies() -> None:
     np.testing.assert_allclose(spectrum_of(spectra([3.0, 0.0], [4.0, 1.0])), [5.0, 1.0])
 
 
-def test_a_spectrum_longer_than_all_ranks_has_a_partition_of_nobody() -> None:
+def test_a_spectrum_longer_than_all_ranks_has_a_partition_without_contributors() -> None:
     report = report_round(spectra([2.0, 1.0, 1.0], [1.0]), 0.0, Participation((1, 2), (5, 5), (1, 2)))
     assert [(p.low, p.high, p.contributors) for p in report.partitions] == [(0, 1, 2), (1, 2, 1), (2, 3, 0)]
     assert [p.energy_share for p in report.partitions] == pytest.approx([5 / 7, 1 / 7, 1 / 7])
@@ -110,7 +110,7 @@ def test_equal_ranks_do_not_collapse() -> None:
     )
 
 
-def test_no_clients_are_no_forecast() -> None:
+def test_fewer_than_two_clients_give_no_forecast() -> None:
     assert forecast_collapse([]).sentence == "no clients yet: nothing to forecast"
     assert forecast_collapse([(8, 10)]).sentence == "one client so far, of rank 8: nothing to forecast"
 
@@ -124,16 +124,16 @@ def test_sampling_adds_the_variance_of_the_share() -> None:
     assert forecast_collapse(census, cohort=10).factor == pytest.approx(np.mean(drawn), abs=0.01)
 
 
-def test_a_cohort_of_everybody_is_no_sampling() -> None:
+def test_a_cohort_of_all_clients_adds_no_sampling_variance() -> None:
     census = [(2, 30), (4, 10)]
     assert forecast_collapse(census, cohort=2) == forecast_collapse(census) == forecast_collapse(census, cohort=99)
     assert forecast_collapse(census).factor == pytest.approx(0.25**2)
 
 
-def test_a_fast_collapse_is_told_as_a_share() -> None:
+def test_a_fast_collapse_is_reported_as_a_factor_per_round() -> None:
     sentence = forecast_collapse([(2, 90), (4, 10)]).sentence
-    assert sentence == "under a rank-agnostic average the energy above rank 2 would fall to 0.01 of itself every round"
+    assert sentence == "under a rank-agnostic average the energy above rank 2 would be multiplied by 0.01 every round"
 
 
-def test_clients_that_have_not_told_their_examples_weigh_alike() -> None:
+def test_clients_without_an_example_count_have_equal_weights() -> None:
     assert forecast_collapse([(2, 0), (4, 0), (4, 0)]).factor == pytest.approx(4 / 9)

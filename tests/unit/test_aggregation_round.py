@@ -1,4 +1,4 @@
-"""A round's aggregation from files: the same bytes whatever the order, the processes and the mapping."""
+"""Aggregating a round from files gives the same bytes for any order of updates and any executor."""
 
 import multiprocessing
 import pickle
@@ -48,7 +48,7 @@ RAFLORA = MethodOptions("raflora")
 
 @dataclass(frozen=True)
 class Trained:
-    """What a client trained: its own factors, to be multiplied by its scaling."""
+    """A client's trained factors, before its scaling is applied."""
 
     client_id: str
     adapter: Adapter
@@ -77,7 +77,7 @@ CLIENTS = (
 def stored(
     folder: Path, clients: Sequence[Trained] = CLIENTS, dtype: WireDtype = WireDtype.FLOAT32, **changes: object
 ) -> AggregationJob:
-    """A job whose files lie in the folder."""
+    """Write a round's inputs to `folder` and return its job."""
     previous = folder / "previous"
     previous.write_bytes(encode(initial_adapter(SPEC, GLOBAL_RANK, seed=9)))
     inputs = []
@@ -99,7 +99,7 @@ def changes_of(aggregated: AggregationResult) -> dict[str, tuple[bytes, bytes]]:
     return {name: (f.lora_A.tobytes(), f.lora_B.tobytes()) for name, f in aggregated.base_changes.items()}
 
 
-def test_the_order_of_arrival_leaves_no_trace(tmp_path: Path) -> None:
+def test_the_order_of_arrival_does_not_affect_the_result(tmp_path: Path) -> None:
     job = stored(tmp_path)
     in_order = aggregate(job)
     shuffled = aggregate(replace(job, inputs=job.inputs[::-1]))
@@ -108,7 +108,7 @@ def test_the_order_of_arrival_leaves_no_trace(tmp_path: Path) -> None:
 
 
 def with_frozen_lora_A(client: Trained) -> Trained:
-    """What the client would have trained under ffa-lora."""
+    """Return the client's update as it would be under ffa-lora."""
     sent = slice_adapter(initial_adapter(SPEC, GLOBAL_RANK, seed=9), client.adapter.rank, scaling=1.0).modules
     modules = {name: Factors(sent[name].lora_A, f.lora_B) for name, f in client.adapter.modules.items()}
     return replace(client, adapter=Adapter(modules, client.adapter.tensors))
@@ -178,7 +178,7 @@ def test_tensors_outside_lora_are_averaged_by_num_examples(tmp_path: Path) -> No
         np.testing.assert_allclose(adapter.tensors[name], mean, rtol=1e-6)
 
 
-def test_bfloat16_uploads_merge_to_within_their_precision(tmp_path: Path) -> None:
+def test_bfloat16_uploads_aggregate_to_within_their_precision(tmp_path: Path) -> None:
     exact = aggregate(stored(tmp_path)).adapter
     rounded = aggregate(stored(tmp_path, dtype=WireDtype.BFLOAT16)).adapter
     for name, factors in exact.modules.items():
@@ -189,7 +189,7 @@ def test_bfloat16_uploads_merge_to_within_their_precision(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("seed", range(3))
 def test_rounds_without_training_keep_the_global_adapter(tmp_path: Path, seed: int) -> None:
-    # The whole path: slice for unequal scalings, upload as it came, merge, ten times over.
+    # Ten full rounds: slice with heterogeneous scalings, upload unchanged, aggregate.
     first = aggregate(stored(tmp_path, [trained(c.client_id, c.adapter.rank, seed) for c in CLIENTS]))
     now = first
     start = {name: f.lora_B @ f.lora_A for name, f in now.adapter.modules.items()}
@@ -204,7 +204,7 @@ def test_rounds_without_training_keep_the_global_adapter(tmp_path: Path, seed: i
     assert now.report.rho == pytest.approx(first.report.rho, abs=1e-5)
 
 
-# --- What must be refused
+# --- Invalid input
 
 
 def test_an_overflow_names_the_module_and_the_client(tmp_path: Path) -> None:
@@ -213,7 +213,7 @@ def test_an_overflow_names_the_module_and_the_client(tmp_path: Path) -> None:
     modules["encoder.v"] = Factors(np.full((2, 16), 1e30), np.full((10, 2), 1e30))
     job = stored(tmp_path, [*CLIENTS, replace(eve, adapter=Adapter(modules, eve.adapter.tensors))])
     with pytest.raises(
-        NotFinite, match=r"encoder\.v: the merged update .* beyond float32; the largest update is eve's"
+        NotFinite, match=r"encoder\.v: the aggregated update .* beyond float32; the largest update is eve's"
     ):
         aggregate(job)
 
@@ -233,7 +233,7 @@ def test_a_client_that_diverged_is_named() -> None:
         aggregate_adapters(previous, updates, RAFLORA)
 
 
-def test_a_round_needs_updates_and_one_of_each_client(tmp_path: Path) -> None:
+def test_a_round_needs_updates_and_at_most_one_per_client(tmp_path: Path) -> None:
     job = stored(tmp_path)
     with pytest.raises(InvalidRequest, match="no updates"):
         replace(job, inputs=())
@@ -241,7 +241,7 @@ def test_a_round_needs_updates_and_one_of_each_client(tmp_path: Path) -> None:
         replace(job, inputs=(*job.inputs, job.inputs[0]))
 
 
-def test_a_wrong_method_is_told_before_any_file_is_read(tmp_path: Path) -> None:
+def test_invalid_method_options_are_reported_before_any_file_is_read(tmp_path: Path) -> None:
     job = stored(tmp_path, options=MethodOptions("flexlora", weight_floor=0.5), previous=tmp_path / "missing")
     with pytest.raises(ConfigError, match="flexlora has no weight floor"):
         aggregate(job)
@@ -250,5 +250,5 @@ def test_a_wrong_method_is_told_before_any_file_is_read(tmp_path: Path) -> None:
 def test_an_adapter_of_another_model_is_refused() -> None:
     previous = initial_adapter(SPEC, GLOBAL_RANK, seed=9)
     other = initial_adapter(AdapterSpec((ModuleShape("encoder.q", 24, 16),)), 2, seed=1)
-    with pytest.raises(AdapterMismatch, match="bob: other modules"):
+    with pytest.raises(AdapterMismatch, match="bob: its modules or tensors differ"):
         aggregate_adapters(previous, [EffectiveUpdate("bob", other, 1)], RAFLORA)

@@ -1,6 +1,6 @@
-"""A chat template that ends a turn with another token than the end of sequence: learnt, stopped at, and exported.
+"""An end-of-turn token that differs from the EOS token is learned, stops generation, and is exported.
 
-As when a base model whose sequences end in <|endoftext|> is given ChatML's template, which ends turns with <|im_end|>.
+For example, a base model whose EOS token is <|endoftext|> may use ChatML, which ends turns with <|im_end|>.
 """
 
 import dataclasses
@@ -33,7 +33,7 @@ QUESTION, ANSWER = "Which city?", "Rome"
 
 @dataclass(frozen=True)
 class Taught:
-    """A model that was taught one answer, and its site's test data."""
+    """A model trained on one answer, and its site's test data."""
 
     model: AdaptedModel
     tests: TestData
@@ -66,10 +66,10 @@ def test_the_federated_evaluation_sees_where_the_answer_ends(taught: Taught) -> 
     pace = EvaluationOptions(memory_batch=4, report=lambda *how_far: heard.append(how_far))
     _, metrics = evaluate_by(EvaluationPlan(GENERATION, 50, EXACT), taught.model, taught.tests, pace)
     assert metrics["exact_match"] == 1.0
-    assert len(heard) < 20, "it stops there, and does not only cut there"
+    assert len(heard) < 20, "generation stops at the end-of-turn token, instead of being truncated afterwards"
 
 
-def test_a_merged_folder_ends_its_answers_for_whoever_generates(taught: Taught, tmp_path: Path) -> None:
+def test_a_merged_model_stops_generating_at_the_end_of_turn_token(taught: Taught, tmp_path: Path) -> None:
     folder = merged(taught, tmp_path)
     tokenizer = AutoTokenizer.from_pretrained(folder, local_files_only=True)
     model = AutoModelForCausalLM.from_pretrained(folder, local_files_only=True).eval()
@@ -83,9 +83,9 @@ def test_a_merged_folder_ends_its_answers_for_whoever_generates(taught: Taught, 
     assert ends == tokenizer.convert_tokens_to_ids([EOS, FOREIGN_END])
 
 
-def test_whoever_exports_an_adapter_is_told_the_tokens_by_name(taught: Taught, tmp_path: Path) -> None:
+def test_the_end_tokens_are_available_by_name_for_export(taught: Taught, tmp_path: Path) -> None:
     assert named_answer_ends(ModelConfig(path=str(taught.model.folder), offline=True)) == {EOS: 1, FOREIGN_END: 3}
-    assert named_answer_ends(ModelConfig(path=str(tmp_path), offline=True)) == {}, "no tokenizer is there"
+    assert named_answer_ends(ModelConfig(path=str(tmp_path), offline=True)) == {}, "the folder has no tokenizer"
 
 
 def merged(taught: Taught, around: Path) -> Path:
@@ -129,7 +129,7 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Any]:
 
 
 @pytest.mark.parametrize("case", TEMPLATES)
-def test_what_ends_an_answer_is_read_off_the_template(case: str, tokenizer: Callable[[str], Any]) -> None:
+def test_the_end_tokens_are_derived_from_the_template(case: str, tokenizer: Callable[[str], Any]) -> None:
     template, ends = TEMPLATES[case]
     found = tokenizer(template)
     assert answer_ends(found) == tuple(sorted(found.convert_tokens_to_ids(ends)))

@@ -1,4 +1,4 @@
-"""When two texts are the same answer, and which choice of a record is the right one."""
+"""Answer matching, and finding the correct choice of a multiple-choice record."""
 
 import json
 from decimal import Decimal
@@ -22,7 +22,7 @@ CITIES = ["Paris", "Rome", "Oslo"]
         ("Natalia sold 48/2 = 24 clips.\n#### 72", "72"),
         ("#### 1,234", "1234"),
         ("#### $1,234.50 in all", "1234.50"),
-        ("#### 42\n\nQuestion: 7 apples and 3 pears?\n#### 10", "42"),  # a model that goes on asking
+        ("#### 42\n\nQuestion: 7 apples and 3 pears?\n#### 10", "42"),  # the model generated another question
         ("so it is 5 ####", "5"),
         ("first 3, then 18.", "18"),
         ("It cost $-5, no: -$5", "-5"),
@@ -56,7 +56,7 @@ def test_an_answer_without_a_number_has_none(text: str) -> None:
         (EXACT, "The same words", "the same words", False),
     ],
 )
-def test_answers_are_compared_by_what_counts(match: str, answer: str, response: str, is_right: bool) -> None:
+def test_answers_are_compared_after_normalization(match: str, answer: str, response: str, is_right: bool) -> None:
     assert (normalize_answer(match, answer) == normalize_answer(match, response)) is is_right
 
 
@@ -73,9 +73,9 @@ def row(choices: Any, answer: Any) -> Row:
         (CITIES, " Rome ", 1),
         (tuple(CITIES), 0, 0),
         (json.dumps(CITIES), "C", 2),  # a cell of a csv file
-        (["2", "1", "0"], "1", 1),  # a text wins over a number
-        (["2", "4", "0", "1"], 2, 2),  # but not over what a file has as a number, as MMLU's do
-        (["B", "A"], "A", 1),  # and over a letter
+        (["2", "1", "0"], "1", 1),  # the text takes precedence over an index
+        (["2", "4", "0", "1"], 2, 2),  # but not if the file stores a number, as MMLU does
+        (["B", "A"], "A", 1),  # the text also takes precedence over a letter
         ({"text": CITIES, "label": ["1", "2", "3"]}, "1", 0),  # as in ARC
         ({"text": CITIES, "label": ["A", "B", "C"]}, "C", 2),
     ],
@@ -92,10 +92,10 @@ def _texts(choices: Any) -> list[str]:
 @pytest.mark.parametrize(
     ("choices", "answer", "sentence"),
     [
-        (CITIES, 3, "column 'answer' holds 3, which names none of the 3 choices ('Paris', 'Rome', 'Oslo')"),
-        (CITIES, -1, "which names none"),
-        (CITIES, "Bern", "holds 'Bern', which names none"),
-        (CITIES, True, "which names none"),
+        (CITIES, 3, "column 'answer' holds 3, which is none of the 3 choices ('Paris', 'Rome', 'Oslo')"),
+        (CITIES, -1, "which is none"),
+        (CITIES, "Bern", "holds 'Bern', which is none"),
+        (CITIES, True, "which is none"),
         (CITIES, "D", "its letter (A is the first) or its number (0 is the first)"),
         (["Paris"], 0, "column 'choices' holds ['Paris']; a list of two or more texts is expected"),
         (["Paris", " "], 0, "a list of two or more texts"),
@@ -105,13 +105,15 @@ def _texts(choices: Any) -> list[str]:
         ({"texts": CITIES}, 0, "a list of texts is expected"),
     ],
 )
-def test_choices_that_cannot_be_meant_say_where_and_what_is_expected(choices: Any, answer: Any, sentence: str) -> None:
+def test_invalid_choices_are_reported_with_their_location_and_the_expected_form(
+    choices: Any, answer: Any, sentence: str
+) -> None:
     with pytest.raises(DataError) as error:
         choices_of(row(choices, answer), CONFIG)
     assert str(error.value).startswith("test.jsonl, line 7: column")
     assert sentence in str(error.value)
 
 
-def test_a_missing_column_lists_those_there_are() -> None:
-    with pytest.raises(DataError, match="column 'choices' does not exist; there are question"):
+def test_a_missing_column_error_lists_the_existing_columns() -> None:
+    with pytest.raises(DataError, match="column 'choices' does not exist; the columns are question"):
         choices_of(Row("test.jsonl, line 1", Path(), {"question": "?"}), CONFIG)

@@ -24,7 +24,7 @@ def test_turns_alternate_and_the_first_of_each_is_not_counted() -> None:
     assert [turn.wall_seconds for turn in turns["ours"]] == [3.0, 5.0]
 
 
-def test_rounds_carry_as_many_bytes_as_their_name_says() -> None:
+def test_round_payloads_have_the_size_in_their_name() -> None:
     assert SIZES["empty"].flower_bytes == 0
     assert SIZES["10mb"].flower_bytes == pytest.approx(10e6, rel=0.05)
     assert SIZES["50mb"].flower_bytes == pytest.approx(50e6, rel=0.05)
@@ -35,7 +35,7 @@ def test_every_rival_is_pinned_and_torch_comes_first() -> None:
     assert next(iter(requirements())) == "torch"
 
 
-def test_what_is_not_installed_is_named_with_its_reason() -> None:
+def test_a_missing_package_is_reported_with_the_reason() -> None:
     rivals = Rivals(Path("nowhere"), {"torch": "2.13.0"}, ("flwr 1.42.0: no matching distribution",))
     assert rivals.why_not("torch") == ""
     assert rivals.why_not("torch", "flwr") == "flwr could not be installed: flwr 1.42.0: no matching distribution"

@@ -22,7 +22,7 @@ async def doubler() -> AsyncIterator[str]:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-async def test_it_counts_both_ways_and_cuts_in_the_end_who_is_still_connected(doubler: str) -> None:
+async def test_the_relay_counts_both_directions_and_closes_open_connections_on_exit(doubler: str) -> None:
     there, back, callers = Way(), Way(), []
     async with asyncio.timeout(30):
         async with relayed(doubler, there=there, back=back, but_from=b"other") as address:

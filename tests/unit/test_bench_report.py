@@ -42,18 +42,18 @@ def published_rows(part: str) -> list[dict[str, str]]:
     return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
-def test_a_figure_says_how_far_it_came() -> None:
+def test_a_figure_reports_whether_it_met_its_target() -> None:
     assert [figure.verdict for figure in (FASTER, FLAT, ABSENT, SECONDS)] == ["goal", "below", "not measured", ""]
 
 
-def test_what_fell_short_and_what_is_missing_is_said_in_words() -> None:
+def test_missed_targets_and_missing_figures_are_listed_as_sentences() -> None:
     assert report(FASTER, FLAT, ABSENT, SECONDS).sentences == [
         "Below the bar: rounds: memory is 120 KB; at most 100 was asked.",
         "Not measured: rivals: theirs. flwr could not be installed",
     ]
 
 
-def test_json_has_no_number_where_there_is_none() -> None:
+def test_an_unmeasured_figure_is_null_in_json() -> None:
     absent = json.loads(json_of(report(ABSENT)))["figures"][0]
     assert absent["value"] is None
     assert absent["reached"] == "not measured"
@@ -77,7 +77,7 @@ def test_docs_get_one_median_per_cell_between_the_markers_and_no_targets(tmp_pat
     assert "memory,120," in (tmp_path / "performance" / "rounds.csv").read_text()
 
 
-def test_every_figure_stands_beside_the_page_with_what_was_compared() -> None:
+def test_the_csv_file_lists_every_figure_with_its_targets_and_note() -> None:
     comment, *table = csv_of(report(FASTER, FLAT, SECONDS), "rounds").splitlines()
     assert comment == "# make bench ONLY=rounds: date 2026-12-01, cores 2"
     rows = list(csv.DictReader(table))
@@ -134,7 +134,7 @@ def test_a_ratio_is_worse_once_it_left_the_recorded_spread_and_the_tolerance(now
     assert bool(changes) is is_worse
 
 
-def test_less_is_better_where_the_goal_says_so_and_nobody_knows_without_a_goal() -> None:
+def test_the_goal_sets_the_direction_of_a_regression_and_figures_without_one_are_skipped() -> None:
     before = {"rounds/memory": Median(80, 79, 81), "rounds/seconds": Median(0.1, 0.1, 0.1)}
     (sentence,) = recorded.worse([FLAT, SECONDS, FASTER], before)
     assert sentence == "rounds: memory is 120 KB; recorded was 80 (79 to 81)."
@@ -147,7 +147,7 @@ def test_recording_one_part_keeps_the_figures_of_the_others(tmp_path: Path) -> N
     assert recorded.read(path) == {"rounds/round": FASTER.value, "rounds/memory": FLAT.value}
 
 
-def test_recording_one_part_leaves_the_others_their_day_and_machine(tmp_path: Path) -> None:
+def test_recording_one_part_keeps_the_date_and_machine_of_the_others(tmp_path: Path) -> None:
     path, elsewhere = tmp_path / "recorded.json", {"date": "2026-12-24", "cores": "64"}
     alone = Figure("transfer", "upload", Median(0.7, 0.6, 0.8), "of raw TCP")
     recorded.write([FASTER, alone], SETTING, path)
@@ -155,7 +155,7 @@ def test_recording_one_part_leaves_the_others_their_day_and_machine(tmp_path: Pa
     assert recorded.settings_of(path) == {"rounds": SETTING, "transfer": elsewhere}
 
 
-def test_one_case_of_one_part_can_be_asked_for(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_single_case_of_a_part_can_be_selected(capsys: pytest.CaptureFixture[str]) -> None:
     assert bench.part_and_case("rounds:10mb") == ("rounds", "10mb")
     assert bench.part_and_case("rounds") == ("rounds", None)
     with pytest.raises(SystemExit):

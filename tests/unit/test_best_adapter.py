@@ -1,4 +1,4 @@
-"""The best adapter in a whole coordinator without a network: kept from the sweep, served, exported, warned of."""
+"""Retention, serving, export and warnings of the best adapter, in a coordinator without a network."""
 
 import asyncio
 import threading
@@ -30,7 +30,7 @@ SCORES = (0.9, 0.5, 0.5)
 
 @dataclass
 class Exports:
-    """What was exported, in order."""
+    """Records the exported rounds in order."""
 
     rounds: asyncio.Queue[int]
 
@@ -44,7 +44,7 @@ def scored(folder: Path, **changes: object) -> CoordinatorConfig:
 
 
 async def play(ada: Site, accuracy: float) -> str:
-    """One round of Ada's with its evaluation; its adapter's digest."""
+    """Run one round and its evaluation as Ada, and return the adapter's digest."""
     await ada.work()
     task = await ada.fetch()
     assert task.kind is Kind.EVALUATE
@@ -54,7 +54,7 @@ async def play(ada: Site, accuracy: float) -> str:
     return ada.service.engine.state.history[-1].adapter_digest
 
 
-async def test_the_best_adapter_outlives_the_rounds_that_are_kept_and_an_earlier_best_does_not(tmp_path: Path) -> None:
+async def test_only_the_current_best_adapter_is_kept_beyond_keep_rounds(tmp_path: Path) -> None:
     config = scored(tmp_path)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
         published = [await play(ada, accuracy) for accuracy in (0.25, *SCORES)]
@@ -65,7 +65,7 @@ async def test_the_best_adapter_outlives_the_rounds_that_are_kept_and_an_earlier
         assert ada.service.engine.state.best.adapter_digest == published[1]
 
 
-async def test_who_asks_too_early_is_told_why_there_is_no_best_adapter(tmp_path: Path) -> None:
+async def test_an_early_request_explains_why_there_is_no_best_adapter(tmp_path: Path) -> None:
     config = scored(tmp_path)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
         service = ada.service
@@ -103,7 +103,7 @@ async def test_the_best_adapter_is_exported_when_it_becomes_the_best_and_once_af
     assert exports.rounds.empty()
 
 
-async def test_what_is_being_exported_outlives_the_next_best_and_a_sweep(tmp_path: Path) -> None:
+async def test_an_adapter_being_exported_survives_a_new_best_and_a_sweep(tmp_path: Path) -> None:
     begun, may_go_on = threading.Event(), threading.Event()
 
     def export(published: PublishedAdapter) -> None:
@@ -127,7 +127,7 @@ async def test_what_is_being_exported_outlives_the_next_best_and_a_sweep(tmp_pat
             may_go_on.set()
 
 
-async def test_the_status_names_the_best_round_and_what_is_left_of_the_patience(tmp_path: Path) -> None:
+async def test_the_status_reports_the_best_round_and_the_remaining_patience(tmp_path: Path) -> None:
     config = scored(tmp_path, evaluation__patience=2)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
         assert not status_of(ada.service).HasField("best")
@@ -154,7 +154,7 @@ def test_patience_needs_evaluations(tmp_path: Path) -> None:
         config_of(tmp_path, evaluation__patience=3)
 
 
-def test_what_counts_is_among_the_rules_but_not_frozen(tmp_path: Path) -> None:
+def test_the_stopping_rules_can_change_after_a_restart(tmp_path: Path) -> None:
     before = config_of(tmp_path)
     after_restart = config_of(
         tmp_path, evaluation={"metric": "eval_loss", "source": "central", "patience": 3, "min_delta": 0.1},
@@ -177,7 +177,7 @@ def test_what_counts_is_among_the_rules_but_not_frozen(tmp_path: Path) -> None:
         ({"method": "generation"}, "exact_match", True),
     ],
 )
-def test_what_counts_follows_from_the_settings(
+def test_the_stopping_metric_follows_from_the_settings(
     tmp_path: Path, evaluation: dict[str, str], metric: str, is_larger_better: bool
 ) -> None:
     stopping = Manifest.of(config_of(tmp_path, evaluation=evaluation), SPEC, "b" * 64).rules.stopping
@@ -192,7 +192,7 @@ def evaluated(*evaluations: tuple[str, int, Evaluation]) -> RoundRecord:
     return replace(state.history[-1], evaluations=evaluations, evaluated_at=9.0)
 
 
-def test_an_evaluation_that_does_not_count_is_a_warning_as_long_as_it_is_the_newest() -> None:
+def test_a_warning_is_shown_while_the_latest_evaluation_does_not_count() -> None:
     rules = {"evaluate_every": 1, "stopping": StoppingRules("f1")}
     state = started(num_rounds=9, **rules)
     assert evaluation_warnings(state) == ()
@@ -205,11 +205,11 @@ def test_an_evaluation_that_does_not_count_is_a_warning_as_long_as_it_is_the_new
     assert evaluation_warnings(replace(started(), round=1, history=(record,))) == ()
 
 
-def test_an_evaluator_that_is_gone_is_not_what_keeps_a_round_from_opening() -> None:
+def test_a_lost_evaluator_is_not_blamed_for_a_round_that_cannot_open() -> None:
     eve = Join("eve", "key-of-eve", Profile(8, 10, evaluates_only=True))
     state = after(eve, *map(joins, EVERYBODY), start=started(num_rounds=9, min_clients=4))
     assert state.phase == "waiting_for_clients" or state.open is not None
     gone = replace(state, open=None, phase=type(state.phase)("waiting_for_clients"))
     assert warnings_of(after(lost("eve"), start=gone), PAPER) == []
     (warning,) = warnings_of(after(lost(ADA), start=gone), PAPER)
-    assert "(ada gone)" in warning
+    assert "(ada unavailable)" in warning

@@ -1,4 +1,4 @@
-"""What must survive between two steps, when a restart, a sweep, a full journal or a hang-up comes in between."""
+"""State survives a restart, a sweep, a full journal or a disconnect between two steps of a round."""
 
 import asyncio
 import threading
@@ -23,7 +23,7 @@ def unarmed() -> Iterator[None]:
 
 
 class FullJournal(MemoryJournal):
-    """Finds no room for the first event of one kind."""
+    """A journal that reports a full disk for the first event of one kind."""
 
     def __init__(self, kind: str) -> None:
         super().__init__()
@@ -36,20 +36,20 @@ class FullJournal(MemoryJournal):
         super().append(federation, entries)
 
 
-async def test_what_was_handed_out_for_an_open_round_outlives_a_restart_and_a_sweep(tmp_path: Path) -> None:
-    """Where lora_A is frozen an update is compared with its slice, and nobody cuts that one again."""
+async def test_the_slices_of_an_open_round_survive_a_restart_and_a_sweep(tmp_path: Path) -> None:
+    """With a frozen lora_A, an update is compared with its slice, and that slice is not computed again."""
     config, journal = lonely(tmp_path, aggregation__method="ffa-lora"), MemoryJournal()
     async with running(CoordinatorService(config, journal, blobs_of(config))) as ada:
         task = await ada.fetch()
     service = CoordinatorService(config, journal, blobs_of(config))
     async with running(service) as ada:
         await service._publisher.sweep()
-        content = service.blobs.open(task.slice.digest).read_bytes()  # an update that changes nothing is one
+        content = service.blobs.open(task.slice.digest).read_bytes()  # an unchanged slice is a valid update
         await ada.upload_other(content)
         assert await ada.submit(task, task.slice.digest) is Outcome.ACCEPTED
 
 
-async def test_a_blob_that_two_need_is_kept_until_the_second_has_done(tmp_path: Path) -> None:
+async def test_a_blob_pinned_twice_is_kept_until_both_pins_are_released(tmp_path: Path) -> None:
     config = lonely(tmp_path)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     async with running(service):
@@ -63,7 +63,7 @@ async def test_a_blob_that_two_need_is_kept_until_the_second_has_done(tmp_path: 
         assert digest not in service.blobs.digests()
 
 
-async def test_an_update_that_found_no_room_in_the_journal_need_not_be_sent_again(tmp_path: Path) -> None:
+async def test_an_update_need_not_be_uploaded_again_after_a_full_journal(tmp_path: Path) -> None:
     config = lonely(tmp_path)
     async with running(CoordinatorService(config, FullJournal("UpdateAccepted"), blobs_of(config))) as ada:
         task = await ada.fetch()
@@ -73,7 +73,7 @@ async def test_an_update_that_found_no_room_in_the_journal_need_not_be_sent_agai
         assert await ada.submit(task) is Outcome.ACCEPTED
 
 
-async def test_a_submission_goes_on_to_its_end_when_the_submitter_has_hung_up(tmp_path: Path) -> None:
+async def test_a_submission_completes_after_the_client_disconnects(tmp_path: Path) -> None:
     is_linked, may_go_on = threading.Event(), threading.Event()
 
     def hold(step: str) -> None:
@@ -95,7 +95,7 @@ async def test_a_submission_goes_on_to_its_end_when_the_submitter_has_hung_up(tm
             await ada.published()
 
 
-async def test_an_adapter_that_rots_while_its_successor_is_trained_is_not_merged_into_it(tmp_path: Path) -> None:
+async def test_an_adapter_corrupted_during_a_round_is_not_aggregated(tmp_path: Path) -> None:
     config = lonely(tmp_path, rounds__max_attempts=1)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     async with running(service) as ada:
@@ -114,7 +114,7 @@ async def test_an_adapter_that_rots_while_its_successor_is_trained_is_not_merged
 
 
 @pytest.mark.parametrize("keep_rounds", [1, 2])
-async def test_so_many_adapters_are_kept_and_not_one_more(tmp_path: Path, keep_rounds: int) -> None:
+async def test_exactly_keep_rounds_adapters_are_kept(tmp_path: Path, keep_rounds: int) -> None:
     config = lonely(tmp_path, rounds__num_rounds=3, store__keep_rounds=keep_rounds)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     async with running(service) as ada:
@@ -124,4 +124,4 @@ async def test_so_many_adapters_are_kept_and_not_one_more(tmp_path: Path, keep_r
             digests.append(await ada.published(number))
         await service._publisher.sweep()
         assert service.blobs.digests() & set(digests) == set(digests[-keep_rounds:])
-        assert DIGEST not in service.blobs.digests()  # an update, and all of its rounds are over
+        assert DIGEST not in service.blobs.digests()  # this update belongs only to finished rounds

@@ -1,4 +1,4 @@
-"""Blobs: the name is the content, and a name that was given out stays good."""
+"""The content-addressed blob store: a digest that was returned stays valid."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +20,7 @@ def blobs(tmp_path: Path) -> FileBlobs:
     return FileBlobs(tmp_path / "state" / "blobs")
 
 
-def test_what_is_put_can_be_opened_by_its_digest(blobs: FileBlobs) -> None:
+def test_a_stored_blob_can_be_opened_by_its_digest(blobs: FileBlobs) -> None:
     digest = blobs.put(ADA)
     assert digest == digest_of(ADA)
     assert blobs.open(digest).read_bytes() == ADA
@@ -39,7 +39,7 @@ def test_the_same_bytes_are_stored_once(blobs: FileBlobs) -> None:
     assert blobs.digests() == {digest_of(ADA), digest_of(BOB)}
 
 
-def test_threads_that_put_the_same_bytes_do_not_meet(blobs: FileBlobs) -> None:
+def test_threads_can_store_the_same_bytes_concurrently(blobs: FileBlobs) -> None:
     content = bytes(range(256)) * 4096
     with ThreadPoolExecutor(8) as threads:
         digests = set(threads.map(blobs.put, [content] * 16))
@@ -63,7 +63,7 @@ def test_a_deleted_blob_is_gone_and_deleting_again_is_harmless(blobs: FileBlobs)
 
 
 @pytest.mark.parametrize("digest", ["../../etc/passwd", "", "A" * 64, "0" * 63, "0" * 64 + "\n", "0" * 62 + "/.."])
-def test_a_name_that_is_no_digest_reaches_no_file(blobs: FileBlobs, digest: str) -> None:
+def test_an_invalid_digest_is_rejected_before_any_file_access(blobs: FileBlobs, digest: str) -> None:
     for use in (blobs.open, blobs.delete, blobs.verify):
         with pytest.raises(InvalidRequest):
             use(digest)
@@ -79,7 +79,7 @@ def test_an_adopted_file_is_a_blob_that_outlives_its_source(blobs: FileBlobs, tm
     assert blobs.verify(digest_of(ADA)).read_bytes() == ADA
 
 
-def test_bytes_that_changed_on_disk_are_noticed_and_putting_them_again_heals(blobs: FileBlobs) -> None:
+def test_corruption_is_detected_and_storing_the_bytes_again_repairs_it(blobs: FileBlobs) -> None:
     digest = blobs.put(ADA)
     blobs.open(digest).write_bytes(BOB)
     with pytest.raises(CorruptStore, match=digest_of(BOB)[:12]):
@@ -88,7 +88,7 @@ def test_bytes_that_changed_on_disk_are_noticed_and_putting_them_again_heals(blo
     assert blobs.verify(digest).read_bytes() == ADA
 
 
-def test_adopting_the_same_bytes_heals_what_changed_on_disk(blobs: FileBlobs, tmp_path: Path) -> None:
+def test_adopting_the_same_bytes_repairs_a_corrupt_blob(blobs: FileBlobs, tmp_path: Path) -> None:
     blobs.open(blobs.put(ADA)).write_bytes(BOB)
     source = tmp_path / "state" / "upload"
     source.write_bytes(ADA)
@@ -97,10 +97,10 @@ def test_adopting_the_same_bytes_heals_what_changed_on_disk(blobs: FileBlobs, tm
     assert blobs.digests() == {digest_of(ADA)}
 
 
-def test_a_blob_that_is_here_already_is_durable_before_its_name_is_said_again(
+def test_an_existing_blob_is_synced_before_its_digest_is_returned_again(
     blobs: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever wrote it may have died before the folder was synced."""
+    """The earlier writer may have died before the folder was synced."""
     folder, synced, real = blobs.open(blobs.put(ADA)).parent, list[str](), os.fsync
 
     def spy(descriptor: int) -> None:
@@ -112,7 +112,7 @@ def test_a_blob_that_is_here_already_is_durable_before_its_name_is_said_again(
     assert synced == [str(folder)]
 
 
-def test_what_a_crash_left_half_written_is_swept(blobs: FileBlobs) -> None:
+def test_a_partial_file_from_a_crash_is_swept(blobs: FileBlobs) -> None:
     digest = blobs.put(ADA)
     half = blobs.open(digest).with_name(f"{digest_of(BOB)}.1-2.part")
     half.write_bytes(BOB[:5])
@@ -122,7 +122,7 @@ def test_what_a_crash_left_half_written_is_swept(blobs: FileBlobs) -> None:
     assert blobs.verify(digest).read_bytes() == ADA
 
 
-def test_what_a_lack_of_memory_left_half_written_is_gone_at_once(blobs: FileBlobs, tmp_path: Path) -> None:
+def test_a_partial_file_is_removed_at_once_after_a_memory_error(blobs: FileBlobs, tmp_path: Path) -> None:
     def fail(step: str) -> None:
         if step == "file.written":
             raise MemoryError
@@ -136,34 +136,34 @@ def test_what_a_lack_of_memory_left_half_written_is_gone_at_once(blobs: FileBlob
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
-def test_a_folder_of_somebody_else_s_holds_no_blobs(blobs: FileBlobs, tmp_path: Path) -> None:
+def test_an_unrelated_folder_is_not_scanned_for_blobs(blobs: FileBlobs, tmp_path: Path) -> None:
     digest = blobs.put(ADA)
     (tmp_path / "state" / "blobs" / "lost+found").mkdir()
     (tmp_path / "state" / "blobs" / "lost+found" / "#12").touch()
     assert blobs.digests() == {digest}
 
 
-def test_what_is_set_aside_is_gone_at_once_and_its_room_later(blobs: FileBlobs) -> None:
+def test_a_blob_set_aside_disappears_at_once_and_its_space_is_freed_later(blobs: FileBlobs) -> None:
     kept, dropped = blobs.put(ADA), blobs.put(BOB)
     (aside,) = blobs.set_aside([dropped, digest_of(b"never stored")])
     assert blobs.digests() == {kept}
     with pytest.raises(UnknownBlob):
         blobs.open(dropped)
     assert aside.read_bytes() == BOB
-    assert blobs.put(BOB) == dropped  # it may come back before the room is freed
+    assert blobs.put(BOB) == dropped  # it can be stored again before the space is freed
     blobs.remove([aside])
     blobs.remove([aside])
     assert not aside.exists()
     assert blobs.verify(dropped).read_bytes() == BOB
 
 
-def test_what_was_set_aside_when_the_process_died_is_swept(blobs: FileBlobs) -> None:
+def test_a_blob_set_aside_before_a_crash_is_swept(blobs: FileBlobs) -> None:
     (aside,) = blobs.set_aside([blobs.put(ADA)])
     blobs.sweep()
     assert not aside.exists()
 
 
-def test_bytes_in_pieces_are_the_same_blob_and_mend_a_damaged_one(tmp_path: Path) -> None:
+def test_bytes_in_pieces_give_the_same_blob_and_repair_a_corrupt_one(tmp_path: Path) -> None:
     blobs, content = FileBlobs(tmp_path / "blobs"), bytes(range(256)) * 9000
     digest = blobs.put_pieces([content[:10], memoryview(content)[10:], b""])
     assert digest == digest_of(content)
@@ -174,7 +174,7 @@ def test_bytes_in_pieces_are_the_same_blob_and_mend_a_damaged_one(tmp_path: Path
     assert blobs.digests() == {digest}
 
 
-def test_bytes_in_pieces_are_durable_before_they_get_their_name_and_that_before_it_is_said(tmp_path: Path) -> None:
+def test_pieces_are_synced_before_the_rename_and_the_folder_before_returning(tmp_path: Path) -> None:
     synced = ["bytes.syncing", "bytes.synced"]
     folder = ["folder.syncing", *synced, "folder.synced"]
     written, named = (
@@ -183,13 +183,13 @@ def test_bytes_in_pieces_are_durable_before_they_get_their_name_and_that_before_
     )
     blobs = FileBlobs(tmp_path / "blobs")
     assert reached(blobs) == [*written, "shard.making", "shard.made", *folder, *named]
-    assert reached(blobs) == [*written, *named]  # the shard's own name is durable already
-    # Whoever made the shard may have died before its name was.
+    assert reached(blobs) == [*written, *named]  # the shard's directory entry is already durable
+    # The process that created the shard may have died before syncing its directory entry.
     assert reached(FileBlobs(tmp_path / "blobs")) == [*written, *folder, *named]
 
 
 def reached(blobs: FileBlobs) -> list[str]:
-    """The failpoints on the way of a blob that is stored."""
+    """Store a blob and return the failpoints that were reached."""
     seen = list[str]()
     failpoints.arm(seen.append)
     try:
@@ -199,13 +199,13 @@ def reached(blobs: FileBlobs) -> list[str]:
     return seen
 
 
-def test_a_change_of_status_alone_changes_the_trace_and_reading_does_not(tmp_path: Path) -> None:
+def test_a_ctime_change_alters_the_fingerprint_and_reading_does_not(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(ADA)
     before, times = fingerprint_of(path), (path.stat().st_atime_ns, path.stat().st_mtime_ns)
 
     def put_back() -> bool:
-        """As one who hides a change does; older kernels count these times in ticks of milliseconds."""
+        """Restore the timestamps as if hiding a change. Older kernels update ctime in millisecond ticks."""
         os.utime(path, ns=times)
         return fingerprint_of(path) != before
 
@@ -215,7 +215,7 @@ def test_a_change_of_status_alone_changes_the_trace_and_reading_does_not(tmp_pat
     assert fingerprint_of(tmp_path / "nothing") == fingerprint_of(None) == ()
 
 
-def test_what_a_dead_writer_of_pieces_left_is_swept(tmp_path: Path) -> None:
+def test_the_pieces_of_a_crashed_writer_are_swept(tmp_path: Path) -> None:
     blobs = FileBlobs(tmp_path / "blobs")
     (tmp_path / "blobs" / "1-2.part").write_bytes(b"half")
     blobs.sweep()

@@ -1,4 +1,4 @@
-"""Byte planes: lossless for any bytes, a third smaller for trained factors, and bounded whatever comes."""
+"""Byte-plane encoding is lossless, shrinks trained factors by a third, and decodes to a bounded size."""
 
 import struct
 import zlib
@@ -15,7 +15,7 @@ from raflora.common.transport.transfer import CHUNK_BYTES
 
 _NUMBERS = 1 << 15
 _NOISE = np.random.default_rng(3)
-UNIFORM = _NOISE.uniform(-1, 1, _NUMBERS) / 64  # lora_A as it begins
+UNIFORM = _NOISE.uniform(-1, 1, _NUMBERS) / 64  # lora_A at initialization
 NORMAL = _NOISE.normal(0.0, 1e-3, _NUMBERS)  # lora_B after some steps
 BF16 = NORMAL.astype(ml_dtypes.bfloat16).tobytes()
 
@@ -56,7 +56,7 @@ def test_zeros_nearly_vanish() -> None:
 
 
 @given(st.binary(min_size=1, max_size=64), st.integers(1, 200), st.sampled_from([2, 4]))
-def test_any_bytes_come_back(pattern: bytes, repeats: int, number_bytes: int) -> None:
+def test_any_bytes_survive_a_round_trip(pattern: bytes, repeats: int, number_bytes: int) -> None:
     data = pattern * repeats
     encoded = encode(data, number_bytes)
     if encoded is not None:
@@ -66,11 +66,11 @@ def test_any_bytes_come_back(pattern: bytes, repeats: int, number_bytes: int) ->
 
 
 @pytest.mark.parametrize("data", [b"", BF16[:-1], _NOISE.bytes(1 << 12), bytes(CHUNK_BYTES + 2)])
-def test_what_would_not_shrink_or_is_no_whole_number_is_left_as_it_is(data: bytes) -> None:
+def test_incompressible_misaligned_or_oversized_data_is_not_encoded(data: bytes) -> None:
     assert encode(data, 2) is None
 
 
-def test_a_dtype_that_nobody_knows_is_left_as_it_is() -> None:
+def test_an_unsupported_value_size_is_not_encoded() -> None:
     assert encode(BF16, 0) is None
     assert encode(BF16, 8) is None
 
@@ -78,30 +78,30 @@ def test_a_dtype_that_nobody_knows_is_left_as_it_is() -> None:
 @pytest.mark.parametrize(
     ("encoded", "why"),
     [
-        (b"\x02", "head"),
-        (plane(b"", coding=3, length=6), "numbers of 3 bytes"),
+        (b"\x02", "header"),
+        (plane(b"", coding=3, length=6), "values of 3 bytes"),
         (struct.pack("<BI", 2, 0), "0 bytes"),
         (struct.pack("<BI", 2, 3), "3 bytes"),
         (struct.pack("<BI", 2, CHUNK_BYTES + 2), "at most"),
-        (struct.pack("<BI", 2, 4) + plane(b"ab"), "head"),
+        (struct.pack("<BI", 2, 4) + plane(b"ab"), "header"),
         (struct.pack("<BI", 2, 4) + plane(b"ab") + plane(b"ab", length=9), "ends after"),
-        (struct.pack("<BI", 2, 4) + plane(b"abc") + plane(b"ab"), "3 bytes for 2 numbers"),
+        (struct.pack("<BI", 2, 4) + plane(b"abc") + plane(b"ab"), "3 bytes for 2 values"),
         (struct.pack("<BI", 2, 4) + plane(b"ab", coding=7) + plane(b"ab"), "coding 7"),
-        (struct.pack("<BI", 2, 4) + plane(b"ab") + plane(b"ab") + b"x", "behind the last plane"),
-        (struct.pack("<BI", 2, 4) + plane(b"\xff\xff", coding=1) + plane(b"ab"), "no deflate stream"),
-        (struct.pack("<BI", 2, 4) + plane(deflated(b"ab")[:-1], coding=1) + plane(b"ab"), "no end"),
-        (struct.pack("<BI", 2, 4) + plane(deflated(b"ab") + b"x", coding=1) + plane(b"ab"), "behind it"),
-        (struct.pack("<BI", 2, 4) + plane(deflated(b"a"), coding=1) + plane(b"ab"), "1 bytes for 2 numbers"),
+        (struct.pack("<BI", 2, 4) + plane(b"ab") + plane(b"ab") + b"x", "after the last plane"),
+        (struct.pack("<BI", 2, 4) + plane(b"\xff\xff", coding=1) + plane(b"ab"), "not a valid deflate stream"),
+        (struct.pack("<BI", 2, 4) + plane(deflated(b"ab")[:-1], coding=1) + plane(b"ab"), "is truncated"),
+        (struct.pack("<BI", 2, 4) + plane(deflated(b"ab") + b"x", coding=1) + plane(b"ab"), "has trailing data"),
+        (struct.pack("<BI", 2, 4) + plane(deflated(b"a"), coding=1) + plane(b"ab"), "1 bytes for 2 values"),
         (struct.pack("<BI", 2, 4) + plane(deflated(bytes(100 << 20)), coding=1) + plane(b"ab"), "more than 2 bytes"),
     ],
 )
-def test_what_is_no_chunk_is_refused_with_the_reason(encoded: bytes, why: str) -> None:
+def test_a_malformed_chunk_is_rejected_with_the_reason(encoded: bytes, why: str) -> None:
     with pytest.raises(BadPlanes, match=why):
         decode(encoded)
 
 
-def test_a_damaged_chunk_is_refused_or_other_bytes_of_the_same_length() -> None:
-    """The digest of the whole tells those apart; nothing else may come out, and no other error."""
+def test_a_corrupt_chunk_is_rejected_or_decodes_to_a_bounded_size() -> None:
+    """The blob's digest detects wrong bytes later. Decoding must raise no error other than BadPlanes."""
     encoded, chance = in_planes(BF16[:2000]), np.random.default_rng(5)
     for _ in range(2000):
         damaged = bytearray(encoded)

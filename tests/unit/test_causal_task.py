@@ -1,4 +1,4 @@
-"""From records to tokens: what of them is learnt, what does not fit, and what is refused; with a real tokenizer."""
+"""Causal language modeling with a real tokenizer: label masks, truncation, packing, and rejected input."""
 
 import json
 import shutil
@@ -45,7 +45,7 @@ def base(llama: Path) -> Any:
 
 @pytest.fixture
 def folder(llama: Path, tmp_path: Path) -> Path:
-    """A copy of which files may be changed."""
+    """A copy of the model folder that a test may modify."""
     return Path(shutil.copytree(llama, tmp_path / "llama"))
 
 
@@ -60,7 +60,7 @@ def row(**values: Any) -> Row:
 
 
 def texts(preparation: LanguagePreparation, record: Row) -> tuple[str, str]:
-    """The whole example and what is learnt of it."""
+    """Return the decoded example and its decoded labels."""
     example = preparation.example(record)
     learnt = [label for label in example["labels"] if label != -100]
     pairs = zip(example["input_ids"], example["labels"], strict=True)
@@ -72,10 +72,10 @@ def use_template(folder: Path, template: str) -> None:
     (folder / "chat_template.jinja").write_text(template)
 
 
-# ---------------------------------------------------------------- what is learnt
+# ---------------------------------------------------------------- label masks
 
 
-def test_of_an_instruction_the_answer_and_its_end_are_learnt(llama: Path, base: Any) -> None:
+def test_an_instruction_is_trained_on_its_answer_and_eos_token(llama: Path, base: Any) -> None:
     preparation = prepared(llama, base, prompt_template="Q: {prompt}\nA: ")
     assert texts(preparation, row(prompt="2 + 3?", response="5")) == (f"Q: 2 + 3?\nA: 5{EOS}", f"5{EOS}")
 
@@ -88,7 +88,7 @@ def test_the_prompt_is_tokenized_as_it_will_be_in_generation(llama: Path, base: 
     assert list(preparation.example(record)["input_ids"][: len(prompt)]) == prompt != together[: len(prompt)]
 
 
-def test_an_end_that_the_tokenizer_adds_by_itself_stands_neither_before_the_answer_nor_twice(
+def test_an_eos_token_added_by_the_tokenizer_is_not_duplicated_or_put_before_the_answer(
     llama: Path, folder: Path, base: Any
 ) -> None:
     settings = json.loads((folder / "tokenizer.json").read_text())
@@ -100,36 +100,36 @@ def test_an_end_that_the_tokenizer_adds_by_itself_stands_neither_before_the_answ
     }
     (folder / "tokenizer.json").write_text(json.dumps(settings))
     plain, eager = prepared(llama, base), prepared(folder, base)
-    assert eager.tokenizer("2 + 3?")["input_ids"][-1] == eager.tokenizer.eos_token_id, "or nothing is shown"
+    assert eager.tokenizer("2 + 3?")["input_ids"][-1] == eager.tokenizer.eos_token_id, "the test needs an added EOS"
     question = row(prompt="2 + 3?", response="5")
     assert list(eager.prompt(question)) == list(plain.prompt(question))
     assert list(eager.answer(question, "5")) == list(plain.answer(question, "5"))
     for record in (question, row(text="2 + 3 = 5")):
         assert texts(eager, record) == texts(plain, record)
-    said = row(prompt=f"Say {EOS}", response="5")  # the site's own, at the end of a prompt, stays
+    said = row(prompt=f"Say {EOS}", response="5")  # an EOS token in the prompt's own text is kept
     assert list(plain.prompt(said))[-1] == plain.tokenizer.eos_token_id
 
 
-def test_of_a_plain_text_everything_is_learnt_but_the_first_token(llama: Path, base: Any) -> None:
+def test_plain_text_is_trained_on_all_tokens_but_the_first(llama: Path, base: Any) -> None:
     preparation = prepared(llama, base)
     example = preparation.example(row(text="Ada has 3 apples."))
     assert example["labels"] == [-100, *example["input_ids"][1:]]
     assert preparation.tokenizer.decode(example["input_ids"]) == f"Ada has 3 apples.{EOS}"
 
 
-def test_of_a_conversation_the_assistants_turns_are_learnt(llama: Path, base: Any) -> None:
+def test_a_conversation_is_trained_on_the_assistant_turns(llama: Path, base: Any) -> None:
     whole, learnt = texts(prepared(llama, base), row(messages=CHAT))
     assert learnt == f"It is 5.{EOS}It is 8.{EOS}"
     assert whole.startswith("<s><|system|>Add.</s><|user|>2 + 3?</s><|assistant|>It is 5.</s><|user|>")
 
 
-def test_prompt_and_response_as_two_turns_are_what_those_turns_are(llama: Path, base: Any) -> None:
+def test_prompt_and_response_in_chat_mode_equal_a_two_turn_conversation(llama: Path, base: Any) -> None:
     as_turns = prepared(llama, base, chat=True).example(row(prompt="2 + 3?", response="5"))
     messages = [{"role": "user", "content": "2 + 3?"}, {"role": "assistant", "content": "5"}]
     assert as_turns == prepared(llama, base).example(row(messages=messages))
 
 
-def test_marks_of_the_template_count_before_anything_else(folder: Path, base: Any) -> None:
+def test_generation_markers_in_the_template_take_precedence(folder: Path, base: Any) -> None:
     use_template(
         folder,
         "{% for m in messages %}<|{{ m.role }}|>{% if m.role == 'assistant' %}"
@@ -139,14 +139,14 @@ def test_marks_of_the_template_count_before_anything_else(folder: Path, base: An
     assert texts(prepared(folder, base), row(messages=CHAT))[1] == f"It is 5.{EOS}It is 8.{EOS}"
 
 
-def test_an_answer_that_a_template_leaves_open_gets_an_end(folder: Path, base: Any) -> None:
+def test_an_eos_token_is_appended_if_the_template_has_none(folder: Path, base: Any) -> None:
     use_template(folder, "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}")
     whole, learnt = texts(prepared(folder, base), row(messages=CHAT[1:3]))
     assert whole == f"user: 2 + 3?\nassistant: It is 5.{EOS}"
-    assert learnt == f"assistant: It is 5.{EOS}"  # nothing asks for it in this template
+    assert learnt == f"assistant: It is 5.{EOS}"  # this template has no generation prompt
 
 
-def test_a_template_gets_the_same_day_every_day(folder: Path, base: Any) -> None:
+def test_a_template_gets_a_fixed_date(folder: Path, base: Any) -> None:
     use_template(
         folder,
         "{{ strftime_now('%d %b %Y') }} {{ date_string }}|"
@@ -180,28 +180,26 @@ def test_templates_of_well_known_models(folder: Path, base: Any, name: str, spec
     assert learnt.replace(">\n<", "><").rstrip("\n") == turn.format(5) + turn.format(8)
 
 
-def test_a_template_that_nobody_knows_and_that_tells_nothing_apart_is_refused(folder: Path, base: Any) -> None:
+def test_an_unknown_template_with_ambiguous_turns_is_rejected(folder: Path, base: Any) -> None:
     use_template(folder, "{{ messages | length }}{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}")
     with pytest.raises(DataError, match=r"line 7: the chat template renders message 2 .*endgeneration"):
         prepared(folder, base).example(row(messages=CHAT[1:3]))
 
 
-def test_what_a_template_refuses_is_told_with_its_place(folder: Path, base: Any) -> None:
+def test_a_template_error_is_reported_with_its_location(folder: Path, base: Any) -> None:
     use_template(folder, "{{ raise_exception('Roles must alternate') }}")
     with pytest.raises(DataError, match="line 7: the chat template refuses these messages: Roles must alternate"):
         prepared(folder, base).example(row(messages=CHAT))
 
 
-def test_without_a_chat_template_messages_are_refused_and_told_what_to_do(
-    llama: Path, tmp_path: Path, base: Any
-) -> None:
+def test_messages_without_a_chat_template_are_rejected_with_advice(llama: Path, tmp_path: Path, base: Any) -> None:
     save_bpe(tmp_path, chat_template=False)
     with pytest.raises(ModelError, match=r"no chat template.*chat_template\.jinja.*data\.chat = false"):
         prepared(tmp_path, base).example(row(messages=CHAT))
     assert texts(prepared(tmp_path, base), row(prompt="2 + 3?", response="5"))[1] == f"5{EOS}"
 
 
-# ---------------------------------------------------------------- what an evaluation asks for
+# ---------------------------------------------------------------- evaluation prompts
 
 
 def test_prompt_and_answer_of_an_evaluation_are_those_of_the_training(llama: Path, base: Any) -> None:
@@ -216,12 +214,12 @@ def test_prompt_and_answer_of_an_evaluation_are_those_of_the_training(llama: Pat
         assert preparation.response(record) == "It is 8."
 
 
-def test_a_plain_text_has_no_question(llama: Path, base: Any) -> None:
-    with pytest.raises(DataError, match="asks nothing"):
+def test_plain_text_has_no_prompt(llama: Path, base: Any) -> None:
+    with pytest.raises(DataError, match="plain text has no prompt"):
         prepared(llama, base).prompt(row(text="Ada"))
 
 
-# ---------------------------------------------------------------- what does not fit
+# ---------------------------------------------------------------- truncation
 
 
 def loaded(folder: Path, tmp_path: Path, base: Any, rows: list[Any], **settings: Any) -> Any:
@@ -235,7 +233,7 @@ SHORT, LONG = {"prompt": "2 + 3?", "response": "5"}, {"prompt": "Ada " * 20, "re
 CUT = {"prompt": "2 + 3?", "response": "Ada " * 20}
 
 
-def test_an_example_that_would_lose_its_whole_answer_is_left_out_and_told(
+def test_an_example_that_would_lose_its_whole_answer_is_skipped_with_a_warning(
     llama: Path, tmp_path: Path, base: Any
 ) -> None:
     with capture_logs() as logs:
@@ -246,7 +244,7 @@ def test_an_example_that_would_lose_its_whole_answer_is_left_out_and_told(
     assert (told["left_out"], told["end_cut_off"], told["of"], told["max_length"]) == (1, 1, 4, 16)
 
 
-def test_data_of_which_nothing_fits_is_refused(llama: Path, tmp_path: Path, base: Any) -> None:
+def test_data_in_which_no_example_fits_is_rejected(llama: Path, tmp_path: Path, base: Any) -> None:
     with pytest.raises(DataError, match=r"line 1 and all 1 after it: every example is longer than data\.max_"):
         loaded(llama, tmp_path, base, [LONG, LONG], max_length=16)
 
@@ -256,19 +254,19 @@ def test_a_single_example_that_does_not_fit_is_refused(llama: Path, base: Any) -
         prepared(llama, base, max_length=16).example(row(**LONG))
 
 
-def test_no_example_is_longer_than_the_model_reads(tmp_path: Path) -> None:
+def test_no_example_exceeds_the_context_length_of_the_model(tmp_path: Path) -> None:
     folder = tiny_llama(tmp_path / "short", longest=16)
     base = AutoModelForCausalLM.from_pretrained(folder)
     assert len(prepared(folder, base, max_length=4096).example(row(**CUT))["input_ids"]) == 16
 
 
-def test_a_mistyped_context_column_is_told(llama: Path, tmp_path: Path, base: Any) -> None:
+def test_a_mistyped_context_column_is_reported(llama: Path, tmp_path: Path, base: Any) -> None:
     with pytest.raises(DataError, match=r"column 'inptu' does not exist"):
         loaded(llama, tmp_path, base, [SHORT], context_column="inptu")
 
 
 def test_an_empty_file_says_what_to_do(llama: Path, tmp_path: Path, base: Any) -> None:
-    with pytest.raises(DataError, match=r"train\.jsonl: holds no records, .*put records into it"):
+    with pytest.raises(DataError, match=r"train\.jsonl: holds no records, .*add records"):
         loaded(llama, tmp_path, base, [])
 
 
@@ -288,7 +286,7 @@ def test_packing_puts_several_records_into_one_example_and_counts_the_records(
     assert "seq_lengths" not in data.test[0]
 
 
-def test_a_packed_batch_is_computed_as_if_every_example_stood_alone(llama: Path, tmp_path: Path, base: Any) -> None:
+def test_a_packed_batch_has_the_same_loss_as_its_separate_examples(llama: Path, tmp_path: Path, base: Any) -> None:
     rows = [{"prompt": f"{n} + {n}?", "response": "Ada " * n} for n in range(1, 9)]
     packing = prepared(llama, base, packing=True, max_length=64)
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(each) + "\n" for each in rows))
@@ -300,7 +298,7 @@ def test_a_packed_batch_is_computed_as_if_every_example_stood_alone(llama: Path,
     def losses(examples: Any) -> tuple[float, int]:
         batch = packing.collator(list(examples))
         with torch.no_grad():
-            # With a cache transformers looks at no positions; training has none.
+            # With a cache, transformers ignores the position IDs for masking. Training uses no cache.
             logits = base(**{k: v for k, v in batch.items() if k != "labels"}, use_cache=False).logits
         found = torch.nn.functional.cross_entropy(
             logits[:, :-1].flatten(0, 1), batch["labels"][:, 1:].flatten(), reduction="sum"
@@ -312,7 +310,7 @@ def test_a_packed_batch_is_computed_as_if_every_example_stood_alone(llama: Path,
     assert packed_loss == pytest.approx(loss, rel=1e-5)
 
 
-def test_a_model_in_which_packed_examples_see_each_other_is_refused(
+def test_a_model_in_which_packed_examples_attend_to_each_other_is_rejected(
     llama: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = AutoModelForCausalLM.from_pretrained(llama)
@@ -322,7 +320,7 @@ def test_a_model_in_which_packed_examples_see_each_other_is_refused(
         return own(*args, **rest)
 
     monkeypatch.setattr(model, "forward", blind)
-    with pytest.raises(ModelError, match=r"packed examples would see each other.*data\.packing = false"):
+    with pytest.raises(ModelError, match=r"packed examples would attend to each other.*data\.packing = false"):
         prepared(llama, model, packing=True)
     prepared(llama, model)
 
@@ -340,9 +338,11 @@ def test_a_model_whose_head_does_more_than_trl_knows_is_refused(llama: Path, mon
         return found
 
     monkeypatch.setattr(model, "forward", louder)
-    with pytest.raises(ModelError, match=r"LlamaForCausalLM: the loss of a trial is .* by the model itself, but"):
+    with pytest.raises(
+        ModelError, match=r"LlamaForCausalLM: the loss on a test input is .* from the model itself, but"
+    ):
         prepared(llama, model)
-    monkeypatch.setattr(model, "base_model_prefix", "language_model")  # as Llama 4 has it, whose layers are in "model"
+    monkeypatch.setattr(model, "base_model_prefix", "language_model")  # as in Llama 4, whose layers are in "model"
     with pytest.raises(ModelError, match=r"LlamaForCausalLM: trl, .* does not find the layers"):
         prepared(llama, model)
 
@@ -354,7 +354,7 @@ def test_lora_on_the_head_is_refused(folder: Path) -> None:
         prepared(folder, model.base)
 
 
-def test_trying_a_model_leaves_it_as_it_was(llama: Path) -> None:
+def test_checking_a_model_leaves_it_unchanged(llama: Path) -> None:
     model = AutoModelForCausalLM.from_pretrained(llama).train()
     model.lm_head.eval()
     prepared(llama, model, packing=True)
@@ -364,7 +364,7 @@ def test_trying_a_model_leaves_it_as_it_was(llama: Path) -> None:
     assert "forward" not in vars(model)
 
 
-def test_a_model_of_another_family_is_taken_and_packs(tmp_path: Path) -> None:
+def test_a_model_of_another_family_is_accepted_with_packing(tmp_path: Path) -> None:
     torch.manual_seed(0)
     config = GPT2Config(vocab_size=400, n_positions=64, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=1)
     GPT2LMHeadModel(config).save_pretrained(tmp_path)
@@ -390,7 +390,7 @@ def test_a_tokenizer_without_an_end_of_sequence_is_refused(folder: Path, base: A
 
 
 def test_the_mean_loss_weighs_tokens_and_not_examples() -> None:
-    sums = np.array([[2.0, 1.0], [6.0, 3.0]])  # of two examples: losses, tokens that were right
+    sums = np.array([[2.0, 1.0], [6.0, 3.0]])  # per example: summed loss, correct tokens
     found = CausalLanguageModel().metrics(EvalPrediction(sums, np.array([1, 4])))
     assert found == {"loss": 8.0 / 5, "token_accuracy": 4.0 / 5, "whole_answers": 0.5}
 

@@ -1,4 +1,4 @@
-"""A round of local work on a tiny Llama, through trl: exact, repeatable, and nothing of it leaves."""
+"""Local training of a tiny Llama through trl is exact, reproducible, and makes no network calls."""
 
 import dataclasses
 import json
@@ -70,7 +70,7 @@ def site_of(
 ) -> Site:
     config = ModelConfig(path=str(folder), device="cpu", dtype=dtype, quantization=quantization, offline=True)
     model = load_model(config, order)
-    # Of unequal lengths, so that a mean over examples is not a mean over tokens.
+    # The lengths differ, so that the mean over examples differs from the mean over tokens.
     rows = [{**row, "answer": " ".join([row["answer"]] * (1 + n % 4))} for n, row in enumerate(word_problems(24))]
     (folder / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     columns = DataConfig(
@@ -103,14 +103,14 @@ def assert_close(one: Adapter, other: Adapter) -> None:
 
 def test_the_same_slice_plan_and_data_give_the_same_bytes(site: Site) -> None:
     first, _ = site.trained(site.start())
-    site.trained(random_adapter(site.model.spec, 2), seed=99)  # whatever came between
+    site.trained(random_adapter(site.model.spec, 2), seed=99)  # an unrelated round in between
     again, _ = site.trained(site.start())
     assert encode(again) == encode(first)
     assert not same(first, site.start())
     assert encode(site.trained(site.start(), seed=8)[0]) != encode(first)
 
 
-def test_many_logits_measure_what_few_do(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fused_head_gives_the_same_evaluation_metrics(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     few = site.evaluated(random_adapter(site.model.spec, 4))
     monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
     assert site.evaluated(random_adapter(site.model.spec, 4)) == pytest.approx(few, rel=1e-5)
@@ -126,13 +126,13 @@ def test_training_learns(site: Site) -> None:
 
 @pytest.fixture(params=["own loss", "fused head"])
 def head(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Both ways to a loss, whatever the size of the batch."""
+    """Run a test with each of the two loss implementations, regardless of the batch size."""
     if request.param == "fused head":
         monkeypatch.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
     return str(request.param)
 
 
-def test_many_logits_teach_what_few_do(site: Site, packed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fused_head_gives_the_same_update(site: Site, packed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     for each in (site, packed):
         with monkeypatch.context() as changed:
             changed.setattr(language_trainer, "MAX_LOGITS_BYTES", 0)
@@ -146,11 +146,11 @@ def test_many_logits_teach_what_few_do(site: Site, packed: Site, monkeypatch: py
 @pytest.mark.usefixtures("head")
 @pytest.mark.parametrize("memory_batch", [1, 2])
 @pytest.mark.parametrize("kind", ["site", "packed"])
-def test_every_token_weighs_the_same_in_however_many_parts(
+def test_gradient_accumulation_weights_every_token_equally(
     kind: str, memory_batch: int, request: pytest.FixtureRequest
 ) -> None:
     site: Site = request.getfixturevalue(kind)
-    # 18 examples in batches of 4, the last of 2; packed there are fewer.
+    # 18 examples in batches of 4, the last of 2. Packing gives fewer batches.
     plan: dict[str, Any] = {"local_steps": 0, "local_epochs": 1.0, **EXACT}
     whole, measured = site.trained(site.start(), **plan)
     parts, measured_in_parts = site.trained(site.start(), memory_batch, **plan)
@@ -167,7 +167,7 @@ def test_the_loss_of_a_batch_is_the_mean_over_its_tokens(site: Site) -> None:
 
 
 def mean_loss(site: Site, examples: Any) -> float:
-    """One example after the other, by the model itself and in ten lines."""
+    """Compute the reference loss with the plain model, one example at a time."""
     losses = []
     for example in examples:
         ids, labels = torch.tensor([example["input_ids"]]), torch.tensor(example["labels"])
@@ -189,7 +189,7 @@ def test_the_evaluation_loss_is_the_mean_over_tokens_whatever_the_batch(site: Si
 
 
 @pytest.mark.usefixtures("head")
-def test_packed_examples_teach_what_they_teach_alone(site: Site, packed: Site) -> None:
+def test_packing_does_not_change_the_update(site: Site, packed: Site) -> None:
     assert packed.data.num_examples == site.data.num_examples == 18 > len(packed.data.train)
     plan: dict[str, Any] = {"local_steps": 1, "batch_size": 18, **EXACT}
     alone, loss = site.trained(site.start(), **plan)
@@ -198,7 +198,7 @@ def test_packed_examples_teach_what_they_teach_alone(site: Site, packed: Site) -
     assert_close(alone, together)
 
 
-def test_packed_training_repeats_itself(packed: Site) -> None:
+def test_packed_training_is_reproducible(packed: Site) -> None:
     assert encode(packed.trained(packed.start())[0]) == encode(packed.trained(packed.start())[0])
 
 
@@ -228,14 +228,14 @@ def test_the_pruning_term_counts_once_for_a_batch(site: Site) -> None:
         assert difference == pytest.approx(0.5 * float(tail), rel=1e-4)
 
 
-def test_a_loss_that_is_not_finite_ends_the_task_and_not_the_trainer(site: Site) -> None:
+def test_a_non_finite_loss_fails_the_task_but_not_the_trainer(site: Site) -> None:
     healthy, _ = site.trained(site.start())
     with pytest.raises(Diverged, match="learning rate"):
         site.trained(site.start(), learning_rate=1e30, local_steps=5, max_grad_norm=1e30)
     assert encode(site.trained(site.start())[0]) == encode(healthy)
 
 
-def test_the_model_is_left_without_what_trl_put_on_it(site: Site) -> None:
+def test_the_patches_of_trl_are_removed_from_the_model(site: Site) -> None:
     for _ in range(2):
         site.trained(site.start(), local_steps=1)
         site.evaluated(site.start())
@@ -243,7 +243,7 @@ def test_the_model_is_left_without_what_trl_put_on_it(site: Site) -> None:
     assert all(parameter.grad is None for parameter in site.model.live.parameters())
 
 
-def test_a_bfloat16_base_repeats_itself_and_keeps_lora_in_float32(tmp_path: Path) -> None:
+def test_a_bfloat16_base_model_trains_reproducibly_with_lora_in_float32(tmp_path: Path) -> None:
     site = site_of(tiny_llama(tmp_path), dtype="bfloat16")
     first, second = (encode(site.trained(site.start())[0]) for _ in range(2))
     assert first == second
@@ -252,7 +252,7 @@ def test_a_bfloat16_base_repeats_itself_and_keeps_lora_in_float32(tmp_path: Path
 
 
 @pytest.mark.skipif(find_spec("bitsandbytes") is None, reason="needs the extra quantized")
-def test_over_a_quantised_base_lora_stays_float32(folder: Path) -> None:
+def test_lora_stays_in_float32_on_a_quantized_base_model(folder: Path) -> None:
     quantised = site_of(folder, quantization="4bit", max_length=200)
     start = quantised.start()
     trained, outcome = quantised.trained(start)
@@ -262,11 +262,11 @@ def test_over_a_quantised_base_lora_stays_float32(folder: Path) -> None:
         for array, before in ((factors.lora_A, start.modules[name].lora_A), (factors.lora_B, 0.0)):
             assert np.isfinite(array).all()
             assert (array != before).any()
-            assert (array.view(np.uint32) & 0xFFFF).any(), "numbers that bfloat16 could hold have been rounded to it"
+            assert (array.view(np.uint32) & 0xFFFF).any(), "the parameters were rounded to bfloat16"
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_head_that_is_trained_whole_learns(tmp_path: Path, dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fully_trained_head_learns(tmp_path: Path, dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
     order = dataclasses.replace(LLAMA_ORDER, modules_to_save=("lm_head",))
     site = site_of(tiny_llama(tmp_path), order=order, dtype=dtype)
     start = random_adapter(site.model.spec, 4)
@@ -275,7 +275,7 @@ def test_a_head_that_is_trained_whole_learns(tmp_path: Path, dtype: str, monkeyp
     many, _ = site.trained(start, **EXACT)
     before, *after = (each.tensors["lm_head.weight"] for each in (start, few, many))
     assert (after[0] != before).any()
-    # Of the whole change: AdamW makes much of the rounding of a single small gradient, and that differs by processor.
+    # Compare relative to the total change: AdamW amplifies the rounding of small gradients, which varies by CPU.
     apart = np.linalg.norm(after[0] - after[1]) / np.linalg.norm(after[0] - before)
     assert apart < (1e-4 if dtype == "float32" else 1e-2)
     np.testing.assert_allclose(*after, atol=1e-3 if dtype == "float32" else 2e-3)
@@ -290,15 +290,15 @@ def test_a_gpu_needs_no_c_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not chunked_logprob._use_triton(gpu)
 
 
-def test_nothing_speaks_to_the_network(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """trl tells its makers about every trainer unless it is kept from it."""
+def test_training_and_evaluation_make_no_network_calls(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, trl sends telemetry for every trainer."""
     heard: list[object] = []
 
     def refuse(_: socket.socket, address: object) -> None:
         heard.append(address)
         raise OSError("no network here")
 
-    monkeypatch.delenv("CI", raising=False)  # there it would tell nobody
+    monkeypatch.delenv("CI", raising=False)  # trl sends no telemetry in CI
     monkeypatch.setattr(socket.socket, "connect", refuse)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *where, **_: refuse(socket.socket(), where))
     monkeypatch.setattr("trl.trainer.base_trainer.send_telemetry", lambda **what: heard.append(what))

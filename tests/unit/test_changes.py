@@ -1,4 +1,4 @@
-"""Who is woken: observers by every change, a client only by one that concerns it."""
+"""Change notifications wake observers on every change, and a client only on changes that concern it."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -16,12 +16,12 @@ def waiter(changes: ChangeNotifier, client_id: str) -> asyncio.Task[None]:
 
 
 async def settled() -> None:
-    """Lets everybody who can go on go on."""
+    """Let every runnable task run."""
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-async def test_news_of_one_client_wake_its_polls_and_the_observers_and_nobody_else() -> None:
+async def test_a_change_for_one_client_wakes_only_its_polls_and_the_observers() -> None:
     changes = ChangeNotifier()
     ada, ada_again, bob = waiter(changes, ADA), waiter(changes, ADA), waiter(changes, BOB)
     observer = asyncio.create_task(changes.wait(changes.version, LONG_SECONDS))
@@ -35,7 +35,7 @@ async def test_news_of_one_client_wake_its_polls_and_the_observers_and_nobody_el
 
 
 @pytest.mark.parametrize("is_for_all", [True, False])
-async def test_clients_hear_of_news_before_observers_do(is_for_all: bool) -> None:
+async def test_clients_are_woken_before_observers(is_for_all: bool) -> None:
     changes, heard = ChangeNotifier(), list[str]()
 
     async def listen(name: str, wait: Awaitable[None]) -> None:
@@ -51,7 +51,7 @@ async def test_clients_hear_of_news_before_observers_do(is_for_all: bool) -> Non
     assert heard == [ADA, "observer"]
 
 
-async def test_news_that_came_before_the_wait_are_not_missed() -> None:
+async def test_a_change_before_the_wait_is_not_missed() -> None:
     changes = ChangeNotifier()
     seen = changes.version
     changes.announce([ADA], is_for_all=False)
@@ -62,7 +62,7 @@ async def test_news_that_came_before_the_wait_are_not_missed() -> None:
     await changes.wait_for_news("cem", seen + 2, LONG_SECONDS)
 
 
-async def test_a_wait_ends_with_its_time_and_leaves_nothing_behind() -> None:
+async def test_a_wait_that_times_out_or_is_canceled_leaves_no_waiter_behind() -> None:
     changes = ChangeNotifier()
     await changes.wait_for_news(ADA, changes.version, 0.0)
     given_up = waiter(changes, ADA)
@@ -72,7 +72,7 @@ async def test_a_wait_ends_with_its_time_and_leaves_nothing_behind() -> None:
     assert not changes._waiting
 
 
-async def test_the_end_ends_every_wait_and_those_to_come() -> None:
+async def test_ending_the_notifier_releases_current_and_future_waits() -> None:
     changes = ChangeNotifier()
     ada = waiter(changes, ADA)
     await settled()

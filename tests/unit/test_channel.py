@@ -1,4 +1,4 @@
-"""Which addresses nobody outside this machine can reach, and the options' tempo."""
+"""Loopback address detection, and the gRPC options for keepalive, buffers and retries."""
 
 import json
 
@@ -12,7 +12,7 @@ from raflora.v1 import federation_pb2, status_pb2
     "address",
     ["127.0.0.1:7070", "127.8.8.8:1", "localhost:7070", "localhost", "[::1]:7070", "::1", "unix:/run/raflora"],
 )
-def test_loopback_is_loopback(address: str) -> None:
+def test_loopback_addresses_are_recognized(address: str) -> None:
     assert is_loopback(address)
 
 
@@ -23,7 +23,7 @@ def test_loopback_is_loopback(address: str) -> None:
         "127.0.0.1.example.org:7070", "127.example.org:7070", "localhost.example.org:7070", "localhosts:7070",
     ],
 )  # fmt: skip
-def test_a_name_that_only_begins_like_loopback_is_not(address: str) -> None:
+def test_remote_addresses_and_loopback_lookalikes_are_not_loopback(address: str) -> None:
     assert not is_loopback(address)
 
 
@@ -34,8 +34,8 @@ def test_the_server_always_allows_the_clients_pings() -> None:
         assert int(allowed) < int(dict(client_options(keepalive))["grpc.keepalive_time_ms"])
 
 
-def test_a_silent_connection_keeps_no_more_room_than_a_small_part_of_a_message() -> None:
-    # Without it a coordinator of 2,000 connections grew by hundreds of megabytes, over some rounds.
+def test_the_read_buffer_of_an_idle_connection_is_small() -> None:
+    # Without this limit, a coordinator with 2,000 connections grows by hundreds of megabytes within a few rounds.
     options = dict(server_options(Keepalive()))
     assert options["grpc.experimental.tcp_max_read_buffer_size"] == READ_BYTES <= 64 << 10
 

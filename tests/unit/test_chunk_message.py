@@ -1,4 +1,4 @@
-"""Chunk messages are made and read by hand: protobuf's own to the byte, and what looks odd is left to protobuf."""
+"""The hand-written chunk serializer matches protobuf byte for byte, and leaves unusual input to protobuf."""
 
 from collections.abc import Callable
 from io import BufferedReader, FileIO
@@ -34,7 +34,7 @@ def test_a_message_is_what_protobuf_would_write_and_is_read_back(data: bytes, is
 
 
 @pytest.mark.parametrize("size", [1, 127, 128, 16_383, 16_384, 1 << 20, (1 << 21) - 1, 1 << 21])
-def test_every_width_of_a_length_is_protobufs(size: int) -> None:
+def test_every_varint_width_of_the_length_matches_protobuf(size: int) -> None:
     chunk = Chunk(b"x" * size)
     message = message_of(chunk)
     assert message == by_protobuf(chunk)
@@ -44,7 +44,7 @@ def test_every_width_of_a_length_is_protobufs(size: int) -> None:
 
 
 @given(st.binary(max_size=40))
-def test_whatever_comes_is_read_as_protobuf_reads_it(message: bytes) -> None:
+def test_any_bytes_are_parsed_as_protobuf_parses_them(message: bytes) -> None:
     try:
         expected = pb.UploadAdapterRequest.FromString(message)
     except DecodeError:
@@ -62,8 +62,8 @@ def test_whatever_comes_is_read_as_protobuf_reads_it(message: bytes) -> None:
         b"",
         b"\x0a",
         b"\x0a\x00",
-        b"\x0a\x03ab",  # cut
-        b"\x0a\x02abc",  # something behind it
+        b"\x0a\x03ab",  # truncated
+        b"\x0a\x02abc",  # trailing data
         b"\x0a\x02ab" + _UNKNOWN_FIELD,
         _UNKNOWN_FIELD + b"\x0a\x02ab",
         b"\x0a\x82\x00ab",  # a length with a superfluous byte
@@ -71,13 +71,13 @@ def test_whatever_comes_is_read_as_protobuf_reads_it(message: bytes) -> None:
         b"\x0a\xff\xff\xff\xff\xff",
     ],
 )
-def test_what_is_written_in_another_way_is_left_to_protobuf(message: bytes) -> None:
+def test_non_canonical_messages_are_left_to_protobuf(message: bytes) -> None:
     assert chunk_in(message) is None
 
 
 @pytest.mark.parametrize("size", [1, 127, 128, 16_384, (1 << 20) + 1])
 @pytest.mark.parametrize("opened", [FileIO, lambda path: path.open("rb")])
-def test_a_chunk_is_read_to_where_it_lies_in_its_message(
+def test_a_chunk_is_read_directly_into_its_message_buffer(
     tmp_path: Path, size: int, opened: Callable[[Path], FileIO | BufferedReader]
 ) -> None:
     content = bytes(range(251)) * (size // 251 + 1)
@@ -100,7 +100,7 @@ def test_a_chunk_is_not_copied_out_of_its_message() -> None:
 
 
 @pytest.mark.parametrize(("num_downloads", "most"), [(1, 2 << 20), (4, 2 << 20), (5, 1 << 20), (1000, 1 << 20)])
-def test_a_few_downloads_have_larger_chunks_and_byte_planes_never(
+def test_chunks_are_larger_with_few_downloads_except_for_byte_planes(
     tmp_path: Path, num_downloads: int, most: int
 ) -> None:
     path, content = tmp_path / "blob", b"\x00\x00\x80\x3f" * 1_200_000

@@ -1,4 +1,4 @@
-"""The chunks of one call: when its stream opens, and when it no longer may."""
+"""Receiving the chunks of one upload call: when its stream opens, and when the call is stale."""
 
 from pathlib import Path
 
@@ -18,11 +18,11 @@ def spool(tmp_path: Path) -> UploadSpool:
     return UploadSpool(tmp_path / "uploads", FileBlobs(tmp_path / "blobs"), 4)
 
 
-def test_the_chunks_of_a_call_open_nothing_before_the_first_and_complete_with_the_last(spool: UploadSpool) -> None:
+def test_the_first_chunk_opens_the_stream_and_the_last_completes_the_upload(spool: UploadSpool) -> None:
     spool.begin("ada", DIGEST, SIZE)
     older = spool.open("ada", DIGEST)
     arrival = spool.arrival("ada", DIGEST)
-    older.append(0, CONTENT[:1000])  # nobody has taken the upload over yet
+    older.append(0, CONTENT[:1000])  # the new call has not taken over the upload yet
     older.close()
     assert not arrival.has_to_be_closed
     arrival.take(1000, memoryview(CONTENT)[1000:2000])
@@ -38,12 +38,12 @@ def test_a_call_from_before_an_announcement_writes_nothing_after_it(spool: Uploa
     spool.begin("ada", DIGEST, SIZE)
     late = spool.arrival("ada", DIGEST)
     assert spool.begin("ada", DIGEST, SIZE) == 0
-    with pytest.raises(UploadTakenOver, match="this call is late"):
+    with pytest.raises(UploadTakenOver, match="this call is stale"):
         late.take(0, CONTENT[:1000])
     spool.arrival("ada", DIGEST).take(0, CONTENT)
 
 
-def test_a_call_without_a_chunk_still_says_what_is_durable(spool: UploadSpool) -> None:
+def test_a_call_without_a_chunk_still_reports_the_committed_bytes(spool: UploadSpool) -> None:
     with pytest.raises(UnknownBlob):
         spool.arrival("ada", DIGEST).end()
     spool.begin("ada", DIGEST, SIZE)

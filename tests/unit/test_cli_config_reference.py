@@ -1,4 +1,4 @@
-"""The reference of all settings."""
+"""The generated reference of all settings."""
 
 from pathlib import Path
 from typing import Annotated, Literal
@@ -48,7 +48,7 @@ def test_a_section_inside_is_a_table_of_its_own() -> None:
     assert '| `names` | list of strings | `["a", "b"]` | Whom. |' in inner
 
 
-def test_what_a_reader_has_seen_elsewhere_is_named_and_not_explained_again() -> None:
+def test_keys_documented_elsewhere_are_cross_referenced() -> None:
     class Wider(Inner):
         """More."""
 
@@ -61,11 +61,13 @@ def test_what_a_reader_has_seen_elsewhere_is_named_and_not_explained_again() -> 
 
     _, inner, wider = tables(Both, {Inner: "the other's"}).split("### ")[-3:]
     assert inner == "`[inner]`\n\nA part.\n\nThe same keys as in the other's.\n\n"
-    assert "| `size` | integer | `1` | How large. |\n\nAlso, as in the other's: `ranks`, `names`." in wider
+    assert (
+        "| `size` | integer | `1` | How large. |\n\nAlso accepts these keys of the other's: `ranks`, `names`." in wider
+    )
     assert "By client." not in inner + wider
 
 
-def test_no_setting_of_a_worker_is_without_a_meaning() -> None:
+def test_every_worker_setting_has_a_description() -> None:
     rows = [line for line in reference(WorkerConfig).splitlines() if line.startswith("| `")]
     assert len(rows) > 25
     assert not [row for row in rows if row.endswith("|  |")]

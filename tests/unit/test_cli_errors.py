@@ -1,4 +1,4 @@
-"""Errors as exit codes and sentences."""
+"""Exit codes, error messages and connection options of the CLI."""
 
 import pytest
 
@@ -34,9 +34,9 @@ def test_exit_codes_are_stable(error: RafloraError, code: ExitCode) -> None:
     assert exit_code_of(error) == code
 
 
-def test_a_sentence_says_what_to_do_next() -> None:
+def test_an_error_message_says_what_to_do_next() -> None:
     assert error_message(NothingPublished("no round is done")) == (
-        "no round is done; `raflora status` says what the federation waits for"
+        "no round is done; `raflora status` shows what the federation is waiting for"
     )
     assert error_message(Failed("no")) == "no"
 
@@ -55,7 +55,7 @@ def test_an_address_without_a_port_is_refused() -> None:
         _ = Connection(coordinator="hub").address
 
 
-def test_only_this_machine_is_spoken_to_in_the_clear_unless_told() -> None:
+def test_tls_is_the_default_except_on_loopback() -> None:
     assert Connection(coordinator="127.0.0.1:1").tls is None
     assert Connection(coordinator="hub:1", insecure=True).tls is None
     assert Connection(coordinator="hub:1").tls == Tls()

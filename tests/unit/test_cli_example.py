@@ -1,4 +1,4 @@
-"""`raflora digits`: the example's files are what a worker reads, and one flag says for whom."""
+"""`raflora digits` writes the example data and base model for one named worker or for several."""
 
 import json
 from pathlib import Path
@@ -40,6 +40,6 @@ def test_several_workers_share_no_example(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("choice", [{}, {"sample_for": "ada", "clients": 2}])
-def test_one_flag_says_for_whom(tmp_path: Path, choice: dict[str, object]) -> None:
-    with pytest.raises(ConfigError, match="one of the two"):
+def test_exactly_one_of_sample_for_and_clients_is_required(tmp_path: Path, choice: dict[str, object]) -> None:
+    with pytest.raises(ConfigError, match="exactly one of --sample-for NAME and --clients N"):
         digits(tmp_path, **choice)  # type: ignore[arg-type] # what a command line could hold

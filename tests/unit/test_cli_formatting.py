@@ -1,4 +1,4 @@
-"""Numbers and remote strings as people read them."""
+"""Formatting of numbers and untrusted strings for the terminal."""
 
 import pytest
 
@@ -17,7 +17,7 @@ from raflora.cli.support.formatting import counted, decimals, human_seconds, per
         (float("inf"), "-"),
     ],
 )
-def test_seconds_are_said_in_at_most_two_units(seconds: float, text: str) -> None:
+def test_durations_use_at_most_two_units(seconds: float, text: str) -> None:
     assert human_seconds(seconds) == text
 
 
@@ -33,13 +33,13 @@ def test_rank_indices_count_from_one_and_include_the_last() -> None:
     assert [rank_range(0, 2), rank_range(2, 8), rank_range(4, 5)] == ["1-2", "3-8", "5"]
 
 
-def test_a_name_from_the_wire_cannot_steer_the_terminal() -> None:
+def test_control_characters_in_a_remote_name_are_replaced() -> None:
     assert plain("ada\x1b[2J\nbob") == "ada\N{REPLACEMENT CHARACTER}[2J\N{REPLACEMENT CHARACTER}bob"
 
 
-def test_a_plural_is_one() -> None:
+def test_a_noun_is_singular_only_for_a_count_of_one() -> None:
     assert [counted(1, "client"), counted(0, "client")] == ["1 client", "0 clients"]
 
 
-def test_a_loss_that_is_no_number_is_a_dash() -> None:
+def test_a_nan_loss_is_shown_as_a_dash() -> None:
     assert [decimals(0.83219), decimals(float("nan"))] == ["0.832", "-"]

@@ -1,4 +1,4 @@
-"""`raflora local` but for its processes: settings that cannot be run together, and what is told of the last round."""
+"""`raflora local` without starting a federation: incompatible settings, and the report of the last round."""
 
 import json
 from collections.abc import Callable
@@ -49,46 +49,46 @@ def complaint(capsys: pytest.CaptureFixture[str], *words: object) -> str:
     return capsys.readouterr().err
 
 
-def test_two_workers_of_one_name_or_one_folder_are_refused(
+def test_two_workers_with_the_same_name_or_state_folder_are_rejected(
     federation: Callable[..., Path], worker: Callable[..., Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     one = worker("a.toml", "ada", "a")
-    assert "b.toml: has the name or the state_dir of" in complaint(
+    assert "b.toml: has the same name or state_dir as" in complaint(
         capsys, federation(), one, worker("b.toml", "ada", "b")
     )
-    assert "b.toml: has the name or the state_dir of" in complaint(
+    assert "b.toml: has the same name or state_dir as" in complaint(
         capsys, federation(), one, worker("b.toml", "bob", "a")
     )
-    assert "a name is needed" in complaint(capsys, federation(), worker("b.toml", "", "b"))
+    assert "a name is required" in complaint(capsys, federation(), worker("b.toml", "", "b"))
 
 
 def test_too_few_workers_are_refused_before_anything_starts(
     federation: Callable[..., Path], worker: Callable[..., Path], capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     said = complaint(capsys, federation(), worker("a.toml", "ada", "a"))
-    assert "1 workers that train, but rounds.min_clients is 3" in said
+    assert "found 1 training workers, but rounds.min_clients is 3" in said
     assert not (tmp_path / "c" / "state").exists()
 
 
-def test_a_federation_with_certificates_is_told_to_leave_them_out(
+def test_a_federation_with_certificates_is_rejected_with_advice(
     federation: Callable[..., Path], capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     path = federation()
     path.write_text(path.read_text() + f'\n[server.identity]\nfolder = "{tmp_path}/authority"\n')
-    assert "take [server.identity] out" in complaint(capsys, path)
+    assert "remove [server.identity]" in complaint(capsys, path)
 
 
-def test_without_workers_it_says_what_to_give(
+def test_without_workers_the_error_says_what_to_pass(
     federation: Callable[..., Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert "give a worker.toml for each site" in complaint(capsys, federation())
+    assert "pass one worker.toml per site" in complaint(capsys, federation())
 
 
 def test_a_setting_of_the_federation_can_be_overridden(
     federation: Callable[..., Path], worker: Callable[..., Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = complaint(capsys, federation(), worker("a.toml", "ada", "a"), "--set", "rounds.min_clients=7")
-    assert "1 workers that train, but rounds.min_clients is 7" in said
+    assert "found 1 training workers, but rounds.min_clients is 7" in said
 
 
 def told() -> status_pb2.RoundSummary:
@@ -100,7 +100,7 @@ def told() -> status_pb2.RoundSummary:
     return found
 
 
-def test_metrics_are_written_as_on_every_screen() -> None:
+def test_metrics_are_formatted_as_on_other_screens() -> None:
     shown = StringIO()
     Console(file=shown, width=80).print(metrics_table(told()))
     lines = [" ".join(line.split()) for line in shown.getvalue().splitlines()]
@@ -121,14 +121,14 @@ def test_a_script_gets_the_last_round_s_metrics_and_energies() -> None:
     assert (found["logs"], found["adapter"]) == ("logs", "made")
 
 
-def test_of_a_federation_that_was_over_already_the_last_round_is_told() -> None:
+def test_an_already_finished_federation_reports_its_last_round() -> None:
     story = RunRecord("raflora", was_over=True, ending=status_pb2.FederationStatus(last_round=told()))
     found = as_json("moods", story, OutputPaths(Path("logs"), None))
     assert (found["rounds"], found["last_round"], found["adapter"]) == (0, 3, None)
     assert [site["site"] for site in found["sites"]] == ["ada", "bob"]
 
 
-def test_a_metric_that_is_no_number_is_null() -> None:
+def test_a_nan_metric_is_null() -> None:
     story = RunRecord("raflora", rounds=[told()])
     story.rounds[0].evaluations[0].metrics["eval_loss"] = float("nan")
     sites = {
@@ -144,11 +144,11 @@ def test_a_metric_that_is_no_number_is_null() -> None:
         (1, [1, 2, 3], [1], False),
         (2, [1], [], False),  # none was due yet
         (2, [1, 2], [], True),
-        (5, [1, 2, 3], [], True),  # the last round always is
+        (5, [1, 2, 3], [], True),  # the last round is always evaluated
         (0, [1, 2, 3], [], False),
     ],
 )
-def test_it_is_said_if_evaluations_were_due_and_none_succeeded(
+def test_missing_evaluations_are_detected_if_some_were_due_and_none_succeeded(
     every: int, rounds: list[int], evaluated: list[int], lacks: bool, tmp_path: Path
 ) -> None:
     config = config_of(tmp_path, rounds__num_rounds=3, rounds__evaluate_every=every)
@@ -165,35 +165,33 @@ def test_it_is_said_if_evaluations_were_due_and_none_succeeded(
         ({}, True),
         ({"home": "off"}, False),
         ({"evaluator": True, "data": {"test": "t.csv"}}, False),
-        ({"trainer": {"script": "train.py"}}, False),  # as `raflora docs python` has it
+        ({"trainer": {"script": "train.py"}}, False),  # as documented in `raflora docs python`
         ({"trainer": {"script": "train.py"}, "home": "afterwards"}, True),
     ],
 )
-def test_nobody_waits_for_a_site_that_does_not_train_on_at_home(settings: dict[str, Any], expected: bool) -> None:
+def test_only_sites_that_personalize_are_waited_for(settings: dict[str, Any], expected: bool) -> None:
     site = WorkerConfig.model_validate({"model": {"path": "m"}, "data": {"train": "t.csv"}, **settings})
     assert personalizes(site) is expected
 
 
-def test_a_task_that_failed_is_shown_with_the_log_that_says_more(tmp_path: Path) -> None:
+def test_a_failed_task_is_shown_with_the_path_of_its_log(tmp_path: Path) -> None:
     shown = StringIO()
     screen = LocalScreen(Console(file=shown, width=200), tmp_path / "logs")
     screen.failed(status_pb2.AssignmentStatus(client_id="ada", last_failure="wrong_method: set evaluation.match"))
-    assert (
-        f"ada could not do its task: wrong_method: set evaluation.match ({tmp_path}/logs/ada.log)" in shown.getvalue()
-    )
+    assert f"ada failed its task: wrong_method: set evaluation.match ({tmp_path}/logs/ada.log)" in shown.getvalue()
 
 
-def test_an_update_that_was_clipped_is_told_below_its_round() -> None:
+def test_a_clipped_update_is_reported_below_its_round() -> None:
     shown = StringIO()
     done = summary(8)
     done.contributions.add(client_id="ada")
     done.contributions.add(client_id="bob", clipped=1234.5, clipped_part="ranks 1-4")
     LocalScreen(Console(file=shown, width=200)).round_ended(done, status_pb2.FederationStatus(num_rounds=9))
     clipped = [line.strip() for line in shown.getvalue().splitlines() if "clipped" in line]
-    assert clipped == ["an update of bob was clipped: it changed ranks 1-4 1,200 times as much as is usual"]
+    assert clipped == ["the update from bob was clipped: it changed ranks 1-4 1,200 times as much as usual"]
 
 
-async def test_an_export_that_fails_after_the_training_says_that_nothing_is_lost(tmp_path: Path) -> None:
+async def test_a_failed_export_says_that_the_trained_adapter_is_saved(tmp_path: Path) -> None:
     (tmp_path / "adapter").write_text("a file, where the folder should be")
-    with pytest.raises(Failed, match=r"(?s)raflora export .*The adapter is trained and kept; the same command again"):
+    with pytest.raises(Failed, match=r"(?s)raflora export .*The trained adapter is saved\. Rerun the command"):
         await run_export(Export(tmp_path / "adapter"), "127.0.0.1:1", tmp_path / "export.log")

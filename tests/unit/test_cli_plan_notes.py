@@ -1,12 +1,12 @@
-"""What `raflora plan` asks for is what it does not know: never what the command line or the settings have said."""
+"""`raflora plan` asks only for input that neither the command line nor the settings provide."""
 
 from pathlib import Path
 
 import pytest
 from plans import told_plan
 
-PROBE = "--probe with what `raflora probe` wrote there"
-EXAMPLES = "their examples with --examples or --site NAME=RANK:EXAMPLES"
+PROBE = "--probe with the sites' `raflora probe` results"
+EXAMPLES = "their number of examples with --examples or --site NAME=RANK:EXAMPLES"
 
 
 @pytest.mark.parametrize(
@@ -19,16 +19,18 @@ EXAMPLES = "their examples with --examples or --site NAME=RANK:EXAMPLES"
         ("--sites 2x5,8x1", 0, f"{PROBE} and {EXAMPLES}"),
     ],
 )
-def test_a_plan_asks_only_for_what_it_was_not_told(
+def test_a_plan_asks_only_for_missing_input(
     census: str, local_steps: int, asked: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = told_plan(tmp_path, capsys, census, training__local_steps=local_steps)
-    assert told.endswith(f"at rank 2, 8 is not known, so the round time is not: give {asked}.")
+    assert told.endswith(f"The round time is unknown because the training time at rank 2, 8 is unknown: pass {asked}.")
 
 
-def test_a_plan_names_who_is_too_small_for_masked_sums(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_plan_names_sites_too_small_for_secure_aggregation(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     masks = {"masked": True, "method": "raflora-factors"}
     changes = {"aggregation": masks, "rounds__min_clients": 4, "rounds__quorum": 3, "training__batch_size": 32}
     told = told_plan(tmp_path, capsys, "--site a=8:80 --site b=8:97 --site c=8:900 --site d=8:900", **changes)
-    assert "a: its records fill 3 of the 4 batches of 32 that a masked sum needs" in told
-    assert "b: its records" not in told
+    assert "a: cannot join: its records fill 3 batches of 32, but secure aggregation needs 4" in told
+    assert "b: cannot join" not in told

@@ -1,4 +1,4 @@
-"""A settings file of the other role, which a newcomer takes for the right one."""
+"""Errors for a settings file of the wrong role, and for a missing state folder."""
 
 from pathlib import Path
 
@@ -16,10 +16,10 @@ COORDINATOR = '[model]\nbase_model = "m"\n[adapter]\nglobal_rank = 4\n[rounds]\n
 @pytest.mark.parametrize(
     ("command", "content", "found"),
     [
-        (("worker", "--config"), COORDINATOR, "the settings of a coordinator"),
-        (("coordinator", "--config"), WORKER, "the settings of a worker"),
-        (("local",), WORKER, "the settings of a worker"),
-        (("plan",), WORKER, "the settings of a worker"),
+        (("worker", "--config"), COORDINATOR, "contains coordinator settings"),
+        (("coordinator", "--config"), WORKER, "contains worker settings"),
+        (("local",), WORKER, "contains worker settings"),
+        (("plan",), WORKER, "contains worker settings"),
         (("worker", "--config"), WORKER.replace("rank", "rnak"), "rnak: there is no such key; did you mean rank?"),
     ],
 )
@@ -34,7 +34,7 @@ def test_a_file_of_the_other_role_is_named_in_one_sentence(
     assert found in said
 
 
-def test_a_state_folder_that_is_not_there_is_no_empty_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_state_folder_is_not_treated_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site, elsewhere = tmp_path / "site", tmp_path / "elsewhere"
     for folder in (site, elsewhere):
         folder.mkdir()
@@ -47,7 +47,7 @@ def test_a_state_folder_that_is_not_there_is_no_empty_one(tmp_path: Path, monkey
     with pytest.raises(ConfigError, match=r"elsewhere/worker-state: there is no such folder; nothing has run here yet"):
         asked()
     (site / "worker-state").mkdir()
-    with pytest.raises(ConfigError, match=rf"elsewhere/worker-state: .* start this one in {site}$"):
+    with pytest.raises(ConfigError, match=rf"elsewhere/worker-state: .* run this command in {site}$"):
         asked()
     monkeypatch.chdir(site)
     assert asked() == site / "worker-state"

@@ -1,4 +1,4 @@
-"""The federation as a person sees it."""
+"""Terminal rendering of a federation's status, rounds and clients."""
 
 from io import StringIO
 
@@ -31,7 +31,7 @@ def lines_of(screen: RenderableType) -> list[str]:
     return [" ".join(line.split()) for line in drawn(screen).splitlines() if line.strip()]
 
 
-def test_the_screen_says_what_a_person_wants_to_know() -> None:
+def test_the_status_screen_shows_round_clients_energies_and_forecast() -> None:
     lines = lines_of(status_screen(training()))
     assert lines[0] == "digits · image-classification · raflora · global rank 4"
     assert lines[1] == "round 2/20 training 1 of 2 updates, quorum 2, deadline in 42 s"
@@ -42,26 +42,26 @@ def test_the_screen_says_what_a_person_wants_to_know() -> None:
     assert f"1-2 {'█' * 36} 90.0 % 2 clients" in lines
     assert any(line.startswith("rho 0.900 (share within the smallest rank) effective rank 3.2") for line in lines)
     assert any("accuracy 50.0 %" in line for line in lines)
-    assert any(line.startswith("2 of 2 clients connected adapter bytes: up 0 B, down 3.0 MiB") for line in lines)
+    assert any(line.startswith("2 of 2 clients connected adapter traffic: up 0 B, down 3.0 MiB") for line in lines)
     assert lines[-1] == "Forecast: the energy above rank 2 would halve every 1.6 rounds"
 
 
-def test_a_site_whose_gpu_is_busy_elsewhere_says_for_how_long_it_has_waited() -> None:
+def test_a_site_waiting_for_a_shared_gpu_shows_the_waiting_time() -> None:
     status = training()
     status.assignments[0].activity, status.assignments[0].waiting_seconds = "waiting for the GPU", 75
     assert any("waiting for the GPU, 1 min 15 s" in line for line in lines_of(status_screen(status)))
 
 
-def test_a_notice_about_the_connection_stands_beside_the_last_state() -> None:
+def test_a_connection_notice_is_shown_with_the_last_state() -> None:
     text = drawn(status_screen(training(), notice="reconnecting in 1.0 s"))
     assert "reconnecting in 1.0 s" in text
     assert "10/40" in text
 
 
-def test_nobody_needs_to_be_connected_when_the_federation_is_over() -> None:
+def test_a_finished_federation_does_not_count_connected_clients() -> None:
     status = training()
     status.phase = status_pb2.PHASE_FINISHED
-    assert any(line.startswith("2 clients adapter bytes:") for line in lines_of(status_screen(status)))
+    assert any(line.startswith("2 clients adapter traffic:") for line in lines_of(status_screen(status)))
 
 
 def test_a_federation_that_has_not_begun_has_no_energies() -> None:
@@ -89,7 +89,7 @@ def test_a_client_name_with_control_characters_does_not_reach_the_terminal() -> 
     assert "\x1b" not in drawn(joined_line(client("\x1b[2J", 2)))
 
 
-def test_square_brackets_of_a_name_are_no_markup() -> None:
+def test_square_brackets_in_a_name_are_not_markup() -> None:
     assert "[bold]ada[/bold]" in drawn(clients_table([client("[bold]ada[/bold]", 2)]))
 
 
@@ -105,23 +105,23 @@ def test_square_brackets_of_a_name_are_no_markup() -> None:
         (float("nan"), "    "),
     ],
 )
-def test_a_bar_is_as_wide_as_it_was_asked_to_be(share: float, cells: str) -> None:
+def test_a_bar_has_the_requested_width(share: float, cells: str) -> None:
     assert energy_bar(share, 4) == cells
 
 
-def test_bars_are_aligned_and_say_who_trains_what() -> None:
+def test_bars_are_aligned_and_show_their_contributors() -> None:
     bars = partitions(0.75, 0.25, 0.0, 0.0)
     bars[3].contributors, bars[3].rounds_uncovered = 0, 3
     assert drawn(energy_bars(bars, width=4)).splitlines() == [
         " 1-2  ███    75.0 %  2 clients",
         " 3-4  █      25.0 %  2 clients",
         " 5-8          0.0 %  2 clients",
-        "9-16          0.0 %  nobody for 3 rounds",
+        "9-16          0.0 %  no clients for 3 rounds",
     ]
-    assert "9-16          0.0 %  no client has trained them" in drawn(energy_bars(bars, width=4, rounds=3))
+    assert "9-16          0.0 %  never trained" in drawn(energy_bars(bars, width=4, rounds=3))
 
 
-def test_two_methods_stand_side_by_side() -> None:
+def test_two_methods_are_shown_side_by_side() -> None:
     lines = lines_of(energy_comparison("raFLoRA", partitions(0.5, 0.5), "FlexLoRA", partitions(1.0, 1e-6)))
     assert lines[0] == "ranks raFLoRA FlexLoRA"
     assert lines[1] == f"1-2 {'█' * 12} 50.0 % {'█' * 24} 100.0 %"
@@ -132,7 +132,7 @@ def test_a_worker_that_joined_is_one_line() -> None:
     assert str(joined_line(client("ada", 4))) == "ada joined: rank 4, 312 examples, adapter 1.5 KiB, cpu"
 
 
-def test_a_worker_that_was_granted_less_says_so() -> None:
+def test_a_worker_granted_less_than_its_maximum_rank_shows_both() -> None:
     granted = client("ada", 4)
     granted.max_rank = 16
     assert "rank 4 of 16" in str(joined_line(granted))
@@ -174,11 +174,11 @@ def test_the_table_of_clients_has_a_row_each() -> None:
     assert len(lines) == 3
 
 
-def test_where_it_stands_is_one_line() -> None:
+def test_the_state_is_one_line() -> None:
     assert str(state_line(training())) == "round 2/20  training  1 of 2 updates, quorum 2, deadline in 42 s"
 
 
-def test_the_standing_says_its_phase_once() -> None:
+def test_the_state_line_shows_the_phase_once() -> None:
     status = training()
     status.phase, status.explanation = status_pb2.PHASE_WAITING_FOR_CLIENTS, "waiting for clients: 1 of 3 are here"
     assert str(state_line(status)) == "round 2/20  waiting for clients: 1 of 3 are here"
@@ -187,7 +187,7 @@ def test_the_standing_says_its_phase_once() -> None:
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])
-def test_tables_lose_columns_and_no_letters_where_the_screen_is_narrow(width: int) -> None:
+def test_narrow_tables_drop_columns_instead_of_truncating_text(width: int) -> None:
     failed = client("ada", 2)
     failed.last_failure = "policy_refused: site policy: round 3 asks for an evaluation, which is not allowed here"
     rounds = [summary(1234)]

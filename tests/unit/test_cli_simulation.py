@@ -1,4 +1,4 @@
-"""What `raflora simulate` shows while it runs, and how it finds an experiment."""
+"""The output of `raflora simulate` and `raflora compare`, and how they resolve an experiment."""
 
 import io
 import math
@@ -75,12 +75,12 @@ def test_every_built_in_experiment_can_be_read() -> None:
         assert config.name == name
         assert config.description
         assert rough_seconds(config) > 0
-    assert rough_seconds(resolve_experiment("json").config) > 3600, "language models take their time"
+    assert rough_seconds(resolve_experiment("json").config) > 3600, "language models are slow to train"
 
 
-def test_a_rate_that_no_run_would_have_is_refused() -> None:
+def test_a_learning_rate_that_tuning_would_override_is_rejected() -> None:
     rate = "training.learning_rate=0.1"
-    with pytest.raises(ConfigError, match="every arm of texts runs at what its tuning chooses"):
+    with pytest.raises(ConfigError, match="every arm of texts uses the value chosen by tuning"):
         resolve_experiment("texts", ExperimentOptions(overrides=(rate,)))
     untuned = resolve_experiment("texts", ExperimentOptions(overrides=(rate, "tuning.learning_rates=[]"))).config
     assert {plan.key.learning_rate for plan in first_plans(untuned)} == {0.1}
@@ -102,25 +102,25 @@ def test_the_environment_overrides_an_experiment(settings: str, monkeypatch: pyt
     assert resolve_experiment(settings).config.rounds.num_rounds == 9
 
 
-def test_an_unknown_experiment_is_told_which_there_are() -> None:
-    with pytest.raises(ConfigError, match=r"nothing: there is no such file, .*digits.*rank-collapse"):
+def test_the_error_for_an_unknown_experiment_lists_the_known_ones() -> None:
+    with pytest.raises(ConfigError, match=r"nothing: no such file or built-in experiment; .*digits.*rank-collapse"):
         resolve_experiment("nothing")
 
 
-def test_an_unknown_arm_is_told_which_there_are(settings: str) -> None:
+def test_the_error_for_an_unknown_arm_lists_the_known_ones(settings: str) -> None:
     with pytest.raises(ConfigError, match="--arms flora: the arms of tiny are raflora, flexlora"):
         resolve_experiment(settings, ExperimentOptions(arms=("flora",)))
 
 
 @pytest.mark.parametrize("setting", ["clients.nothing", "nothing.alpha", "clients.count"])
-def test_an_arm_with_an_impossible_setting_is_a_sentence(settings: str, tmp_path: Path, setting: str) -> None:
+def test_an_invalid_setting_of_an_arm_is_a_config_error(settings: str, tmp_path: Path, setting: str) -> None:
     broken = tmp_path / "broken.toml"
     broken.write_text(SETTINGS + f'set = {{"{setting}" = -1}}\n', encoding="utf-8")
     with pytest.raises(ConfigError, match=setting.partition(".")[0]):
         resolve_experiment(str(broken))
 
 
-def test_a_machine_without_a_gpu_gets_the_variant_unless_the_command_line_decides(tmp_path: Path) -> None:
+def test_the_cpu_variant_applies_unless_the_command_line_overrides_it(tmp_path: Path) -> None:
     path = tmp_path / "big.toml"
     path.write_text(f'without_gpu = {{"rounds.num_rounds" = 2, "clients.count" = 3}}\n{SETTINGS}', encoding="utf-8")
     assert resolve_experiment(str(path)).config.rounds.num_rounds == 3
@@ -151,11 +151,11 @@ def test_help_and_list_load_neither_torch_nor_matplotlib(arguments: list[str]) -
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["simulate"], "name an experiment"),
-        (["simulate", "nothing"], "there is no such file"),
-        (["compare"], "name a results folder"),
+        (["simulate"], "pass an experiment"),
+        (["simulate", "nothing"], "no such file or built-in experiment"),
+        (["compare"], "pass a results folder"),
         (["compare", "digits", "--baseline", "nobody"], "--baseline nobody: the arms of digits are raflora"),
-        (["compare", "a", "b", "--out", "c.html"], "2 are named"),
+        (["compare", "a", "b", "--out", "c.html"], "2 were given"),
     ],
 )
 def test_a_wrong_command_line_is_one_sentence(
@@ -165,7 +165,7 @@ def test_a_wrong_command_line_is_one_sentence(
     assert said in capsys.readouterr().err
 
 
-def test_a_page_goes_into_the_folder_that_out_names(tmp_path: Path) -> None:
+def test_the_report_is_written_to_the_out_folder(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     (results := tmp_path / "results").mkdir()
     write_results(a_run(key("raflora"), 0.8), results)
@@ -177,14 +177,14 @@ def test_a_page_goes_into_the_folder_that_out_names(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("option", [["--out", "a-file/page.html"], ["--png", "a-file"], ["--png", "a-file/below/it"]])
-def test_a_place_where_nothing_can_be_written_is_refused_before_anything_is_run(
+def test_an_unusable_output_path_is_rejected_before_anything_runs(
     option: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("matplotlib")
     monkeypatch.chdir(tmp_path)
     Path("a-file").write_text("", encoding="utf-8")
     assert main(["compare", "digits", *option]) == 2
-    assert f"{option[0]}: a-file is a file, and a folder is needed there" in capsys.readouterr().err
+    assert f"{option[0]}: a-file is a file, but a folder is needed" in capsys.readouterr().err
     assert not Path("runs").exists()
 
 
@@ -209,7 +209,7 @@ def test_without_a_terminal_every_finished_run_is_a_line(settings: str) -> None:
     ]
 
 
-def test_without_a_terminal_a_line_a_minute_says_how_far_everything_is(settings: str) -> None:
+def test_without_a_terminal_progress_is_printed_once_a_minute(settings: str) -> None:
     plans = first_plans(resolve_experiment(settings, ExperimentOptions((0,))).config)
     console = Console(file=io.StringIO(), width=40)
     seconds = 0.0
@@ -217,7 +217,7 @@ def test_without_a_terminal_a_line_a_minute_says_how_far_everything_is(settings:
         screen.planned(plans, already=0)
         screen.started(plans[0])
         screen.started(plans[1])
-        for seconds in range(0, 181, 10):  # a client each ten seconds, two of them a round, thirty rounds
+        for seconds in range(0, 181, 10):  # one client every ten seconds, two per round, thirty rounds
             screen.moved(plans[0], RunProgress(seconds // 20, 30, seconds // 10 % 2, 2, math.nan))
             if seconds == 110:
                 screen.failed(plans[1], "no such data")
@@ -230,7 +230,7 @@ def test_without_a_terminal_a_line_a_minute_says_how_far_everything_is(settings:
     ]
 
 
-def test_the_time_left_of_a_run_that_goes_on_does_not_count_its_earlier_rounds(settings: str) -> None:
+def test_the_time_estimate_of_a_resumed_run_ignores_its_earlier_rounds(settings: str) -> None:
     (plan,) = first_plans(resolve_experiment(settings, ExperimentOptions((0,), ("raflora",))).config)
     console = Console(file=io.StringIO(), width=100)
     seconds = 0.0
@@ -243,7 +243,7 @@ def test_the_time_left_of_a_run_that_goes_on_does_not_count_its_earlier_rounds(s
     assert "about 9 min 0 s left" in console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_on_a_terminal_a_running_run_shows_how_far_it_is(settings: str) -> None:
+def test_on_a_terminal_an_active_run_shows_its_progress(settings: str) -> None:
     plans = first_plans(resolve_experiment(settings, ExperimentOptions((0,))).config)
     console = Console(file=io.StringIO(), width=100, force_terminal=True)
     with SimulationScreen(console) as screen:
@@ -269,7 +269,7 @@ def test_the_outcome_is_a_table_and_the_same_as_json(settings: str) -> None:
     assert found["missing"] == []
 
 
-def test_at_80_columns_names_and_numbers_stay_whole() -> None:
+def test_names_and_numbers_are_not_truncated_at_80_columns() -> None:
     experiment = resolve_experiment("when-not").config
     results = Results()
     for seed in range(3):
@@ -281,8 +281,8 @@ def test_at_80_columns_names_and_numbers_stay_whole() -> None:
         (row,) = [line for line in lines if line.startswith(f"{arm.name}  ")]
         assert "12.3 ± 0.0 (3)" in row
         assert row.rstrip().endswith(" 3")
-    assert any(line.startswith("no room for: effective rank") for line in lines)
-    # Arms of one setting stand together, under it.
+    assert any(line.startswith("hidden to fit the terminal: effective rank") for line in lines)
+    # Arms that share a setting are grouped under it.
     assert "Arms with training.batch_size = 2" in lines
 
 
@@ -290,14 +290,14 @@ def test_a_wide_terminal_shows_everything(settings: str) -> None:
     shown = printed(
         outcome_screen(resolve_experiment(settings).config, ExperimentOutcome(an_experiment(), (), ())), width=200
     )
-    assert "no room for" not in shown
+    assert "hidden to fit the terminal" not in shown
     assert "KiB" in shown
 
 
-def test_only_tuning_rows_are_no_comparison_yet(settings: str) -> None:
+def test_tuning_runs_alone_give_no_comparison(settings: str) -> None:
     experiment = resolve_experiment(settings).config
     outcome = ExperimentOutcome(a_run(key("raflora", stage="tuning"), 0.5), (), ())
-    assert "Only tuning runs are finished" in printed(outcome_screen(experiment, outcome))
+    assert "Only tuning runs have finished" in printed(outcome_screen(experiment, outcome))
     assert not printed(findings_screen(experiment, outcome)).strip()
     assert outcome_json(experiment, outcome)["stages"] == []
 
@@ -311,19 +311,19 @@ def test_a_screen_shows_a_dozen_findings_at_most() -> None:
             results += a_run(key(arm.name, seed), reached, method=arm.method)
     lines = printed(findings_screen(experiment, ExperimentOutcome(results, (), ())), width=10_000).splitlines()
     assert len(lines) <= 2 + 12 + 1
-    assert "more on the page" in lines[-1]
+    assert "more in the report" in lines[-1]
 
 
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"seeds": "[0, 0]"}, "seeds: 0 is named twice"),
+        ({"seeds": "[0, 0]"}, "seeds: 0 is listed twice"),
         ({"tuning.learning_rates": "[0.1]", "tuning.seeds": "[1]"}, "seed 1 is both in seeds and in tuning.seeds"),
-        ({"tuning.learning_rates": "[0.1, 0.1]"}, r"tuning\.learning_rates: 0\.1 is named twice"),
+        ({"tuning.learning_rates": "[0.1, 0.1]"}, r"tuning\.learning_rates: 0\.1 is listed twice"),
         ({"tuning.learning_rates": "[0.1]", "data.validation": "0.0"}, r"set data\.validation above 0"),
     ],
 )
-def test_what_could_only_fail_later_is_refused_at_once(settings: str, changes: dict[str, str], said: str) -> None:
+def test_settings_that_would_fail_later_are_rejected_at_once(settings: str, changes: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         resolve_experiment(
             settings, ExperimentOptions(overrides=tuple(f"{name}={value}" for name, value in changes.items()))
@@ -331,18 +331,18 @@ def test_what_could_only_fail_later_is_refused_at_once(settings: str, changes: d
 
 
 @pytest.mark.parametrize("line", ['method = "nothing"', "kappa = 2.0"])
-def test_an_arm_whose_method_cannot_be_made_is_refused_at_once(tmp_path: Path, line: str) -> None:
+def test_an_arm_with_an_invalid_method_is_rejected_at_once(tmp_path: Path, line: str) -> None:
     path = tmp_path / "broken.toml"
     path.write_text(f'{SETTINGS}[[arms]]\nname = "third"\n{line}\n', encoding="utf-8")
     with pytest.raises(ConfigError, match="arm 'third': "):
         resolve_experiment(str(path))
 
 
-def test_data_that_is_not_there_is_said_before_anything_runs(settings: str, tmp_path: Path) -> None:
+def test_missing_data_is_reported_before_anything_runs(settings: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"--data .*nowhere: there is no such folder"):
         resolve_experiment(settings, ExperimentOptions(data=tmp_path / "nowhere"))
     chosen = resolve_experiment("rank-collapse", ExperimentOptions(data=tmp_path))
-    with pytest.raises(ConfigError, match=r"train\.jsonl.* name the folder with --data"):
+    with pytest.raises(ConfigError, match=r"train\.jsonl.* pass the folder with --data"):
         check_files(chosen)
 
 
@@ -353,20 +353,20 @@ def test_the_environment_wins_over_the_variant_for_a_cpu(tmp_path: Path, monkeyp
     assert resolve_experiment(str(path)).on_cpu.config.rounds.num_rounds == 9
 
 
-def test_one_process_a_core_and_none_without_a_run(settings: str) -> None:
+def test_the_default_is_one_job_per_cpu_core_and_at_most_one_per_run(settings: str) -> None:
     cores = len(os.sched_getaffinity(0))
     assert jobs_for(resolve_experiment("methods").config) == cores
     assert jobs_for(resolve_experiment(settings, ExperimentOptions((0,), ("raflora",))).config) == 1
 
 
-def test_a_results_folder_takes_no_options_of_a_simulation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_results_folder_rejects_simulation_options(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     for option in (["--jobs", "2"], ["--data", str(tmp_path)], ["--cache", "x"], ["--results", "y"], ["--seeds", "1"]):
         assert main(["compare", str(tmp_path), *option]) == 2
-        assert "for what is to be simulated" in capsys.readouterr().err
+        assert "apply only to an experiment that is simulated first" in capsys.readouterr().err
 
 
-def test_json_says_null_for_what_was_not_measured(settings: str) -> None:
+def test_unmeasured_values_are_null_in_json(settings: str) -> None:
     experiment = resolve_experiment(settings).config
     results = an_experiment()
     outcome = ExperimentOutcome(type(results)(runs=(run_row(key("raflora")),)), (), ())

@@ -1,4 +1,4 @@
-"""One site cannot ruin a round: what it changes beyond a multiple of the others is taken back, and nothing else is."""
+"""Update clipping scales down changes that exceed a multiple of the usual change, and leaves all others alone."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -43,7 +43,7 @@ GLOBAL_RANK = 8
 RATE = 1e-2
 RULE = ChangeRule(times=3.0, learning_rate=RATE)
 RAFLORA = MethodOptions("raflora")
-PREVIOUS = aggregate_adapters(  # not the first one, whose lora_B is zero
+PREVIOUS = aggregate_adapters(  # not the initial adapter, whose lora_B is zero
     initial_adapter(SPEC, GLOBAL_RANK, seed=9),
     [EffectiveUpdate("founder", initial_adapter(SPEC, GLOBAL_RANK, seed=4), 1)],
     RAFLORA,
@@ -52,7 +52,7 @@ PREVIOUS = aggregate_adapters(  # not the first one, whose lora_B is zero
 
 @dataclass(frozen=True)
 class Site:
-    """Trains `steps` steps, in each of which a number moves by `pace` learning rates or so."""
+    """A site that trains `steps` steps. Each step moves a parameter by about `pace` times the learning rate."""
 
     name: str
     rank: int = 4
@@ -93,11 +93,11 @@ def distance(one: Adapter, other: Adapter) -> float:
     return float(np.sqrt(sum(np.sum(product**2) for product in products)))
 
 
-# ---------------------------------------------------------------- the rule once more, on whole vectors
+# ---------------------------------------------------------------- reference implementation on flat vectors
 
 
 def vectors(adapter: Adapter, scaling: float, bounds: Sequence[int]) -> Iterator[tuple[tuple[int, int], Array]]:
-    """All numbers of each partition, as the client trains them."""
+    """Yield each partition's parameters as one vector, without the client's scaling."""
     for low, high in zip((0, *bounds), bounds, strict=False):
         pieces = [
             (f.lora_A[low:high].ravel(), f.lora_B[:, low:high].ravel() / scaling) for f in adapter.modules.values()
@@ -135,7 +135,7 @@ SITES = st.builds(
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(SITES, min_size=1, max_size=6, unique_by=lambda site: site.name))
-def test_what_is_merged_is_what_the_rule_says_on_whole_vectors(sites: list[Site]) -> None:
+def test_aggregation_with_clipping_matches_the_reference(sites: list[Site]) -> None:
     updates = [site.update() for site in sites]
     times = expected_times(updates)
     found = aggregate_adapters(PREVIOUS, updates, RAFLORA, rule=RULE)
@@ -166,10 +166,10 @@ def test_what_is_merged_is_what_the_rule_says_on_whole_vectors(sites: list[Site]
         np.testing.assert_allclose(found.adapter.tensors[name], tensor, rtol=1e-4, atol=1e-4)
 
 
-# ---------------------------------------------------------------- what it is for
+# ---------------------------------------------------------------- scenarios
 
 
-def test_an_honest_round_is_to_the_byte_what_it_was() -> None:
+def test_clipping_leaves_an_honest_round_bitwise_unchanged() -> None:
     with_rule, without = merged(HONEST), merged(HONEST, rule=None)
     assert encode(with_rule.adapter) == encode(without.adapter)
     assert with_rule.report.clipping.clipped == ()
@@ -177,7 +177,7 @@ def test_an_honest_round_is_to_the_byte_what_it_was() -> None:
 
 
 @pytest.mark.parametrize("rank", [2, 4, 8])
-def test_a_thousandfold_update_of_a_small_site_moves_the_adapter_hardly(rank: int) -> None:
+def test_a_thousandfold_update_of_a_small_site_barely_moves_the_adapter(rank: int) -> None:
     broken = Site("eve", rank=rank, pace=500.0, num_examples=2)
     alone = merged(HONEST)
     ruined, guarded = merged((*HONEST, broken), rule=None), merged((*HONEST, broken))
@@ -187,7 +187,7 @@ def test_a_thousandfold_update_of_a_small_site_moves_the_adapter_hardly(rank: in
     assert names_in(guarded.report.clipping) == {"eve"}
 
 
-def test_only_the_partition_that_went_too_far_is_clipped() -> None:
+def test_only_the_oversized_partition_is_clipped() -> None:
     sent = Site("eve", rank=8).update()
     spoilt = {
         n: Factors(f.lora_A, f.lora_B * np.where(np.arange(8) < 4, 1, 1e4)) for n, f in sent.adapter.modules.items()
@@ -201,27 +201,27 @@ def test_only_the_partition_that_went_too_far_is_clipped() -> None:
     ("sites", "clipped"),
     [
         ((Site("ada"), Site("eve", pace=500.0)), {"eve"}),  # two sites, in the first round
-        ((Site("eve", pace=500.0),), {"eve"}),  # one alone
-        ((Site("ada"), Site("eve", pace=0.0)), set()),  # who changes nothing holds nobody back
+        ((Site("eve", pace=500.0),), {"eve"}),  # a single site
+        ((Site("ada"), Site("eve", pace=0.0)), set()),  # a zero update does not get the others clipped
         ((Site("ada"), Site("bob", pace=0.0), Site("eve", pace=0.0)), set()),
         ((Site("ada"), Site("bob"), Site("eve", pace=500.0), Site("mal", pace=700.0)), {"eve", "mal"}),  # half of them
-        ((Site("ada", steps=1), Site("bob", steps=400)), set()),  # unequal data
+        ((Site("ada", steps=1), Site("bob", steps=400)), set()),  # different amounts of data
         ((Site("ada", steps=1), Site("bob", steps=2), Site("cyd", steps=400, pace=0.2)), set()),
         ((Site("ada", rank=2), Site("bob", rank=2), Site("cyd", rank=8)), set()),  # a lone owner
         ((Site("ada", rank=2), Site("bob", rank=2), Site("cyd", rank=8, pace=500.0)), {"cyd"}),
     ],
 )
-def test_who_is_clipped(sites: tuple[Site, ...], clipped: set[str]) -> None:
+def test_only_oversized_updates_are_clipped(sites: tuple[Site, ...], clipped: set[str]) -> None:
     assert names_in(merged(sites).report.clipping) == clipped
 
 
-def test_the_round_before_says_what_is_usual() -> None:
-    sites = (Site("ada", pace=0.02), Site("eve", pace=1.0))  # a lone pair: is 1 too much, or 0.02 too little?
+def test_the_previous_round_sets_the_usual_change() -> None:
+    sites = (Site("ada", pace=0.02), Site("eve", pace=1.0))  # with two sites, either could be the outlier
     assert names_in(merged(sites).report.clipping) == set()
     assert names_in(merged(sites, replace(RULE, pace=0.02)).report.clipping) == {"eve"}
 
 
-def test_an_optimizer_of_longer_steps_is_believed_after_some_rounds() -> None:
+def test_consistently_larger_steps_are_accepted_after_a_few_rounds() -> None:
     rule, clipped = RULE, []
     for _ in range(5):
         clipping = merged([Site("ada", pace=40.0)], rule).report.clipping
@@ -230,7 +230,7 @@ def test_an_optimizer_of_longer_steps_is_believed_after_some_rounds() -> None:
     assert clipped == [True, True, True, False, False]
 
 
-def test_cores_are_clipped_as_what_they_are() -> None:
+def test_core_matrices_are_clipped_as_non_lora_tensors() -> None:
     begun = initial_cores(SPEC, GLOBAL_RANK, seed=1)
     sites = [*(replace(site, rank=GLOBAL_RANK) for site in HONEST), Site("eve", rank=GLOBAL_RANK, pace=500.0)]
     rng = np.random.default_rng(0)
@@ -243,9 +243,7 @@ def test_cores_are_clipped_as_what_they_are() -> None:
         return EffectiveUpdate(site.name, Adapter({}, moved), site.num_examples, site.steps)
 
     found = aggregate_adapters(begun, [update(site) for site in sites], MethodOptions("core"), rule=RULE)
-    assert [(part.client_id, part.words) for part in found.report.clipping.clipped] == [
-        ("eve", "what is trained beside LoRA")
-    ]
+    assert [(part.client_id, part.words) for part in found.report.clipping.clipped] == [("eve", "the non-LoRA tensors")]
     assert found.adapter.spec == core_spec(SPEC, GLOBAL_RANK)
     assert max(np.abs(tensor).max() for tensor in found.adapter.tensors.values()) < 1.0
 

@@ -55,7 +55,7 @@ def specs(draw: st.DrawFn) -> AdapterSpec:
 
 
 def filled(spec: AdapterSpec, rank: int, dtype: WireDtype, seed: int = 0) -> Adapter:
-    """An adapter of random numbers that the dtype holds exactly."""
+    """Return an adapter of random values that the dtype represents exactly."""
     numbers = np.random.default_rng(seed)
 
     def drawn(*shape: int) -> np.ndarray:
@@ -78,7 +78,7 @@ def assert_same(left: Adapter, right: Adapter) -> None:
 
 @given(spec=specs(), rank=st.integers(1, 8), dtype=dtypes, seed=st.integers(0, 9))
 @settings(deadline=None, max_examples=60)
-def test_what_is_encoded_is_decoded_and_its_length_was_known(
+def test_an_adapter_survives_a_round_trip_and_has_the_predicted_size(
     spec: AdapterSpec, rank: int, dtype: WireDtype, seed: int
 ) -> None:
     adapter, layout = filled(spec, rank, dtype, seed), Layout(spec, rank, dtype)
@@ -144,7 +144,7 @@ def test_every_change_of_a_single_byte_of_the_header_is_refused() -> None:
 
 @given(start=st.binary(max_size=300), size_bytes=st.integers(0, 2**63))
 @settings(deadline=None)
-def test_whatever_a_peer_sends_the_error_has_a_type(start: bytes, size_bytes: int) -> None:
+def test_any_bytes_from_a_peer_raise_a_typed_error(start: bytes, size_bytes: int) -> None:
     with pytest.raises(AdapterMismatch):
         check_header(start, size_bytes, Layout(SPEC, 2), "ada")
 
@@ -159,7 +159,7 @@ _entries = st.fixed_dictionaries({"dtype": _json, "shape": _json, "data_offsets"
 
 @given(header=_json | st.dictionaries(st.sampled_from(list(Layout(SPEC, 2).shapes)), _entries | _json))
 @settings(deadline=None)
-def test_whatever_json_a_peer_sends_the_error_has_a_type_and_is_short(header: object) -> None:
+def test_any_json_from_a_peer_raises_a_short_typed_error(header: object) -> None:
     text = json.dumps(header).encode()
     with pytest.raises(AdapterMismatch) as caught:
         decode(struct.pack("<Q", len(text)) + text + b"\0" * 500, Layout(SPEC, 2), "ada")
@@ -190,7 +190,7 @@ def test_the_message_says_how_the_file_differs() -> None:
             decode(safetensors_of(entries), layout, "client ada")
 
 
-def test_names_of_a_megabyte_make_no_message_of_a_megabyte() -> None:
+def test_huge_tensor_names_give_a_short_message() -> None:
     spec = AdapterSpec(tuple(ModuleShape("m" * 400 + str(n), 2, 2) for n in range(1000)))
     start = safetensors_of({"x" * 500_000: ("F32", [0]), "\ud800": ("F32", [0])})
     with pytest.raises(AdapterMismatch) as caught:
@@ -200,9 +200,7 @@ def test_names_of_a_megabyte_make_no_message_of_a_megabyte() -> None:
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("dtype", WireDtype)
-def test_a_number_that_is_not_finite_is_refused_wherever_it_stands(
-    dtype: WireDtype, value: float, tmp_path: Path
-) -> None:
+def test_a_non_finite_value_is_rejected_at_any_position(dtype: WireDtype, value: float, tmp_path: Path) -> None:
     layout = Layout(SPEC, 2, dtype)
     content = encode(filled(SPEC, 2, dtype), dtype)
     poison = np.array(value).astype(_PRECISE[dtype]).tobytes()
@@ -216,7 +214,7 @@ def test_a_number_that_is_not_finite_is_refused_wherever_it_stands(
             check_file(file, layout, "client ada")
 
 
-def test_the_message_says_where_the_number_stands() -> None:
+def test_the_message_gives_the_position_of_a_non_finite_value() -> None:
     layout = Layout(SPEC, 2)
     content = bytearray(encode(filled(SPEC, 2, WireDtype.FLOAT32)))
     struct.pack_into("<f", content, layout.offsets["classifier.bias"] + 8, np.nan)
@@ -224,7 +222,7 @@ def test_the_message_says_where_the_number_stands() -> None:
         decode(bytes(content), layout, "ada")
 
 
-def test_large_tensors_are_checked_to_their_last_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_tensors_are_checked_to_their_last_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raflora.common.lora.codec._CHECKED_BLOCK", 4)
     layout = Layout(SPEC, 2)
     content = bytearray(encode(filled(SPEC, 2, WireDtype.FLOAT32)))
@@ -234,7 +232,7 @@ def test_large_tensors_are_checked_to_their_last_number(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(("dtype", "value"), [(WireDtype.FLOAT16, 70_000.0), (WireDtype.BFLOAT16, 3.4e38)])
-def test_a_number_that_the_dtype_cannot_hold_is_never_sent_as_infinity(dtype: WireDtype, value: float) -> None:
+def test_a_value_that_the_dtype_cannot_hold_is_never_sent_as_infinity(dtype: WireDtype, value: float) -> None:
     adapter = Adapter({"q": Factors(np.full((1, 2), value, np.float32), np.ones((2, 1), np.float32))}, {})
     with pytest.raises(NotFinite, match=dtype):
         encode(adapter, dtype)
@@ -289,7 +287,7 @@ def test_one_module_or_tensor_can_be_read_alone(dtype: WireDtype, tmp_path: Path
 
 
 @pytest.mark.parametrize("dtype", list(WireDtype))
-def test_a_tensor_is_read_into_memory_of_its_readers(tmp_path: Path, dtype: WireDtype) -> None:
+def test_a_tensor_is_read_into_the_buffer_of_the_caller(tmp_path: Path, dtype: WireDtype) -> None:
     adapter, layout = filled(SPEC, 3, dtype), Layout(SPEC, 3, dtype)
     file = tmp_path / "adapter"
     file.write_bytes(encode(adapter, dtype))
@@ -298,13 +296,13 @@ def test_a_tensor_is_read_into_memory_of_its_readers(tmp_path: Path, dtype: Wire
     np.testing.assert_array_equal(target[1:4], adapter.modules[SPEC.modules[1].name].lora_A)
     assert not target[[0, 4]].any()
     file.write_bytes(file.read_bytes()[: layout.offsets[name_of_lora_B(SPEC.modules[1].name)] + 2])
-    with pytest.raises(WrongSize, match="the file ends within it"):
+    with pytest.raises(WrongSize, match="the file ends inside this tensor"):
         read_into(file, layout, name_of_lora_B(SPEC.modules[1].name), np.zeros((6, 3), np.float32))
 
 
 @pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize("columns", [(0, 6), (1, 5)], ids=["whole rows", "a part of each row"])
-def test_a_part_of_a_matrix_is_read_or_the_file_is_called_too_short(
+def test_a_part_of_a_matrix_is_read_and_a_truncated_file_is_reported(
     tmp_path: Path, dtype: WireDtype, columns: tuple[int, int]
 ) -> None:
     spec = AdapterSpec((ModuleShape("q", out_features=4, in_features=6),))
@@ -315,9 +313,9 @@ def test_a_part_of_a_matrix_is_read_or_the_file_is_called_too_short(
         part = read_part(file, layout, name, rows=(1, 3), columns=columns)
         np.testing.assert_array_equal(part, adapter.modules["q"].lora_A[1:3, slice(*columns)])
         last = layout.offsets[name] + (2 * 6 + columns[1]) * (4 if dtype is WireDtype.FLOAT32 else 2)
-        for short in (last - 1, last - 4, layout.offsets[name]):  # within a number, after one, before them all
+        for short in (last - 1, last - 4, layout.offsets[name]):  # inside a value, after one, before all
             os.truncate(path, short)
-            with pytest.raises(WrongSize, match=r"q.*: the file ends within it"):
+            with pytest.raises(WrongSize, match=r"q.*: the file ends inside this tensor"):
                 read_part(file, layout, name, rows=(1, 3), columns=columns)
 
 
@@ -327,7 +325,7 @@ def test_the_digest_is_sha256() -> None:
 
 
 @pytest.mark.parametrize("dtype", list(WireDtype))
-def test_an_update_with_an_absurd_number_is_refused_by_name(dtype: WireDtype, tmp_path: Path) -> None:
+def test_an_out_of_bounds_value_is_rejected_with_its_tensor_name(dtype: WireDtype, tmp_path: Path) -> None:
     spec = AdapterSpec((ModuleShape("q", 3, 5),))
     factors = Factors(np.ones((2, 5), np.float32), np.array([[1, 1], [1, 2e4], [1, 1]], np.float32))
     path = tmp_path / "update"

@@ -1,4 +1,4 @@
-"""A base model that somebody used for something else: its old settings change nothing of what is learnt here."""
+"""Settings that an earlier task left in a base model's config do not affect training."""
 
 import dataclasses
 import json
@@ -19,7 +19,7 @@ from raflora.worker.trainer_protocol import ModelOrder
 
 
 def loaded(folder: Path, order: ModelOrder, **settings: Any) -> Callable[[list[str]], Any]:
-    """What the model says of texts in training, once its config.json says this, too."""
+    """Add `settings` to config.json, and return a function that runs the model on texts in training mode."""
     path = folder / "config.json"
     path.write_text(json.dumps({**json.loads(path.read_text()), **settings}))
     model = load_model(ModelConfig(path=str(folder), device="cpu", offline=True), order)
@@ -45,7 +45,7 @@ def loaded(folder: Path, order: ModelOrder, **settings: Any) -> Callable[[list[s
     ],
     ids=str,
 )
-def test_what_an_earlier_task_left_changes_nothing(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_settings_from_an_earlier_task_change_nothing(tmp_path: Path, settings: dict[str, Any]) -> None:
     texts = ["good film", "not a very bad book"]
     clean = loaded(save_bert(tmp_path / "clean"), BERT_ORDER)(texts)
     found = loaded(save_bert(tmp_path / "used"), BERT_ORDER, **settings)(texts)
@@ -54,14 +54,14 @@ def test_what_an_earlier_task_left_changes_nothing(tmp_path: Path, settings: dic
 
 
 @pytest.mark.parametrize("padding", [None, 5, 10_000])
-def test_a_text_means_the_same_beside_a_longer_one(tmp_path: Path, padding: int | None) -> None:
+def test_the_logits_of_a_text_do_not_depend_on_padding(tmp_path: Path, padding: int | None) -> None:
     order = dataclasses.replace(LLAMA_ORDER, task="sequence-classification", labels=MOODS, modules_to_save=("score",))
     said_of = loaded(tiny_llama(tmp_path), order, pad_token_id=padding)
     alone, beside = said_of(["a film"]), said_of(["a film", "a book " * 9])
     torch.testing.assert_close(alone.logits[0], beside.logits[0])
 
 
-def test_padding_moves_no_text_of_a_model_with_learnt_positions(tmp_path: Path) -> None:
+def test_padding_does_not_shift_a_text_in_a_model_with_learned_positions(tmp_path: Path) -> None:
     settings = save_bert(tmp_path, dropout=0.0) / "tokenizer_config.json"
     settings.write_text(json.dumps({**json.loads(settings.read_text()), "padding_side": "left"}))
     said_of = loaded(tmp_path, BERT_ORDER)
@@ -69,14 +69,14 @@ def test_padding_moves_no_text_of_a_model_with_learnt_positions(tmp_path: Path) 
     torch.testing.assert_close(alone.logits[0], beside.logits[0])
 
 
-def test_a_language_model_sees_nothing_of_what_follows(tmp_path: Path) -> None:
+def test_a_language_model_does_not_attend_to_later_tokens(tmp_path: Path) -> None:
     order = dataclasses.replace(BERT_ORDER, task="causal-lm", labels=(), modules_to_save=())
     model = load_model(ModelConfig(path=str(save_bert(tmp_path, with_pooler=False)), offline=True), order)
     one, other = (model.live.eval()(torch.tensor([[2, 3, last]])).logits[0, :2] for last in (4, 5))
     torch.testing.assert_close(one, other)
 
 
-def test_an_adapter_beside_the_weights_is_refused(tmp_path: Path) -> None:
+def test_an_adapter_in_the_base_model_folder_is_rejected(tmp_path: Path) -> None:
     (save_bert(tmp_path) / CONFIG_FILE).write_text("{}")
-    with pytest.raises(ModelError, match=r"beside its weights lies an adapter \(adapter_config.json\)"):
+    with pytest.raises(ModelError, match=r"the folder also holds an adapter \(adapter_config.json\)"):
         load_model(ModelConfig(path=str(tmp_path), offline=True), BERT_ORDER)

@@ -1,4 +1,4 @@
-"""What a language model sees of a record: pure functions over rows, with a chat template of four lines."""
+"""Parsing and rendering of language model records, tested on plain rows with minimal chat templates."""
 
 import json
 import re
@@ -55,7 +55,7 @@ def test_the_columns_decide_the_format(values: dict[str, Any], expected: str) ->
     assert format_of(row(**values), config()) == expected
 
 
-def test_what_the_site_names_wins_over_the_columns() -> None:
+def test_an_explicit_format_overrides_the_detected_one() -> None:
     assert format_of(row(prompt="a", response="b", text="c"), config(format="text")) == "text"
 
 
@@ -64,7 +64,7 @@ def test_unknown_columns_are_listed_with_what_to_set() -> None:
         format_of(row(question="a", answer="b"), config())
 
 
-def test_a_prompt_stands_in_its_template_and_braces_mean_nothing_else() -> None:
+def test_the_prompt_is_inserted_into_its_template_and_other_braces_are_literal() -> None:
     settings = config(prompt_column="q", response_column="a", prompt_template='{"x"} Q: {prompt}\nA: ')
     record = read_record(row(q="{prompt} {0}?", a="yes"), settings, "prompt-response")
     assert record == Instruction('{"x"} Q: {prompt} {0}?\nA: ', "yes")
@@ -81,20 +81,20 @@ def test_a_prompt_stands_in_its_template_and_braces_mean_nothing_else() -> None:
         ({}, "Sum up:"),
     ],
 )
-def test_what_a_prompt_is_about_may_stand_in_a_column_of_its_own(context: dict[str, Any], prompt: str) -> None:
+def test_the_context_of_a_prompt_can_be_in_a_separate_column(context: dict[str, Any], prompt: str) -> None:
     settings = config(prompt_column="instruction", context_column="input")
     record = read_record(row(instruction="Sum up:", **context, response="a"), settings, "prompt-response")
     assert record == Instruction(prompt, "a")
 
 
-def test_a_context_column_that_no_record_has_is_told() -> None:
+def test_a_context_column_that_no_record_has_is_reported() -> None:
     without, having = row(prompt="a", response="c"), row(prompt="a", input="b", response="c")
     check_columns([without, having], config(context_column="input"), "prompt-response")
-    with pytest.raises(DataError, match="column 'inptu' does not exist; there are prompt, input, response"):
+    with pytest.raises(DataError, match="column 'inptu' does not exist; the columns are prompt, input, response"):
         check_columns([having, without], config(context_column="inptu"), "prompt-response")
 
 
-def test_a_column_that_nobody_named_is_told() -> None:
+def test_unused_columns_are_listed() -> None:
     record = row(id=7, instruction="Sum up:", input="It rains.", output="Rain")
     settings = config(prompt_column="instruction", response_column="output")
     assert columns_not_read(record, settings, "prompt-response") == ("id", "input")
@@ -110,7 +110,7 @@ def test_the_response_of_a_question_with_choices_is_the_right_one() -> None:
     assert record == Instruction("2 + 3?", "5")
 
 
-def test_a_text_is_as_it_is() -> None:
+def test_plain_text_is_read_unchanged() -> None:
     assert read_record(row(text=" a\n"), config(), "text") == PlainText(" a\n")
 
 
@@ -122,12 +122,12 @@ def test_an_empty_column_is_refused_by_its_name(column: str, text: str | None) -
         read_record(row(**values), config(), "prompt-response")
 
 
-def test_a_missing_column_lists_those_there_are() -> None:
-    with pytest.raises(DataError, match="column 'response' does not exist; there are prompt, answer"):
+def test_a_missing_column_error_lists_the_existing_columns() -> None:
+    with pytest.raises(DataError, match="column 'response' does not exist; the columns are prompt, answer"):
         read_record(row(prompt="a", answer="b"), config(), "prompt-response")
 
 
-def test_a_number_is_no_text() -> None:
+def test_a_number_is_not_accepted_as_text() -> None:
     with pytest.raises(DataError, match="column 'response' holds 5; a text is expected"):
         read_record(row(prompt="a", response=5), config(), "prompt-response")
 
@@ -143,18 +143,18 @@ def test_a_number_is_no_text() -> None:
         ([{"role": "user", "content": " "}], "message 1: content is empty"),
         ([{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": "a"}]}], "a text is expected"),
         (turns(ASKED, Message("bot", "5")), "message 2: role 'bot'; one of system, user, assistant, tool"),
-        (turns(TOLD), "begins with the assistant's turn"),
-        (turns(ASKED), "has no turn of the assistant"),
+        (turns(TOLD), "begins with an assistant turn"),
+        (turns(ASKED), "has no assistant turn"),
         (
             [*turns(ASKED), {"role": "assistant", "tool_calls": None}],
             "message 2 has no content; its keys are role, too",
         ),
         (
             [*turns(ASKED), {**CALL, "train_detail": [{"train": True}]}],
-            "message 2 has train_detail, but a turn is learnt",
+            "message 2 has train_detail, but training on part of a turn is not supported",
         ),
-        ([*turns(ASKED, TOLD), {**CALL, "weight": 0.5}], "message 3: weight is 0.5; 1 .to be learnt. or 0"),
-        ([*turns(ASKED), {**CALL, "weight": 0}], "every turn of the assistant is marked as not to be learnt"),
+        ([*turns(ASKED, TOLD), {**CALL, "weight": 0.5}], "message 3: weight is 0.5; 1 .train on the turn. or 0"),
+        ([*turns(ASKED), {**CALL, "weight": 0}], "every assistant turn is marked as excluded from training"),
     ],
 )
 def test_malformed_messages_are_refused_by_file_line_column_and_message(messages: Any, complaint: str) -> None:
@@ -163,7 +163,7 @@ def test_malformed_messages_are_refused_by_file_line_column_and_message(messages
     assert re.search(complaint, str(caught.value))
 
 
-def test_messages_in_a_csv_are_their_json_or_what_python_shows() -> None:
+def test_messages_in_a_csv_can_be_json_or_a_python_literal() -> None:
     asked = turns(ASKED, TOLD)
     for cell in (json.dumps(asked), str(asked)):  # pandas writes the second
         assert read_record(row(messages=cell), config(), "messages") == Conversation((ASKED, TOLD))
@@ -185,22 +185,22 @@ def read(*messages: dict[str, Any], **more: Any) -> Conversation:
         *(({"weight": yes}, [1, 3]) for yes in (1, 1.0, True, None, float("nan"))),
     ],
 )
-def test_an_answer_that_is_marked_as_not_to_be_learnt_is_not(mark: dict[str, Any], answers: list[int]) -> None:
+def test_an_answer_marked_as_excluded_is_not_trained_on(mark: dict[str, Any], answers: list[int]) -> None:
     ask, tell = turns(ASKED, TOLD)
     assert read(ask, {**tell, **mark}, {**ask, "weight": 0}, tell).answers == answers
 
 
-def test_a_tool_is_called_without_a_word_and_may_give_nothing_back() -> None:
+def test_a_tool_call_and_its_result_may_have_no_content() -> None:
     (ask, tell), empty = turns(ASKED, TOLD), {"role": "tool", "content": None, "tool_call_id": "c1"}
     for content in ({}, {"content": None}, {"content": ""}):
         called, gave = read(ask, {**CALL, **content}, empty, tell).messages[1:3]
         assert (called.content, gave.content, gave.for_template()["tool_call_id"]) == ("", "", "c1")
         arguments = called.more["tool_calls"][0]["function"]["arguments"]
-        assert arguments == {"to": 2, "of": None}, "a template would write a text with its quotation marks"
+        assert arguments == {"to": 2, "of": None}, "a template would render a string in quotes"
         assert f"{arguments}" == "" + arguments == arguments + "" == '{"to": 2, "of": null}'
 
 
-def test_what_is_optional_in_a_turn_may_be_missing_null_or_blank() -> None:
+def test_optional_fields_of_a_turn_may_be_missing_null_or_empty() -> None:
     ask, tell = turns(ASKED, TOLD)
     empty = {"tool_calls": None, "thinking": "", "weight": None, "name": None}
     for system in ("", " ", None):
@@ -210,7 +210,7 @@ def test_what_is_optional_in_a_turn_may_be_missing_null_or_blank() -> None:
         )
 
 
-def test_roles_and_calls_by_their_other_names() -> None:
+def test_aliases_of_roles_and_tool_calls_are_accepted() -> None:
     ask, tell = turns(ASKED, TOLD)
     called, gave = {"role": "assistant", "function_call": CALL["tool_calls"][0]["function"]}, {"role": "function"}
     found = read({"role": "developer", "content": "Add."}, ask, called, gave, tell)
@@ -218,13 +218,13 @@ def test_roles_and_calls_by_their_other_names() -> None:
     assert found.messages[2].more["tool_calls"][0]["function"] == {"name": "add", "arguments": {"to": 2, "of": None}}
 
 
-def test_who_speaks_and_what_may_be_called_as_other_data_sets_call_it() -> None:
+def test_speaker_names_of_other_datasets_are_accepted() -> None:
     for speaker, model in (("human", "gpt"), ("Human", "ai")):
         assert read({"from": speaker, "value": "2 + 3?"}, {"from": model, "value": "5"}).messages == (ASKED, TOLD)
     assert read({"role": "User ", "content": "2 + 3?"}, {"role": "model", "content": "5"}).messages == (ASKED, TOLD)
 
 
-def test_what_the_system_says_may_stand_beside_the_turns() -> None:
+def test_the_system_prompt_can_be_in_a_separate_column() -> None:
     add = Message("system", "Add.")
     assert read(*turns(ASKED, TOLD), system="Add.").messages == (add, ASKED, TOLD)
     assert read(*turns(add, ASKED, TOLD), system="Add.").messages == (add, ASKED, TOLD)
@@ -233,16 +233,16 @@ def test_what_the_system_says_may_stand_beside_the_turns() -> None:
 
 def test_a_weight_of_a_whole_conversation_is_refused() -> None:
     assert read(*turns(ASKED, TOLD), weight=1).answers == [1]
-    with pytest.raises(DataError, match=r"column 'weight' is 0\.5, but conversations weigh the same here"):
+    with pytest.raises(DataError, match=r"column 'weight' is 0\.5, but all conversations have the same weight here"):
         read(*turns(ASKED, TOLD), weight=0.5)
 
 
-def test_a_text_in_parts_is_one_text() -> None:
+def test_content_parts_are_joined_into_one_text() -> None:
     parts = [{"type": "text", "text": "2 + "}, {"type": "text", "text": "3?"}]
     assert read({"role": "user", "content": parts}, *turns(TOLD)).messages == (ASKED, TOLD)
 
 
-def test_a_thought_goes_by_every_name_that_templates_have_for_it() -> None:
+def test_reasoning_is_passed_under_every_key_that_templates_use() -> None:
     found = read(*turns(ASKED), {**turns(TOLD)[0], "reasoning": "two and three"}).messages[1].for_template()
     assert found["thinking"] == found["reasoning_content"] == "two and three"
 
@@ -263,7 +263,7 @@ def test_settings_that_contradict_each_other_are_refused(settings: dict[str, Any
         check_language_settings(config(**settings))
 
 
-# ---------------------------------------------------------------- where the assistant's turns stand
+# ---------------------------------------------------------------- locating the assistant turns
 
 
 def chatml(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
@@ -272,7 +272,7 @@ def chatml(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
 
 
 def forgetful(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-    """As Qwen 3's: only the last answer keeps its thoughts."""
+    """Like Qwen 3's template, keep the reasoning block only in the last answer."""
     last = len(messages) - 1
     thoughts = ["<think/>" if n == last and m.role == "assistant" else "" for n, m in enumerate(messages)]
     text = "".join(f"[{m.role}]{t}{m.content}<end>" for t, m in zip(thoughts, messages, strict=True))
@@ -284,14 +284,14 @@ def said(conversation: Conversation, template: Any) -> list[str]:
     return [rendered.text[start:end] for start, end in rendered.learnt]
 
 
-def test_the_assistants_turns_are_learnt_with_their_ends_and_nothing_else() -> None:
+def test_only_assistant_turns_and_their_end_tokens_are_trained_on() -> None:
     conversation = Conversation(
         (Message("system", "Add."), ASKED, TOLD, Message("user", "6?"), Message("assistant", "7"))
     )
     assert said(conversation, chatml) == ["5<end>", "7<end>"]
 
 
-def test_what_the_assistant_says_is_found_by_its_place_and_not_by_its_words() -> None:
+def test_assistant_turns_are_located_by_position_and_not_by_text() -> None:
     again = Message("user", "5"), Message("assistant", "5")
     rendered = render(Conversation((ASKED, TOLD, *again)), chatml, "line 7")
     assert [start for start, _ in rendered.learnt] == [
@@ -300,20 +300,20 @@ def test_what_the_assistant_says_is_found_by_its_place_and_not_by_its_words() ->
     ]
 
 
-def test_a_question_at_the_end_is_not_learnt() -> None:
+def test_a_trailing_user_turn_is_not_trained_on() -> None:
     assert said(Conversation((ASKED, TOLD, Message("user", "And 7?"))), chatml) == ["5<end>"]
 
 
-def test_thoughts_that_a_template_puts_before_the_only_answer_are_learnt_too() -> None:
+def test_a_reasoning_block_before_the_only_answer_is_trained_on() -> None:
     assert said(Conversation((ASKED, TOLD)), forgetful) == ["<think/>5<end>"]
 
 
-def test_a_template_that_changes_its_mind_about_earlier_turns_is_refused() -> None:
+def test_a_template_that_rewrites_earlier_turns_is_rejected() -> None:
     with pytest.raises(AmbiguousTemplate, match=r"line 7: the chat template renders message 2 .*generation"):
         render(Conversation((ASKED, TOLD, ASKED, TOLD)), forgetful, "line 7")
 
 
-def test_a_template_that_shows_the_question_anew_is_refused() -> None:
+def test_a_template_that_reorders_turns_is_rejected() -> None:
     def sorted_(messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
         return chatml(sorted(messages, key=lambda m: m.role), add_generation_prompt=add_generation_prompt)
 

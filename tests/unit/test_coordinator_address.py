@@ -1,4 +1,4 @@
-"""Where a worker looks for its coordinator."""
+"""Validation of the coordinator address in a worker's settings."""
 
 import pytest
 
@@ -6,11 +6,11 @@ from raflora.worker.config import CoordinatorAddress
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:73910", "a.example.org:7070,b.example.org:70700", "[::1]:65536"])
-def test_a_port_that_no_machine_has_is_a_slip(address: str) -> None:
+def test_a_port_out_of_range_is_rejected(address: str) -> None:
     with pytest.raises(ValueError, match=r"there is no port .*; the highest is 65535"):
         CoordinatorAddress(address=address)
 
 
 @pytest.mark.parametrize("address", ["fl.example.org:65535", "a:7070, b:7071", "[::1]:7070", "unix:/run/raflora.sock"])
-def test_others_are_taken_as_they_are(address: str) -> None:
+def test_valid_addresses_are_kept_unchanged(address: str) -> None:
     assert CoordinatorAddress(address=address).address == address

@@ -1,4 +1,4 @@
-"""What of a round is tracked, and what the log says of its best adapter."""
+"""The round metrics sent to trackers, and the log entry for the best adapter."""
 
 import json
 from dataclasses import replace
@@ -31,7 +31,7 @@ def test_a_round_s_training_loss_is_the_mean_over_examples() -> None:
     assert (values["round/updates"], values["round/examples"]) == (2.0, 40.0)
 
 
-def test_a_loss_that_one_site_keeps_to_itself_is_not_tracked() -> None:
+def test_the_loss_is_not_tracked_if_one_site_does_not_report_it() -> None:
     assert "round/train_loss" not in values_of_round(record((10, 1.0), (30, None)))
 
 

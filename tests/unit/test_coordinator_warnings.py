@@ -1,4 +1,4 @@
-"""What an operator is warned of, with histories made by hand; a healthy run must never be warned of."""
+"""Operator warnings, tested on hand-made histories. A healthy run must never trigger one."""
 
 import json
 import math
@@ -31,7 +31,7 @@ DIVERGES = "the global adapter seems to diverge"
 
 
 def record(number: int, clients: Sequence[str] = EVERYBODY, *, norm: float = 1.0, **losses: float) -> RoundRecord:
-    """A finished round; `losses` by client id."""
+    """Return a finished round. `losses` is keyed by client ID."""
     contributions = tuple(
         Contribution(c, RANKS[c], Update(f"{c}-{number}", 100, 10, {"train_loss": losses[c]} if c in losses else {}))
         for c in clients
@@ -69,51 +69,51 @@ def diverging(rounds: int = 40) -> list[RoundRecord]:
     return run(geometric(10.0, 3.3, 40)[:rounds], (falling + rising)[:rounds])
 
 
-def test_a_norm_that_doubles_while_the_loss_rises_is_told_from_the_twentieth_round_on() -> None:
+def test_a_doubling_norm_with_a_rising_loss_warns_from_round_twenty() -> None:
     assert [DIVERGES in about(diverging(rounds)) for rounds in (19, 20, 30, 40)] == [False, True, True, True]
     (sign,) = training_warnings(diverging(20), PAPER)
     assert sign.sentence == (
         "the global adapter seems to diverge: rounds 10 to 20 took its norm from 29.3 to 96.6, the training loss from "
-        "1.14 to 1.32; found a new federation with a lower training.learning_rate that decays, or with method raflora "
-        "and an aggregation.weight_floor (0.3, say)"
+        "1.14 to 1.32; start a new federation with a lower training.learning_rate that decays, or with method raflora "
+        "and an aggregation.weight_floor (such as 0.3)"
     )
 
 
 @pytest.mark.parametrize("method", ["flexlora", "fedit"])
-def test_the_advice_is_one_that_the_method_can_take(method: str) -> None:
+def test_the_advice_fits_the_method(method: str) -> None:
     (sign,) = training_warnings(diverging(), MethodOptions(method))
-    assert sign.sentence.endswith("found a new federation with a lower training.learning_rate that decays")
+    assert sign.sentence.endswith("start a new federation with a lower training.learning_rate that decays")
 
 
 @pytest.mark.parametrize("per_ten_rounds", [1.3, 1.6])
-def test_a_healthy_run_is_never_warned_of(per_ten_rounds: float) -> None:
-    # The mean loss of a round depends on who was drawn: it falls on the whole, but not in every round.
+def test_a_healthy_run_never_triggers_a_warning(per_ten_rounds: float) -> None:
+    # A round's mean loss depends on the sampled clients, so it falls overall but not in every round.
     losses = [3.0 * 0.95**i + 0.3 * math.sin(i) for i in range(60)]
     history = run(geometric(10.0, per_ten_rounds, 60), losses)
     assert all(about(history[:rounds]) == [] for rounds in range(61))
 
 
-def test_a_loss_that_rises_alone_is_no_divergence() -> None:
+def test_a_rising_loss_alone_is_not_divergence() -> None:
     assert about(run(geometric(10.0, 1.6, 40), [1.0 + 0.05 * i for i in range(40)])) == []
 
 
-def test_a_norm_that_grows_alone_is_no_divergence() -> None:
+def test_a_growing_norm_alone_is_not_divergence() -> None:
     assert about(run(geometric(10.0, 4.0, 40), [3.0 * 0.95**i for i in range(40)])) == []
 
 
-def test_the_first_ten_rounds_may_grow_as_they_like() -> None:
+def test_growth_in_the_first_ten_rounds_is_ignored() -> None:
     norms = [*geometric(0.001, 1e4, 10), *geometric(4.0, 1.4, 10)]
     assert about(run(norms, [1.0 + 0.05 * i for i in range(20)])) == []
 
 
-def test_clients_that_tell_no_loss_raise_no_alarm() -> None:
+def test_clients_that_report_no_loss_trigger_no_warning() -> None:
     silent = [record(i + 1, [CEM, CEM], norm=3.0**i) for i in range(30)]
     assert about(silent) == []
     halves = [*silent[:25], *diverging()[25:30]]
     assert about(halves) == []
 
 
-def test_an_adapter_that_is_still_nothing_raises_no_alarm() -> None:
+def test_growth_from_a_zero_adapter_triggers_no_warning() -> None:
     assert about(run([0.0] * 15 + [1.0] * 15, [1.0 + 0.1 * i for i in range(30)])) == []
 
 
@@ -133,14 +133,14 @@ def test_a_clipped_site_is_named_for_ten_rounds() -> None:
     history = [clipping(1, bob=900.0), clipping(2, bob=1234.5), *(clipping(number) for number in range(3, 12))]
     (sign,) = training_warnings(history[:2], PAPER)
     assert sign.sentence == (
-        "an update of bob was clipped in round 2: it changed ranks 1-4 1,200 times as much as is usual; look at "
-        "that site's data, optimizer and machine, or take it out"
+        "an update of bob was clipped in round 2: it changed ranks 1-4 1,200 times as much as usual; look at "
+        "that site's data, optimizer and machine, or remove the site"
     )
     assert [about(history[:rounds]) for rounds in (10, 11)] == [[sign.about], [sign.about]]
     assert about([*history, clipping(12)]) == []
 
 
-def test_of_many_clipped_sites_three_are_named() -> None:
+def test_at_most_three_clipped_sites_are_named() -> None:
     told = about([clipping(1, **{f"site-{number}": 9.0 for number in range(5)})])
     assert told == [
         *(f"an update of site-{number} was clipped" for number in range(3)),
@@ -148,26 +148,26 @@ def test_of_many_clipped_sites_three_are_named() -> None:
     ]
 
 
-# ---------------------------------------------------------------- a partition of one client
+# ---------------------------------------------------------------- partitions trained by one client
 
 
-def test_a_lone_owner_is_told_after_three_rounds_with_what_can_be_done() -> None:
+def test_a_lone_owner_triggers_a_warning_with_advice_after_three_rounds() -> None:
     history = [record(number) for number in range(1, 4)]
     assert (about(history[:2]), about(history)) == ([], [ALONE])
     (sign,) = training_warnings(history, PAPER)
     assert sign.sentence == (
-        "ranks 5-8 had at most one client in each of the last 3 rounds, whose noise goes into the adapter whole: let "
-        "more clients of rank 8 take part, or found the next federation with method raflora and an "
-        "aggregation.weight_floor (0.3, say)"
+        "ranks 5-8 had at most one client in each of the last 3 rounds, so its noise is not averaged out: let "
+        "more clients of rank 8 take part, or start the next federation with method raflora and an "
+        "aggregation.weight_floor (such as 0.3)"
     )
-    assert training_warnings([*history, record(4)], PAPER) == (sign,), "it says the same as long as it lasts"
+    assert training_warnings([*history, record(4)], PAPER) == (sign,), "the warning stays the same"
 
 
 def test_partitions_of_the_same_lone_owner_are_one_warning() -> None:
     assert about([record(number, [ADA, CEM]) for number in range(1, 4)]) == ["one client alone trains ranks 3-8"]
 
 
-def test_a_partition_that_now_and_then_has_nobody_still_has_a_lone_owner() -> None:
+def test_a_partition_that_is_sometimes_untrained_still_has_a_lone_owner() -> None:
     history = [record(1, [ADA, BOB, BOB]), record(2, [ADA, BOB, BOB]), record(3)]
     assert about(history) == [ALONE]
     assert about([record(number, [ADA, BOB, BOB]) for number in (1, 2, 3)]) == []
@@ -184,7 +184,7 @@ def test_a_partition_that_now_and_then_has_nobody_still_has_a_lone_owner() -> No
         (MethodOptions("flexlora"), []),
     ],
 )
-def test_who_bounds_a_lone_owner_is_not_told_to(options: MethodOptions, expected: list[str]) -> None:
+def test_methods_that_bound_a_lone_owner_trigger_no_warning(options: MethodOptions, expected: list[str]) -> None:
     assert about([record(number) for number in range(1, 4)], options) == expected
 
 
@@ -192,15 +192,15 @@ def test_a_federation_of_one_client_has_no_lone_owner() -> None:
     assert about([record(number, [CEM]) for number in range(1, 6)]) == []
 
 
-# ---------------------------------------------------------------- a partition of nobody, and the federation itself
+# ---------------------------------------------------------------- untrained partitions and pauses
 
 
-def test_a_partition_that_nobody_trains_is_worth_a_warning() -> None:
+def test_an_untrained_partition_triggers_a_warning() -> None:
     rounds = [record(1, [CEM, CEM]), *(record(number, [ADA, BOB, BOB]) for number in (2, 3))]
     assert warnings_of(federation(*rounds), PAPER) == []
     rounds.append(record(4, [ADA, BOB, BOB]))
     told = "ranks 5-8 were trained by nobody for 3 rounds: cem ({})"
-    assert warnings_of(federation(*rounds), PAPER) == [], "it may just have come, or not have been invited"
+    assert warnings_of(federation(*rounds), PAPER) == [], "cem may be new or not sampled"
     failing = after(claims(CEM), fails(CEM, "out_of_memory: rank 8"), start=federation(*rounds))
     assert warnings_of(failing, PAPER) == [told.format("failed: out_of_memory")]
     assert warnings_of(after(lost(CEM), start=federation(*rounds)), PAPER) == [told.format("lost")]
@@ -209,33 +209,33 @@ def test_a_partition_that_nobody_trains_is_worth_a_warning() -> None:
 
 
 @pytest.mark.parametrize("act", [evicts(CEM), Revoke(CEM, REVOKED), SetRank(CEM, 4)])
-def test_a_rank_that_no_site_has_is_missed_by_nobody(act: Request) -> None:
+def test_a_rank_that_no_site_has_triggers_no_warning(act: Request) -> None:
     rounds = [record(1), *(record(number, [ADA, BOB, BOB]) for number in (2, 3, 4))]
     assert warnings_of(after(act, start=replace(federation(*rounds), open=None, phase=Phase.TRAINING)), PAPER) == []
 
 
-def test_a_federation_that_paused_itself_is_worth_a_warning() -> None:
+def test_a_federation_that_paused_itself_triggers_a_warning() -> None:
     state = after(tick(100.0), tick(200.0), start=started(max_attempts=1))
     (warning,) = warnings_of(state, PAPER)
-    assert warning == "the federation paused itself", "why stands in the explanation, which is shown above"
+    assert warning == "the federation paused itself", "the status line already gives the reason"
     assert warnings_of(started(), PAPER) == []
 
 
-def test_a_federation_that_has_no_rounds_yet_has_no_signs() -> None:
+def test_a_federation_without_rounds_has_no_warnings() -> None:
     assert training_warnings([], PAPER) == ()
     assert uncovered_rounds([]) == {}
 
 
-def test_a_sign_keeps_its_name_while_its_numbers_change() -> None:
+def test_a_warning_keeps_its_key_while_its_numbers_change() -> None:
     (one,), (other,) = training_warnings(diverging(21), PAPER), training_warnings(diverging(22), PAPER)
     assert one.about == other.about
     assert one.sentence != other.sentence
 
 
-# ---------------------------------------------------------------- before anybody has joined
+# ---------------------------------------------------------------- before initialization
 
 
-def test_a_federation_that_knows_its_callers_is_not_left_to_the_first_one(tmp_path: Path) -> None:
+def test_an_authenticated_federation_warns_if_the_first_worker_decides_the_model(tmp_path: Path) -> None:
     config = config_of(tmp_path, server__identity={"folder": str(tmp_path)})
     open_to_all = config.model_copy(update={"adapter": config.adapter.model_copy(update={"spec": None})})
     (sentence,) = initialization_warnings(open_to_all, is_founded=False)

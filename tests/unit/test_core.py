@@ -1,4 +1,4 @@
-"""Cores between fixed directions: what a layer computes with them, what is trained, and what their mean does."""
+"""Core matrices between fixed directions: the forward pass, training, and aggregation."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -39,7 +39,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> AdaptedModel:
 
 
 def drawn(spec: AdapterSpec, seed: int) -> Adapter:
-    """An adapter whose cores are no longer zero."""
+    """Return an adapter with random nonzero core matrices."""
     draw, first = np.random.default_rng(seed), initial_cores(spec, RANK, seed=1)
     return Adapter(
         {}, {n: t + 0.1 * draw.standard_normal(t.shape).astype(np.float32) for n, t in first.tensors.items()}
@@ -47,7 +47,7 @@ def drawn(spec: AdapterSpec, seed: int) -> Adapter:
 
 
 def as_factors(spec: AdapterSpec, adapter: Adapter) -> Adapter:
-    """The same as ordinary LoRA, by the book."""
+    """Convert core matrices to the equivalent LoRA factors."""
     modules, tensors = {}, dict(adapter.tensors)
     for module in spec.modules:
         fixed, core = directions(module, RANK), tensors.pop(name_of_core(module.name))
@@ -61,12 +61,12 @@ def logits(model: AdaptedModel) -> torch.Tensor:
     return found
 
 
-def test_directions_are_orthonormal_and_a_layer_s_own() -> None:
+def test_directions_are_orthonormal_and_differ_by_layer() -> None:
     wide, narrow = directions(ModuleShape("query", 40, 24), RANK), directions(ModuleShape("value", 40, 24), RANK)
     np.testing.assert_allclose(wide.lora_A @ wide.lora_A.T, np.eye(RANK), atol=1e-6)
     np.testing.assert_allclose(wide.lora_B.T @ wide.lora_B, np.eye(RANK), atol=1e-6)
     assert np.abs(wide.lora_A - narrow.lora_A).max() > 0.1
-    # Every site has to find these very numbers, whatever its libraries.
+    # Every site must compute exactly these values, regardless of its library versions.
     np.testing.assert_allclose(wide.lora_A[0, :3], [0.0563177, 0.1603793, -0.2400246], atol=1e-6)
 
 
@@ -89,7 +89,7 @@ def test_what_the_model_saves_between_two_rounds_loads_in_stock_peft(model: Adap
         torch.testing.assert_close(saved(pixel_values=PIXELS).logits, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_the_mean_of_cores_does_what_the_mean_of_the_updates_does(model: AdaptedModel) -> None:
+def test_the_mean_of_core_matrices_equals_the_mean_of_the_updates(model: AdaptedModel) -> None:
     spec, clients = model.spec, [drawn(model.spec, seed) for seed in (3, 4)]
     updates = [
         EffectiveUpdate(f"client-{n}", cores, examples)
@@ -105,7 +105,7 @@ def test_the_mean_of_cores_does_what_the_mean_of_the_updates_does(model: Adapted
 
 
 @pytest.mark.parametrize("privacy", [{}, {"epsilon": 8.0}])
-def test_a_simulated_federation_trains_cores_alone(
+def test_a_simulated_federation_trains_only_core_matrices(
     model: AdaptedModel, privacy: dict[str, float], tmp_path: Path
 ) -> None:
     preparation = model.task.prepare(model.folder, model.base, SIDES, DataConfig(train="none"))
@@ -127,7 +127,7 @@ def test_a_simulated_federation_trains_cores_alone(
     assert any(np.abs(tensor).max() > 0 for name, tensor in names.items() if name.endswith(CORE))
 
 
-def test_no_spec_of_a_site_can_lack_its_layers(model: AdaptedModel) -> None:
+def test_a_spec_without_modules_and_a_weight_floor_for_core_are_rejected(model: AdaptedModel) -> None:
     with pytest.raises(InvalidRequest, match="no adapted module"):
         check_rank(core_spec(model.spec, RANK), RANK)
     with pytest.raises(ConfigError, match="core has no"):

@@ -1,4 +1,4 @@
-"""A core beside rank slices: what is merged, what a layer computes, what is learnt, and what stays as it was."""
+"""A core matrix trained together with a rank slice: aggregation, the forward pass, gradients, and cleanup."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -72,7 +72,7 @@ def logits(model: AdaptedModel) -> torch.Tensor:
     return found
 
 
-# ---------------------------------------------------------------- merging
+# ---------------------------------------------------------------- aggregation
 
 
 def with_cores(federation: Federation, cores: list[np.ndarray]) -> list[EffectiveUpdate]:
@@ -84,7 +84,7 @@ def with_cores(federation: Federation, cores: list[np.ndarray]) -> list[Effectiv
 
 @quick
 @given(federation=federations(), options=st.sampled_from([MethodOptions("raflora"), SQRT_SHARE]))
-def test_the_mean_of_all_cores_is_added_to_what_the_slices_make(federation: Federation, options: MethodOptions) -> None:
+def test_the_mean_core_matrix_is_added_to_the_aggregated_slices(federation: Federation, options: MethodOptions) -> None:
     rank, draw = federation.rank, np.random.default_rng(federation.seed)
     cores = [draw.standard_normal((rank, rank)).astype(np.float32) for _ in federation.clients]
     merged = aggregate_adapters(Adapter({"q": federation.previous}, {}), with_cores(federation, cores), options)
@@ -101,7 +101,7 @@ def test_the_mean_of_all_cores_is_added_to_what_the_slices_make(federation: Fede
     np.testing.assert_allclose(found.lora_B @ found.lora_A, truncated(expected, rank), atol=1e-5 * scale)
 
 
-def test_before_anything_is_learnt_a_core_lies_between_fixed_directions() -> None:
+def test_before_training_a_core_matrix_uses_the_fixed_directions() -> None:
     shape = ModuleShape("q", 40, 24)
     first = initial_adapter(AdapterSpec((shape,)), RANK, seed=1).modules["q"]
     found = directions_of("q", first)
@@ -109,18 +109,18 @@ def test_before_anything_is_learnt_a_core_lies_between_fixed_directions() -> Non
     np.testing.assert_allclose(found.lora_A, first.lora_A, atol=1e-6)
 
 
-def test_a_method_that_cannot_merge_cores_refuses_them() -> None:
+def test_a_method_that_cannot_aggregate_core_matrices_rejects_them() -> None:
     previous = Adapter({"q": Factors(np.eye(2, 5, dtype=np.float32), np.ones((4, 2), np.float32))}, {})
     update = EffectiveUpdate("ada", Adapter(previous.modules, {"q.core": np.eye(2, dtype=np.float32)}), 3)
-    with pytest.raises(AdapterMismatch, match="flexlora cannot merge the cores"):
+    with pytest.raises(AdapterMismatch, match="flexlora cannot aggregate the core matrices"):
         aggregate_adapters(previous, [update], MethodOptions("flexlora"))
     narrow = EffectiveUpdate("ada", Adapter(previous.modules, {"q.core": np.eye(1, dtype=np.float32)}), 3)
-    with pytest.raises(AdapterMismatch, match="ada: other modules or tensors"):
+    with pytest.raises(AdapterMismatch, match="ada: its modules or tensors differ"):
         aggregate_adapters(previous, [narrow], SQRT_SHARE)
 
 
 def trained_from(started: Adapter, rank: int, reach: float, seed: int) -> Adapter:
-    """A client's slice and core after some training."""
+    """Return a client's slice and core matrix after simulated training."""
     draw = np.random.default_rng(seed)
 
     def moved(array: np.ndarray) -> np.ndarray:
@@ -158,17 +158,17 @@ def test_files_and_memory_give_the_same_bytes_and_clip_alike(tmp_path: Path) -> 
     assert {part.client_id for part in from_files.report.clipping.clipped} == {"mad"}
 
 
-# ---------------------------------------------------------------- what a client gets
+# ---------------------------------------------------------------- balanced factors
 
 
-def test_balanced_factors_change_a_layer_as_before() -> None:
+def test_balancing_preserves_the_product_of_the_factors() -> None:
     factors = random_adapter(AdapterSpec((ModuleShape("q", 30, 20),)), RANK).modules["q"]
     found = balanced("q", factors)
     np.testing.assert_allclose(found.lora_B @ found.lora_A, factors.lora_B @ factors.lora_A, rtol=1e-3, atol=1e-5)
     np.testing.assert_allclose(np.linalg.norm(found.lora_A, axis=1), np.linalg.norm(found.lora_B, axis=0), rtol=1e-4)
 
 
-def test_a_direction_without_strength_gets_a_trace_of_it() -> None:
+def test_a_zero_direction_gets_a_small_norm() -> None:
     first = initial_adapter(AdapterSpec((ModuleShape("q", 30, 20),)), RANK, seed=1)
     factors = balanced("q", first.modules["q"])
     np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1e-2, rtol=1e-4)
@@ -188,7 +188,7 @@ def write_beside(model: AdaptedModel, adapter: Adapter) -> None:
     write_adapter(model, own, scaling=2.0, remainder=above, core_beside=True)
 
 
-def test_a_layer_computes_the_whole_adapter_and_its_core(model: AdaptedModel) -> None:
+def test_a_layer_computes_the_full_adapter_and_its_core_matrix(model: AdaptedModel) -> None:
     adapter = whole(model)
     write_adapter(model, adapter, scaling=1.0)
     without = logits(model)
@@ -211,12 +211,12 @@ def test_a_layer_computes_the_whole_adapter_and_its_core(model: AdaptedModel) ->
     assert (found - without).abs().max() > 1e-3
 
 
-def test_a_core_learns_what_the_loss_says(model: AdaptedModel) -> None:
+def test_the_gradient_of_a_core_matrix_matches_the_reference(model: AdaptedModel) -> None:
     adapter = whole(model)
     write_beside(model, adapter)
     logits(model)[0, 0].backward()
     slopes = {name: layer.beside.weight.grad for name, layer in lora_layers(model.live).items()}
-    # LoRA with U as lora_B and lora_A = 0 computes the same; its lora_A has the slope of U' G, and K that of U' G V'.
+    # Reference: LoRA with lora_B = U and lora_A = 0. Its lora_A has the gradient U' G, and the core U' G V'.
     units = {name: directions_of(name, factors) for name, factors in adapter.modules.items()}
     idle = {name: Factors(0 * unit.lora_A, unit.lora_B) for name, unit in units.items()}
     write_adapter(model, Adapter(idle, adapter.tensors), scaling=1.0, remainder=adapter.modules)
@@ -227,7 +227,7 @@ def test_a_core_learns_what_the_loss_says(model: AdaptedModel) -> None:
     model.live.zero_grad(set_to_none=True)
 
 
-def test_the_next_adapter_finds_the_model_as_it_was(model: AdaptedModel) -> None:
+def test_writing_the_next_adapter_removes_the_core_matrix(model: AdaptedModel) -> None:
     adapter = whole(model)
     write_beside(model, adapter)
     write_adapter(model, adapter, scaling=1.0)
@@ -236,7 +236,7 @@ def test_the_next_adapter_finds_the_model_as_it_was(model: AdaptedModel) -> None
     assert not any("beside" in name for name in model.live.state_dict())
 
 
-def test_a_site_s_own_optimizer_may_be_older_than_the_first_round(model: AdaptedModel) -> None:
+def test_a_custom_optimizer_can_be_created_before_the_first_round(model: AdaptedModel) -> None:
     own = ViTForImageClassification.from_pretrained(model.folder)
     adapted = adapt(own, replace(VIT_ORDER, core_beside=RANK))
     known = {id(parameter) for parameter in adapted.live.parameters() if parameter.requires_grad}
@@ -253,7 +253,7 @@ def test_a_site_s_own_optimizer_may_be_older_than_the_first_round(model: Adapted
 
 
 class Observed(TorchWork):
-    """Keeps the last update."""
+    """Records the last update."""
 
     sent: Adapter
 
@@ -264,7 +264,9 @@ class Observed(TorchWork):
 
 
 @pytest.mark.parametrize("privacy", [{}, {"epsilon": 8.0}])
-def test_a_simulated_federation_trains_it(model: AdaptedModel, privacy: dict[str, float], tmp_path: Path) -> None:
+def test_a_simulated_federation_trains_the_core_matrix(
+    model: AdaptedModel, privacy: dict[str, float], tmp_path: Path
+) -> None:
     preparation = model.task.prepare(model.folder, model.base, SIDES, DataConfig(train="none"))
     examples = [preparation.example(Row("row", tmp_path, row)) for row in side_images(160, seed=0)]
     work = Observed(model, Examples(examples, examples[:40], preparation.collator))
@@ -280,15 +282,15 @@ def test_a_simulated_federation_trains_it(model: AdaptedModel, privacy: dict[str
     assert results.runs[0].global_rank == RANK
     updates = len(results.rounds) * plan.experiment.clients.per_round
     assert results.runs[0].upload_bytes >= updates * Layout(slice_and_core_spec(model.spec, RANK), 1).size_bytes
-    # Noise would leave nothing of a core: with a budget slices are trained alone.
+    # DP-SGD noise would overwhelm a core matrix, so only the slices are trained under a privacy budget.
     cores = [tensor for name, tensor in work.sent.tensors.items() if name.endswith(CORE)]
     assert len(cores) == len(model.spec.modules)
     assert all(core.any() for core in cores) is not bool(privacy)
 
 
-def test_a_core_needs_the_whole_adapter_and_a_method_that_merges_it() -> None:
+def test_a_core_matrix_needs_the_full_adapter_and_a_method_that_aggregates_it() -> None:
     check_core("whole", SQRT_SHARE)
-    with pytest.raises(ConfigError, match="clients get their slices alone"):
+    with pytest.raises(ConfigError, match="clients get only a slice"):
         check_core("slice", SQRT_SHARE)
-    with pytest.raises(ConfigError, match="raflora-factors cannot merge it"):
+    with pytest.raises(ConfigError, match="raflora-factors cannot aggregate core matrices"):
         check_core("whole", MethodOptions("raflora-factors"))

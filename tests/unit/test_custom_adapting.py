@@ -1,4 +1,4 @@
-"""Models and PEFT adapters that own code has already: what joins, and what is refused by name before it does."""
+"""Which models and PEFT adapters of a custom training script can join a federation, and which are rejected."""
 
 from pathlib import Path
 from typing import Any
@@ -50,29 +50,29 @@ def disabled() -> Any:
 @pytest.mark.parametrize(
     ("make", "why"),
     [
-        (lambda: with_lora(init_lora_weights="pissa"), "init_lora_weights='pissa', which changed the base model"),
-        (lambda: with_lora(init_lora_weights="olora"), "init_lora_weights='olora', which changed the base model"),
-        (lambda: with_lora(use_dora=True), "LORA use_dora; a federation merges plain LoRA"),
+        (lambda: with_lora(init_lora_weights="pissa"), "init_lora_weights='pissa', which modified the base model"),
+        (lambda: with_lora(init_lora_weights="olora"), "init_lora_weights='olora', which modified the base model"),
+        (lambda: with_lora(use_dora=True), "LORA use_dora; a federation supports only plain LoRA"),
         (merged, r"\(merged\); call unmerge_adapter"),
         (disabled, r"\(disable_adapters\); call enable_adapter_layers"),
         (lambda: torch.compile(llama()), "wrapped in OptimizedModule"),
         (lambda: torch.nn.DataParallel(llama()), "wrapped in DataParallel"),
     ],
 )
-def test_what_would_be_another_model_is_refused(make: Any, why: str) -> None:
+def test_an_incompatible_model_is_rejected(make: Any, why: str) -> None:
     with pytest.raises(ModelError, match=why):
         adapt(make(), ordered())
 
 
 @pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
-def test_a_tied_head_is_refused_in_a_plain_model_and_in_one_of_peft() -> None:
+def test_a_tied_head_is_rejected_in_plain_and_peft_models() -> None:
     for make in (lambda base: base, lambda base: with_lora(base, modules_to_save=["lm_head"])):
         with pytest.raises(ModelError, match=r"'lm_head': the weight of lm_head is also model.embed_tokens.weight"):
             adapt(make(llama(tie_word_embeddings=True)), ordered(("lm_head",)))
         assert adapt(make(llama(tie_word_embeddings=False)), ordered(("lm_head",))).spec.tensors
 
 
-@pytest.mark.parametrize("start", [True, "mica"])  # which freezes lora_B
+@pytest.mark.parametrize("start", [True, "mica"])  # mica freezes lora_B
 def test_a_frozen_adapter_learns(start: Any) -> None:
     model = with_lora(init_lora_weights=start, modules_to_save=["lm_head"])
     model.requires_grad_(False)
@@ -93,26 +93,26 @@ def test_a_frozen_adapter_learns(start: Any) -> None:
     assert len([p for p in model.parameters() if p.requires_grad]) == len(joined.spec.modules) + 1
 
 
-def test_another_adapter_beside_the_active_one_is_left_alone() -> None:
+def test_an_inactive_second_adapter_is_ignored() -> None:
     model = with_lora()
     model.add_adapter("other", LoraConfig(r=2, target_modules=list(TARGETS), modules_to_save=["lm_head"]))
     assert adapt(model, ordered()).spec.tensors == ()
 
 
-def test_what_somebody_may_take_for_a_part_of_the_federation_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_weights_that_the_federation_does_not_share_trigger_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     adapt(with_lora(), ordered())
     assert not caplog.messages
     model = with_lora(init_lora_weights=False)
     model.base_model.model.model.norm.weight.requires_grad_(True)
     adapt(model, ordered())
     told, trained_here = caplog.messages
-    assert "numbers in this PEFT model's adapter are not used" in told
-    assert "1 tensors beside the adapter are trained at this site alone" in trained_here
+    assert "this PEFT model's adapter weights are discarded" in told
+    assert "1 trainable tensors outside the adapter are not shared with other sites" in trained_here
     assert "model.norm.weight" in trained_here
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_model_in_memory_that_is_not_the_one_in_its_files_is_told(
+def test_a_model_that_differs_from_its_files_triggers_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, dtype: torch.dtype
 ) -> None:
     llama().save_pretrained(tmp_path)
@@ -124,11 +124,11 @@ def test_a_model_in_memory_that_is_not_the_one_in_its_files_is_told(
     assert not caplog.messages
     learnt = with_lora(loaded(), init_lora_weights=False)
     warn_if_modified(adapt(learnt.merge_and_unload(), ordered()), tmp_path)
-    assert "q_proj is not what" in caplog.text
+    assert "q_proj differs from the weights in" in caplog.text
 
 
-def test_a_reference_adapter_computes_without_the_frozen_rest_of_the_federation_s() -> None:
-    """trl's preference tuning keeps one beside a PEFT model that it is given."""
+def test_a_reference_adapter_runs_without_the_frozen_remainder() -> None:
+    """Preference tuning in trl adds a reference adapter to the PEFT model that it is given."""
     model = with_lora()
     model.add_adapter("ref", LoraConfig(r=4, target_modules=list(TARGETS)))
     joined = adapt(model, ordered())

@@ -1,4 +1,4 @@
-"""A Trainer that somebody has, under differential privacy: one backward pass a record, and what is refused by name."""
+"""DP-SGD on a custom Trainer: one backward pass per record, and the trainers that are rejected."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -30,7 +30,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def make(base: Path, tmp_path: Path) -> Make:
-    """A Trainer of this class."""
+    """Return a factory that builds a Trainer of a given class."""
 
     def made(kind: type[Trainer] = Trainer, **more: Any) -> Trainer:
         mine = trainer_of(base, tmp_path)
@@ -40,7 +40,7 @@ def make(base: Path, tmp_path: Path) -> Make:
 
 
 class Seen(TrainerCallback):
-    """The gradients that each step of the optimizer gets."""
+    """Records the gradients at each optimizer step."""
 
     def __init__(self) -> None:
         self.steps: list[dict[str, torch.Tensor]] = []
@@ -50,7 +50,7 @@ class Seen(TrainerCallback):
 
 
 def trained(trainer: Trainer, privacy: Privacy = ALL_WITHOUT_NOISE) -> list[dict[str, torch.Tensor]]:
-    """What its optimizer saw."""
+    """Train, and return the gradients at each optimizer step."""
     seen = Seen()
     trainer.add_callback(seen)
     with applying_dp_sgd(trainer, privacy):
@@ -59,15 +59,13 @@ def trained(trainer: Trainer, privacy: Privacy = ALL_WITHOUT_NOISE) -> list[dict
 
 
 def losses_by_count(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> torch.Tensor:
-    """A loss of one's own, as transformers calls it: a record is one item of its own batch."""
+    """Compute a custom loss with the signature of transformers. Each record is a batch of one item."""
     return functional.cross_entropy(outputs.logits, labels, reduction="sum") / num_items_in_batch
 
 
 @pytest.mark.parametrize("own_loss", [{}, {"compute_loss_func": losses_by_count}])
-def test_a_step_is_the_sum_of_the_clipped_gradients_of_one_backward_pass_a_record(
-    make: Make, own_loss: dict[str, Any]
-) -> None:
-    """Of whatever is trained: here embeddings and norms, too."""
+def test_a_step_sums_the_clipped_per_record_gradients(make: Make, own_loss: dict[str, Any]) -> None:
+    """This covers every trainable parameter, here including embeddings and norms."""
     trainer = make(**own_loss)
     model, records = trainer.model, trainer.train_dataset
     alone = []
@@ -77,7 +75,7 @@ def test_a_step_is_the_sum_of_the_clipped_gradients_of_one_backward_pass_a_recor
         functional.cross_entropy(logits, record["labels"][None]).backward()
         alone.append({name: p.grad for name, p in model.named_parameters() if p.grad is not None})
     norms = [float(torch.cat([gradient.flatten() for gradient in own.values()]).norm()) for own in alone]
-    clip = sorted(norms)[len(norms) // 2]  # so that some are cut and some are not
+    clip = sorted(norms)[len(norms) // 2]  # the median, so that only some gradients are clipped
 
     [found] = trained(trainer, Privacy(noise=0.0, clip=clip, sampling_rate=1.0, steps=1))
 
@@ -99,7 +97,7 @@ def test_each_step_has_noise_even_without_a_record(make: Make) -> None:
     assert not torch.equal(steps[0]["classifier.weight"], steps[1]["classifier.weight"])
 
 
-def test_afterwards_the_trainer_is_as_it_was(make: Make) -> None:
+def test_the_trainer_is_restored_afterwards(make: Make) -> None:
     trainer = make()
     before = trainer.args.to_dict()
     trained(trainer)
@@ -111,7 +109,7 @@ def test_afterwards_the_trainer_is_as_it_was(make: Make) -> None:
 
 
 class Pairs(Trainer):
-    """Each record is told from the others of its batch."""
+    """Uses a contrastive loss over the records of a batch."""
 
     def compute_loss(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
         found = model(input_ids=inputs["input_ids"]).logits
@@ -119,7 +117,7 @@ class Pairs(Trainer):
 
 
 class Remembers(Trainer):
-    """A loss against the mean of earlier ones."""
+    """Scales the loss by a running mean of earlier losses."""
 
     usual = 0.0
 
@@ -130,7 +128,7 @@ class Remembers(Trainer):
 
 
 class Queues(Trainer):
-    """What it has seen counts only once it is enough."""
+    """Keeps a queue of earlier losses, which affects the loss only once it is long enough."""
 
     def __init__(self, **given: Any) -> None:
         super().__init__(**given)
@@ -143,7 +141,7 @@ class Queues(Trainer):
 
 
 class Counts(Trainer):
-    """Keeps in the model what it has seen, even if nothing follows from it yet."""
+    """Counts labels in a model buffer, which does not affect the loss."""
 
     def __init__(self, **given: Any) -> None:
         super().__init__(**given)
@@ -155,7 +153,7 @@ class Counts(Trainer):
 
 
 class Weighs(Trainer):
-    """The optimizer trains something of the loss, too."""
+    """Adds a parameter outside the model to the optimizer."""
 
     def create_optimizer(self, model: Any = None) -> Any:
         optimizer = super().create_optimizer(model)
@@ -166,31 +164,33 @@ class Weighs(Trainer):
 @pytest.mark.parametrize(
     ("kind", "why"),
     [
-        (Pairs, "the loss of Pairs holds the records of a batch against each other"),
-        (Remembers, "Remembers remembers records in its training step"),
-        (Queues, "Queues remembers records in its training step"),
-        (Counts, "Counts remembers records in its training step"),
-        (Weighs, r"the optimizer trains a tensor \(3,\) that is not the model's"),
+        (Pairs, "the loss of Pairs compares the records of a batch with each other"),
+        (Remembers, "Remembers keeps state between training steps"),
+        (Queues, "Queues keeps state between training steps"),
+        (Counts, "Counts keeps state between training steps"),
+        (Weighs, r"the optimizer trains a tensor \(3,\) outside the model"),
     ],
 )
-def test_a_loss_that_is_not_each_record_s_own_is_refused_by_name(make: Make, kind: type[Trainer], why: str) -> None:
+def test_a_trainer_without_per_record_gradients_is_rejected_with_the_reason(
+    make: Make, kind: type[Trainer], why: str
+) -> None:
     with pytest.raises(NotPrivate, match=why):
         trained(make(kind))
 
 
 class Denoises(Trainer):
-    """Chance in the loss, as in training by diffusion."""
+    """Uses a random loss, as in diffusion training."""
 
     def compute_loss(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
         found = model(input_ids=inputs["input_ids"]).logits
         return functional.mse_loss(found, torch.randn_like(found))
 
 
-def test_chance_in_a_loss_is_no_obstacle(make: Make) -> None:
+def test_a_random_loss_is_accepted(make: Make) -> None:
     assert len(trained(make(Denoises))) == 1
 
 
-def test_more_steps_than_are_written_down_are_refused(make: Make) -> None:
+def test_more_steps_than_the_ledger_records_are_rejected(make: Make) -> None:
     trainer = make()
 
     def twice() -> None:
@@ -198,7 +198,7 @@ def test_more_steps_than_are_written_down_are_refused(make: Make) -> None:
             trainer.train()
             trainer.train()
 
-    with pytest.raises(NotPrivate, match=r"more steps than are written down for this round \(1\)"):
+    with pytest.raises(NotPrivate, match=r"more steps than the ledger records for this round \(1\)"):
         twice()
 
 
@@ -207,18 +207,18 @@ class Balanced(Trainer):
         return range(3)
 
 
-def test_what_can_be_known_before_is_refused_at_once_and_together(make: Make) -> None:
+def test_problems_known_before_training_are_reported_together(make: Make) -> None:
     check_trainer(make())
     trainer = make(Balanced)
     trainer.args.packing = True
     trainer.args.optim = "lomo"
     with pytest.raises(NotPrivate) as refused:
         check_trainer(trainer)
-    for words in ("set packing=False", "optimizer 'lomo'", "Balanced._get_train_sampler decides who is in a batch"):
+    for words in ("set packing=False", "optimizer 'lomo'", "Balanced._get_train_sampler selects batches"):
         assert words in str(refused.value)
 
 
-def test_statistics_of_a_batch_are_refused_by_name(make: Make) -> None:
+def test_batch_normalization_is_rejected_by_module_name(make: Make) -> None:
     trainer = make()
     trainer.model.bert.pooler.activation = nn.BatchNorm1d(16)
     with pytest.raises(NotPrivate, match=r"bert\.pooler\.activation is a BatchNorm1d"):

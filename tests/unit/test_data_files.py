@@ -1,4 +1,4 @@
-"""Data files as people, spreadsheets and Windows write them: read if they say what they are, else told what to do."""
+"""Data files from editors, spreadsheets and Windows are read if their format is clear, or rejected with advice."""
 
 import subprocess
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ def test_a_csv_is_read_whatever_separates_its_cells(tmp_path: Path, separator: s
     assert [row.values for row in read_rows(path)] == [{"text": "a; b, c\td", "label": "1"}]
 
 
-def test_a_csv_of_one_column_and_one_with_both_separators_have_commas(tmp_path: Path) -> None:
+def test_a_csv_with_one_column_or_both_separators_is_comma_separated(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     for content, values in (
         ("text\ngood; very\n", {"text": "good; very"}),
@@ -35,30 +35,32 @@ def test_a_tsv_of_one_column_may_have_commas_in_its_texts(tmp_path: Path) -> Non
     assert [row["text"] for row in read_rows(tmp_path / "a.TSV")] == ["Hello, you"]
 
 
-def test_a_csv_with_spaces_after_its_commas_and_empty_rows_holds_what_one_without_them_does(tmp_path: Path) -> None:
+def test_spaces_after_commas_and_empty_rows_in_a_csv_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text('text , label\ngood, 1\n,\n  \n\n" so, so", 2\n')
     assert [row.values for row in read_rows(path)] == [
         {"text": "good", "label": "1"},
         {"text": " so, so", "label": "2"},
     ]
-    path.write_text("text,label\n good,1\n")  # this one's header has none, so the space is the text's own
+    path.write_text("text,label\n good,1\n")  # no space in this header, so the space belongs to the text
     assert [row["text"] for row in read_rows(path)] == [" good"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(("name", "content"), [("A.CSV", "text\tlabel\nfür\t1\n"), ("a.Jsonl", '{"text": "für"}\n')])
-def test_a_file_from_windows_is_read_as_it_is_marked(tmp_path: Path, name: str, content: str, encoding: str) -> None:
+def test_a_windows_file_is_decoded_by_its_byte_order_mark(
+    tmp_path: Path, name: str, content: str, encoding: str
+) -> None:
     (tmp_path / name).write_text(content, encoding=encoding)
     assert [row["text"] for row in read_rows(tmp_path / name)] == ["für"]
 
 
-def test_a_file_in_another_encoding_says_how_it_is_converted(tmp_path: Path) -> None:
+def test_the_error_for_another_encoding_gives_a_working_conversion_command(tmp_path: Path) -> None:
     path, content = tmp_path / "a b.csv", "text,label\ngood,1\nfür,1\n"
     path.write_text(content, encoding="latin-1")
     with pytest.raises(DataError, match=r"a b\.csv: line 3: not UTF-8: 'für,1' in WINDOWS-1252, ") as complaint:
         list(read_rows(path))
-    subprocess.run(["sh", "-c", str(complaint.value).partition("reads right: ")[2]], check=True)
+    subprocess.run(["sh", "-c", str(complaint.value).partition("looks correct: ")[2]], check=True)
     assert (tmp_path / "a b-utf8.csv").read_text(encoding="utf-8") == content
 
 
@@ -74,7 +76,7 @@ def test_a_file_in_another_encoding_says_how_it_is_converted(tmp_path: Path) -> 
         (
             "a.csv",
             "text;label\ngood;1;2\n",
-            "line 2: 3 cell.* 2 column.*, with ';' between them.*in double quotes",
+            "line 2: 3 cell.* 2 column.*, separated by ';'.*in double quotes",
         ),
         ("a.csv", 'text,label\n"good,1\n', "a.csv, line 2: not CSV"),
         ("a.csv", "text,label\n", "holds no records"),
@@ -88,31 +90,31 @@ def test_a_bad_file_is_named_with_its_line(tmp_path: Path, name: str, content: s
         read_source(str(tmp_path / name), None, "train", offline=True)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"no\.jsonl: cannot be read: No such file"):
         read_source(str(tmp_path / "no.jsonl"), None, "train", offline=True)
 
 
-def test_a_file_marked_as_utf_16_that_was_cut_off_is_not_taken_for_windows_1252(tmp_path: Path) -> None:
+def test_a_truncated_utf_16_file_is_not_taken_for_windows_1252(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes("text,label\nfür,1\n".encode("utf-16")[:-1])
-    with pytest.raises(DataError, match=r"a\.csv: UTF-16, but .* its end is missing"):
+    with pytest.raises(DataError, match=r"a\.csv: UTF-16, but invalid or truncated"):
         list(read_rows(tmp_path / "a.csv"))
 
 
-def test_one_endless_line_is_no_csv(tmp_path: Path) -> None:
+def test_an_oversized_line_is_rejected_as_not_csv(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes(b"x" * (1 << 24 | 1))
     with pytest.raises(DataError, match=r"a\.csv, line 1: not CSV: field larger than field limit"):
         list(read_rows(tmp_path / "a.csv"))
 
 
 class AsTheyAre:
-    """Prepares nothing."""
+    """Passes rows through unchanged."""
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
         return PreparedExamples([row.values for row in rows], len(rows))
 
 
-def test_a_rejected_record_is_not_learnt_and_an_answer_of_a_data_set_is(tmp_path: Path) -> None:
+def test_rejected_records_are_dropped_unless_the_column_holds_answers(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("text,label,answer\nhi,card,accept\nhi,rate,reject\nho,rate,ignore\n")
 
