@@ -1,4 +1,4 @@
-"""SQLite's write-ahead log is emptied by us, not by a commit: it stays short, and a disk that fails then is heard."""
+"""The journal checkpoints SQLite's write-ahead log explicitly, so the log stays short and disk failures surface."""
 
 import shutil
 import signal
@@ -19,7 +19,7 @@ from raflora.coordinator.stores.journal import SqlJournal, head_file
 
 REAL_EVERY, EVERY = journal_module.CHECKPOINT_EVERY, 8
 BODY = '"' + "x" * 20_000 + '"'
-# Fails every fsync of the database itself (its log is another file) as soon as the file "broken" is there.
+# Fails every fsync of the database file (not of its log) once the file "broken" exists.
 SHIM = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -83,11 +83,11 @@ def test_the_log_stays_short_however_much_is_appended(tmp_path: Path, journal: S
     append(journal, 1, 2 * EVERY)
     short = log_bytes(tmp_path)
     append(journal, 2 * EVERY + 1, 12 * EVERY)
-    assert log_bytes(tmp_path) <= short + 2 * len(BODY)  # trees grow; the commits of one turn do not
+    assert log_bytes(tmp_path) <= short + 2 * len(BODY)  # B-trees grow, but the number of commits does not
     assert sequences(journal) == list(range(1, 12 * EVERY + 1))
 
 
-def test_processes_that_never_live_long_do_not_make_the_log_ever_longer(tmp_path: Path) -> None:
+def test_short_lived_processes_do_not_grow_the_log(tmp_path: Path) -> None:
     program = (
         "import os, sys\n"
         "from raflora.coordinator.stores.journal import Entry, SqlJournal\n"
@@ -102,10 +102,10 @@ def test_processes_that_never_live_long_do_not_make_the_log_ever_longer(tmp_path
     assert log_bytes(tmp_path) < 4 * len(BODY)
 
 
-def test_a_reader_such_as_a_backup_holds_nobody_up_and_the_log_is_short_again_afterwards(
+def test_a_reader_does_not_block_appends_and_the_log_stops_growing_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal_module, "WAIT_SECONDS", 3600.0)  # whoever waits for the reader is never seen again
+    monkeypatch.setattr(journal_module, "WAIT_SECONDS", 3600.0)  # waiting for the reader would time the test out
     journal = SqlJournal(url(tmp_path))
     append(journal, 1, EVERY)
     reader = sqlite3.connect(tmp_path / "journal.db", isolation_level=None)
@@ -121,26 +121,26 @@ def test_a_reader_such_as_a_backup_holds_nobody_up_and_the_log_is_short_again_af
     journal.close()
 
 
-def test_a_disk_that_fails_in_between_is_the_end_although_the_commit_stands(
+def test_a_disk_failure_during_a_checkpoint_is_fatal_although_the_commit_succeeded(
     tmp_path: Path, journal: SqlJournal
 ) -> None:
     append(journal, 1, EVERY)
     failpoints.arm(fail_at("journal.checkpointing", EIO))
-    with pytest.raises(StorageFailed, match=r"journal\.db: the disk did not keep what it was given"):
+    with pytest.raises(StorageFailed, match=r"journal\.db: the disk failed to persist a write"):
         append(journal, EVERY + 1, EVERY + 1)
     failpoints.arm(None)
     assert sequences(journal) == list(range(1, EVERY + 2))
 
 
-def test_a_full_disk_in_between_refuses_nobody_what_is_recorded(tmp_path: Path, journal: SqlJournal) -> None:
+def test_a_full_disk_during_a_checkpoint_does_not_fail_the_append(tmp_path: Path, journal: SqlJournal) -> None:
     failpoints.arm(fail_at("journal.checkpointing", ENOSPC))
     append(journal, 1, 2 * EVERY)
     failpoints.arm(None)
     assert sequences(journal) == list(range(1, 2 * EVERY + 1))
 
 
-def test_a_failed_fsync_of_the_database_is_heard(tmp_path: Path) -> None:
-    """The kernel's own answer: without our checkpoint SQLite asks inside of a commit, and ignores it."""
+def test_a_failed_fsync_of_the_database_is_reported(tmp_path: Path) -> None:
+    """Without an explicit checkpoint, SQLite calls fsync inside a commit and ignores the error."""
     compiler = shutil.which("cc")
     if compiler is None or not Path("/proc/self/fd").is_dir():
         pytest.skip("needs a C compiler and Linux")
@@ -169,24 +169,24 @@ def test_a_failed_fsync_of_the_database_is_heard(tmp_path: Path) -> None:
         text=True,
     )
     found = 1 + REAL_EVERY  # the first commit's checkpoint came before
-    assert ended.stdout.startswith(f"{found} journal {tmp_path}/journal.db: the disk did not keep what it was given")
+    assert ended.stdout.startswith(f"{found} journal {tmp_path}/journal.db: disk I/O failed")
     journal = SqlJournal(url(tmp_path))
-    assert sequences(journal) == list(range(1, found + 1))  # the log has it, and it was not answered
+    assert sequences(journal) == list(range(1, found + 1))  # the last entry is stored but was not acknowledged
     journal.close()
 
 
-def test_a_lost_end_is_still_found_behind_a_checkpoint(tmp_path: Path) -> None:
+def test_lost_entries_after_a_checkpoint_are_detected(tmp_path: Path) -> None:
     journal = SqlJournal(url(tmp_path))
     append(journal, 1, 3 * EVERY + 3)
     shutil.copytree(tmp_path, tmp_path / "copy", ignore=shutil.ignore_patterns("copy"))
     journal.close()
     log = tmp_path / "copy" / "journal.db-wal"
     content = bytearray(log.read_bytes())
-    content[40] ^= 0x10  # in the first frame: everything since the checkpoint goes, and the database is whole
+    content[40] ^= 0x10  # corrupt the first frame: the database is intact, but later entries are lost
     log.write_bytes(content)
     assert head_file(tmp_path / "copy" / "journal.db", "digits").is_file()
     copy = SqlJournal(url(tmp_path / "copy"))
-    with pytest.raises(CorruptStore, match=rf"but entry {3 * EVERY + 3} was recorded and answered"):
+    with pytest.raises(CorruptStore, match=rf"but entry {3 * EVERY + 3} was acknowledged"):
         list(copy.read("digits"))
     copy.close()
 

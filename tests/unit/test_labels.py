@@ -1,4 +1,4 @@
-"""A cell names the class that a person would read in it, or none."""
+"""Matching a cell to a class label: a cell means the class that a person would read in it, or is rejected."""
 
 from decimal import Decimal
 from pathlib import Path
@@ -30,7 +30,7 @@ def label(value: Any, labels: tuple[str, ...]) -> str:
         (("0", "1"), [True, "true", 1, 1.0], "1"),
         (("no", "yes", "unknown"), [True, "TRUE", "Ja", 1], "yes"),
         (("nein", "ja"), [False, "No", "falsch", 0], "nein"),
-        (("yes", "no"), [True, "Ja", 0], "yes"),  # a number is a place
+        (("yes", "no"), [True, "Ja", 0], "yes"),  # a number is a class index
         (("ja", "no", "de"), [0, "JA"], "ja"),  # languages
         (("a b", "c"), ["a\nb", "A  b", "a\u00a0b"], "a b"),
         (("None", "NULL", "Mild"), ["None"], "None"),
@@ -39,7 +39,7 @@ def label(value: Any, labels: tuple[str, ...]) -> str:
         (("café", "thé"), ["cafe\u0301"], "café"),
         (MOODS, [["happy"], ("happy",), {"choices": ["happy"]}, '["happy"]', "['happy']"], "happy"),
         (STARS, [["1"], {"rating": 1}], "1"),
-        (("042", "038"), ["042", "42", 42, 42.0], "042"),  # a number lost its zero
+        (("042", "038"), ["042", "42", 42, 42.0], "042"),  # a numeric cell lost its leading zero
         (("042", "0389"), ["0389"], "0389"),
         (("5", "10", "15"), ["05", 5, "5.0"], "5"),
         (tuple(str(number) for number in range(120)), ["7", "07", "007", 7, 7.0], "7"),
@@ -55,15 +55,15 @@ def test_a_name_is_found_however_it_is_spelled(labels: tuple[str, ...], values: 
     [
         (STARS, [0, "0", 6, "1,000", True, 1.5]),  # 0 stars are not the first of the labels
         (("01", "02", "03"), [0, "0"]),
-        (("True", "False"), [1, "1", 0]),  # by its value the first, by its place the second
+        (("True", "False"), [1, "1", 0]),  # the value and the index suggest different classes
         (("1", "1000"), ["1.000", "1,000"]),
         (("None", "Mild", "Severe"), ["sever", float("inf"), "nil"]),
-        (("Yes", "yes", "no"), ["YES"]),  # could be two
+        (("Yes", "yes", "no"), ["YES"]),  # ambiguous
         (("crane", "gull", "crane"), ["crane"]),
         (MOODS, [True, -1, 3, "1.5", "١٢٣", [1], ClassName("1")]),
         (("female", "male"), ["f", False]),
         (MOODS, [["sad", "happy"], '["sad", "happy"]', [], {"sad": 1}]),
-        (("042", "0389"), ["0042", "42", 42, 42.0, 389, "389", "00389"]),  # codes of ICD-9
+        (("042", "0389"), ["0042", "42", 42, 42.0, 389, "389", "00389"]),  # ICD-9 codes
         (("042", "038"), ["0042"]),
         (("250", "4280"), ["0250", "04280"]),
         (("42", "042"), [42, 42.0]),
@@ -72,7 +72,7 @@ def test_a_name_is_found_however_it_is_spelled(labels: tuple[str, ...], values: 
         (LONG, [123456789012345680, float(LONG[0]), "1.2345678901234568e+17", "1.23457E+17"]),
     ],
 )
-def test_what_names_no_class_or_could_name_two_is_refused(labels: tuple[str, ...], values: list[Any]) -> None:
+def test_an_unknown_or_ambiguous_label_is_rejected(labels: tuple[str, ...], values: list[Any]) -> None:
     for value in values:
         with pytest.raises(
             DataError, match=rf"line 7: column 'label' holds .* none of the federation's {len(labels)} "
@@ -81,6 +81,6 @@ def test_what_names_no_class_or_could_name_two_is_refused(labels: tuple[str, ...
 
 
 @pytest.mark.parametrize("value", [None, float("nan"), "", " "])
-def test_a_missing_label_is_empty_also_where_a_class_is_called_so(value: Any) -> None:
+def test_a_missing_label_is_empty_even_if_a_class_is_named_none_or_nan(value: Any) -> None:
     with pytest.raises(DataError, match="column 'label' is empty"):
         label(value, ("None", "nan", "Mild"))

@@ -1,4 +1,4 @@
-"""Patterns that a coordinator sends: which can be meant at all, and which a site's policy lets through."""
+"""Layer patterns sent by a coordinator: which are valid, and which a site policy allows."""
 
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ def welcome(*target_modules: str, modules_to_save: tuple[str, ...] = ()) -> Hand
 @pytest.mark.parametrize(
     "pattern", ["*_proj", "model.layers.1?.self_attn.q_proj", "*", "?", "layers.*.mlp.*", "a" * MAX_LAYER_CHARACTERS]
 )
-def test_stars_and_question_marks_can_be_meant(pattern: str) -> None:
+def test_stars_and_question_marks_are_valid_wildcards(pattern: str) -> None:
     validation.check_handshake(welcome(pattern))
 
 
@@ -39,20 +39,20 @@ def test_stars_and_question_marks_can_be_meant(pattern: str) -> None:
     "pattern",
     [r".*\.q_proj", "[qv]_proj", "(a+)+b", "q_proj|v_proj", "..", "*" * (MAX_LAYER_CHARACTERS + 1), "", "q\n"],
 )
-def test_no_other_pattern_can_be_meant(pattern: str) -> None:
-    with pytest.raises(InvalidRequest, match=r"target_modules .*a layer's name or its end; \* and \? are allowed"):
+def test_other_pattern_syntax_is_rejected(pattern: str) -> None:
+    with pytest.raises(InvalidRequest, match=r"target_modules .*a layer name or suffix; \* and \? are allowed"):
         validation.check_handshake(welcome(pattern))
 
 
 @pytest.mark.parametrize("name", ["classif*", "?", "classifie?"])
-def test_what_is_trained_whole_is_named_in_full(name: str) -> None:
+def test_modules_to_save_accepts_no_patterns(name: str) -> None:
     with pytest.raises(InvalidRequest, match=r"modules_to_save .*no pattern"):
         validation.check_handshake(welcome("q_proj", modules_to_save=(name,)))
 
 
-def test_patterns_are_few() -> None:
+def test_the_number_of_patterns_is_limited() -> None:
     validation.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS)), "q_proj", "v_proj"))
-    with pytest.raises(InvalidRequest, match=f"{MAX_LAYER_PATTERNS + 1} patterns; at most {MAX_LAYER_PATTERNS}"):
+    with pytest.raises(InvalidRequest, match=f"{MAX_LAYER_PATTERNS + 1} patterns; the limit is {MAX_LAYER_PATTERNS}"):
         validation.check_handshake(welcome(*(f"*.{number}" for number in range(MAX_LAYER_PATTERNS + 1))))
 
 
@@ -65,7 +65,7 @@ def test_patterns_are_few() -> None:
         ("?.q_proj", "q_proj"),
     ],
 )
-def test_a_pattern_is_allowed_if_all_that_it_stands_for_is(pattern: str, allowed: str) -> None:
+def test_a_pattern_is_allowed_if_every_possible_match_is_allowed(pattern: str, allowed: str) -> None:
     policy.check_handshake(SitePolicy(allowed_target_modules=(allowed,)), welcome(pattern))
 
 
@@ -85,6 +85,6 @@ def test_a_pattern_is_allowed_if_all_that_it_stands_for_is(pattern: str, allowed
         ("all-linea?", "all-linear"),
     ],
 )
-def test_a_pattern_is_refused_if_it_could_stand_for_more(pattern: str, allowed: str) -> None:
+def test_a_pattern_is_rejected_if_it_could_match_other_layers(pattern: str, allowed: str) -> None:
     with pytest.raises(PolicyRefused, match=r"policy\.allowed_target_modules allows"):
         policy.check_handshake(SitePolicy(allowed_target_modules=(allowed,)), welcome(pattern))

@@ -1,4 +1,4 @@
-"""Who took part when 0 and 1 stood for the labels 3 and 7 goes on; nobody else is understood so."""
+"""Class indices for numeric labels (0 and 1 for 3 and 7) are accepted only from sites that already took part."""
 
 import json
 from collections.abc import Sequence
@@ -28,14 +28,14 @@ def veteran(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_who_took_part_goes_on_and_is_told_what_its_numbers_mean(veteran: Path) -> None:
+def test_an_existing_site_continues_and_is_warned_about_its_class_indices(veteran: Path) -> None:
     found, numbers = classes_of(["0", 1, "1"], ("3", "7"), veteran)
     assert found == [0, 1, 1]
     assert "(0 is 3, 1 is 7)" in numbers
     assert classes_of(["7", 3], ("3", "7"), veteran) == ([1, 0], "")
 
 
-def test_who_comes_now_is_refused(tmp_path: Path) -> None:
+def test_a_new_site_is_rejected(tmp_path: Path) -> None:
     record(tmp_path, EgressEntry("join"), time="2026-11-23T10:00:00+00:00")
     with pytest.raises(DataError, match="holds '0', which is none of the federation's 2 labels"):
         classes_of(["0", "1"], ("3", "7"), tmp_path)
@@ -51,12 +51,14 @@ def test_who_comes_now_is_refused(tmp_path: Path) -> None:
         (["sad"], ("glad", "mad")),
     ],
 )
-def test_what_could_mean_two_is_refused_whoever_it_is(veteran: Path, cells: list[str], labels: Sequence[str]) -> None:
+def test_ambiguous_labels_are_rejected_even_from_an_existing_site(
+    veteran: Path, cells: list[str], labels: Sequence[str]
+) -> None:
     with pytest.raises(DataError, match="none of the federation's"):
         classes_of(cells, labels, veteran)
 
 
-def test_where_there_are_no_classes_records_are_read_once(veteran: Path) -> None:
+def test_records_are_read_once_if_the_task_has_no_classes(veteran: Path) -> None:
     reads = []
 
     def read(labels: Sequence[str]) -> None:
@@ -69,7 +71,7 @@ def test_where_there_are_no_classes_records_are_read_once(veteran: Path) -> None
 
 
 @pytest.mark.parametrize(("is_veteran", "verdict"), [(True, Verdict.WARNING), (False, Verdict.FAILED)])
-def test_the_doctor_says_what_the_worker_will(veteran: Path, is_veteran: bool, verdict: Verdict) -> None:
+def test_doctor_gives_the_same_verdict_as_the_worker(veteran: Path, is_veteran: bool, verdict: Verdict) -> None:
     data = veteran / "data.jsonl"
     data.write_text("".join(json.dumps({"text": "a", "label": n}) + "\n" for n in (0, 1)))
     if not is_veteran:
@@ -83,7 +85,7 @@ def test_the_doctor_says_what_the_worker_will(veteran: Path, is_veteran: bool, v
     assert not list(check_classes(config, "causal-lm", ()))
 
 
-def test_the_doctor_passes_over_what_was_rejected_as_the_worker_does(tmp_path: Path) -> None:
+def test_doctor_skips_rejected_records_like_the_worker(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("text,answer,label\na,accept,no\nb,ignore,\nc,reject,maybe\n")
     config = WorkerConfig(name="ada", model=ModelConfig(path="tiny"), data=DataConfig(train=str(tmp_path / "a.csv")))
     assert not list(check_classes(config, "sequence-classification", ("no", "yes")))

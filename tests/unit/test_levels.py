@@ -1,4 +1,4 @@
-"""Scans and other pictures with more than 256 levels: what of them a model sees, and that one range serves them all."""
+"""Images with more than 256 intensity levels, such as scans: the model's input, and the range that they share."""
 
 import io
 import json
@@ -25,12 +25,12 @@ from raflora.worker.trainer.tasks.images.reading import levels_in, read_image
 from raflora.worker.trainer.tasks.kinds import ImageClassification
 
 Levels = NDArray[Any]
-SCAN = np.arange(64).reshape(8, 8)  # times something: its greys
+SCAN = np.arange(64).reshape(8, 8)  # multiplied by a factor to get the gray levels
 WHITE_IS_ZERO = {262: 0}
 
 
 def png(levels: Levels, kind: int) -> bytes:
-    """With 16 bits for each colour, of which Pillow writes grey alone. 0: grey, 2: RGB, 4: grey and alpha, 6: RGBA."""
+    """Encode a 16-bit PNG (Pillow writes only gray ones). `kind` is 0: gray, 2: RGB, 4: gray and alpha, 6: RGBA."""
 
     def chunk(name: bytes, data: bytes) -> bytes:
         return struct.pack(">I", len(data)) + name + data + struct.pack(">I", zlib.crc32(name + data))
@@ -53,7 +53,7 @@ def seen(picture: bytes, scale: Range = Range(), mode: str = "L") -> Levels:
 
 @pytest.fixture(scope="module")
 def pixels_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., tuple[list[Levels], str]]:
-    """The greys that a model is given of a site's pictures for training and for evaluation, and what the log says."""
+    """Return a function that gives the model's input gray levels for training and test images, and the log."""
     folder = save_vit(tmp_path_factory.mktemp("vit"))
     model = AutoModelForImageClassification.from_pretrained(folder)
 
@@ -72,7 +72,7 @@ def pixels_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., tuple[l
 
 
 @pytest.mark.parametrize("bits", [10, 12, 14, 16])
-def test_scans_are_seen_with_the_greys_that_they_have(pixels_of: Any, bits: int) -> None:
+def test_scans_are_scaled_by_their_bit_depth(pixels_of: Any, bits: int) -> None:
     step = (1 << bits) // 64
     bright, dark = (png(SCAN * by, 0) for by in (step, step // 2))
     (first, second, third), told = pixels_of([bright, dark], [dark])
@@ -82,53 +82,53 @@ def test_scans_are_seen_with_the_greys_that_they_have(pixels_of: Any, bits: int)
     assert f"'white': {(1 << bits) - 1}.0" in told
 
 
-def test_a_brighter_picture_for_evaluation_changes_the_range_of_all(pixels_of: Any) -> None:
+def test_a_brighter_test_image_changes_the_range_of_all_images(pixels_of: Any) -> None:
     (train, test), _ = pixels_of([png(SCAN * 16, 0)], [png(SCAN * 64, 0)])
     np.testing.assert_allclose(train, test / 4, atol=1)
 
 
-def test_a_site_may_name_the_range(pixels_of: Any) -> None:
+def test_a_site_can_set_the_range(pixels_of: Any) -> None:
     (train, _), _ = pixels_of([png(SCAN * 16, 0)], [png(SCAN * 64, 0)], image_range=[0, 1008])
     assert train.max() == 255
-    with pytest.raises(ValidationError, match="black, then white, which is more, is expected"):
+    with pytest.raises(ValidationError, match=r"expected \[black, white\] with black < white"):
         DataConfig(image_range=(7, 7))
 
 
-def test_pictures_of_8_bits_are_as_they_are_beside_deeper_ones(pixels_of: Any) -> None:
+def test_8_bit_images_are_unchanged_alongside_deeper_ones(pixels_of: Any) -> None:
     buffer = io.BytesIO()
     Image.fromarray(SCAN.astype(np.uint8)).save(buffer, "PNG")
     (plain, _, _), _ = pixels_of([buffer.getvalue(), png(SCAN * 64, 0)], [png(SCAN, 0)])
     assert (plain == SCAN).all()
 
 
-def test_what_is_nearly_black_is_said(pixels_of: Any) -> None:
+def test_nearly_black_images_cause_a_warning(pixels_of: Any) -> None:
     spotted = SCAN % 8 * 100
     many = np.tile(spotted, (8, 8))
-    many[0, 0] = 65_535  # a broken sensor's
+    many[0, 0] = 65_535  # a hot pixel
     assert "pictures are nearly black" in pixels_of([png(many, 0)], [png(many, 0)])[1]
     assert "nearly black" not in pixels_of([png(SCAN * 64, 0)], [png(SCAN * 64, 0)])[1]
 
 
 @pytest.mark.parametrize("kind", [2, 4, 6])
-def test_colours_have_all_their_levels_too(kind: int) -> None:
+def test_color_images_keep_all_their_levels(kind: int) -> None:
     count = {2: 3, 4: 2, 6: 4}[kind]
     levels = np.stack([SCAN * 64] * count, axis=-1)
     if kind > 2:
         levels[..., -1] = 65_535
     assert levels_in(png(levels, kind), "here", Path) == (0, 4032)
     np.testing.assert_allclose(seen(png(levels, kind), Range(0, 4095)), SCAN * 64 * 255 / 4095, atol=1)
-    assert (seen(png(levels * 16, kind)) == (SCAN * 1024) >> 8).all()  # of all 16 bits as Pillow has them
+    assert (seen(png(levels * 16, kind)) == (SCAN * 1024) >> 8).all()  # the full 16-bit range gives Pillow's values
 
 
 @pytest.mark.parametrize("how", [{}, {"compression": "tiff_lzw"}, {"compression": "tiff_adobe_deflate"}], ids=str)
 @pytest.mark.parametrize("dtype", [np.uint16, np.int32, np.float32])
-def test_a_tiff_is_read_whatever_its_numbers_are(dtype: Any, how: dict[str, Any]) -> None:
+def test_a_tiff_is_read_with_any_dtype_and_compression(dtype: Any, how: dict[str, Any]) -> None:
     picture = tiff((SCAN * 64).astype(dtype), **how)
     assert range_of([levels_in(picture, "here", Path)]) == Range(0, 4095)
     assert (seen(picture, Range(0, 4095)) == np.round(SCAN * 64 * 255 / 4095)).all()
 
 
-def test_shares_and_measures_below_zero_have_a_range_of_their_own() -> None:
+def test_fractional_and_negative_values_get_their_own_range() -> None:
     assert range_of([levels_in(tiff((SCAN / 63).astype(np.float32)), "here", Path)]) == Range(0, 1)
     hounsfield = tiff((SCAN * 50 - 1000).astype(np.int32))
     found = range_of([levels_in(hounsfield, "here", Path)])
@@ -137,12 +137,12 @@ def test_shares_and_measures_below_zero_have_a_range_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("dtype", [np.uint16, np.float32])
-def test_where_zero_is_white_it_is_seen_white(dtype: Any) -> None:
+def test_a_white_is_zero_tiff_is_inverted(dtype: Any) -> None:
     picture = tiff((SCAN * 4).astype(dtype), tiffinfo=WHITE_IS_ZERO)
     assert (np.diff(seen(picture, Range(0, 255)).ravel().astype(int)) < 0).all()
 
 
-def test_a_tiff_of_several_pictures_is_refused() -> None:
+def test_a_multi_image_tiff_is_rejected() -> None:
     picture = tiff(SCAN.astype(np.uint8), save_all=True, append_images=[Image.new("L", (8, 8))])
-    with pytest.raises(DataError, match="here is a TIFF of 2 pictures"):
+    with pytest.raises(DataError, match="here is a TIFF with 2 images"):
         seen(picture)

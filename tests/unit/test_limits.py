@@ -1,4 +1,4 @@
-"""What the operator lets organisations send: pure, by hand, with the clock as an argument."""
+"""The operator's per-organization upload limits, tested with an explicit clock."""
 
 from dataclasses import replace
 from typing import Any
@@ -40,7 +40,7 @@ def ledger(state: State | None = None, now: float = 0.0, **changes: Any) -> Uplo
     return UploadLedger(limits(**changes), hospital, state or State(), now)
 
 
-def test_the_first_line_that_matches_replaces_what_it_sets() -> None:
+def test_the_first_matching_entry_overrides_the_limits_that_it_sets() -> None:
     table = limits(
         max_examples=100,
         organisations=[row("charite", max_uploads=9), row("c*", max_examples=5), row("*", upload_bytes_per_day=7)],
@@ -53,17 +53,17 @@ def test_the_first_line_that_matches_replaces_what_it_sets() -> None:
 @pytest.mark.parametrize(
     ("rows", "says"),
     [
-        ([row("a", max_uploads=1), row("a", max_uploads=2)], "'a' never counts, because 'a' stands before it"),
-        ([row("*", max_uploads=1), row("a", max_uploads=2)], "'a' never counts, because '\\*' stands before it"),
+        ([row("a", max_uploads=1), row("a", max_uploads=2)], "'a' never applies, because 'a' matches first"),
+        ([row("*", max_uploads=1), row("a", max_uploads=2)], "'a' never applies, because '\\*' matches first"),
         ([row("a")], "'a' sets no limit"),
-        ([row("[a", max_uploads=1)], "is no pattern"),
-        ([row(" a", max_uploads=1)], "is no pattern"),
-        ([row("a\x1b", max_uploads=1)], "is no pattern"),
+        ([row("[a", max_uploads=1)], "is not a valid pattern"),
+        ([row(" a", max_uploads=1)], "is not a valid pattern"),
+        ([row("a\x1b", max_uploads=1)], "is not a valid pattern"),
         ([row("", max_uploads=1)], "at least 1 character"),
         ([row("a", max_uploads=0)], "greater than or equal to 1"),
     ],
 )
-def test_a_line_that_cannot_be_meant_is_refused_at_the_start(rows: list[dict[str, Any]], says: str) -> None:
+def test_an_invalid_entry_is_rejected_at_startup(rows: list[dict[str, Any]], says: str) -> None:
     with pytest.raises(ValidationError, match=says):
         limits(organisations=rows)
 
@@ -93,13 +93,13 @@ def test_the_partition_above_the_bound_is_named() -> None:
     ledger().check_norms("bank.1", (2,), (1e9,))  # no bound
 
 
-def test_partitions_end_where_somebody_s_rank_ends() -> None:
+def test_partitions_end_at_client_ranks() -> None:
     assert partition_bounds([2, 8, 4, 16], 8) == (2, 4, 8)
     assert partition_bounds([2, 16], 5) == (2, 5)
     assert partition_bounds([], 3) == (3,)
 
 
-def test_a_day_s_bytes_are_charged_to_the_organisation() -> None:
+def test_daily_bytes_are_charged_to_the_organization() -> None:
     book = ledger(upload_bytes_per_day=100)
     book.announce("bank.1", A, 60, now=0.0)
     book.announce("clinic.1", A, 100, now=0.0)
@@ -109,18 +109,18 @@ def test_a_day_s_bytes_are_charged_to_the_organisation() -> None:
     book.announce("bank.2", B, 40, now=10.0)
     with pytest.raises(QuotaExceeded):
         book.announce("bank.3", C, 1, now=DAY_SECONDS - 1)
-    book.announce("bank.3", C, 60, now=DAY_SECONDS)  # the first one's day is over
+    book.announce("bank.3", C, 60, now=DAY_SECONDS)  # the first upload is now a day old
 
 
-def test_an_upload_that_goes_on_is_charged_once_and_one_that_begins_again_anew() -> None:
+def test_a_resumed_upload_is_charged_once_and_a_restarted_upload_again() -> None:
     book = ledger(upload_bytes_per_day=100)
     for _ in range(5):
         book.announce("bank.1", A, 50, now=0.0)
-    book.announce("bank.1", B, 50, now=0.0)  # takes the place of the other
+    book.announce("bank.1", B, 50, now=0.0)  # replaces upload A
     with pytest.raises(QuotaExceeded):
         book.announce("bank.1", A, 50, now=0.0)
     book.announce("bank.1", B, 50, now=0.0)
-    book.forget("bank.1")  # refused or accepted: the same bytes again are new bytes on the wire
+    book.forget("bank.1")  # after acceptance or rejection, resending the same bytes is charged again
     with pytest.raises(QuotaExceeded):
         book.announce("bank.1", B, 50, now=0.0)
 
@@ -140,7 +140,7 @@ def test_a_restart_remembers_what_was_accepted_in_the_last_day() -> None:
 def test_streams_are_counted_by_client_while_they_are_open() -> None:
     book = ledger(max_uploads=2)
     with book.stream("bank.1"), book.stream("bank.2"):
-        with book.stream("bank.1"):  # came back before its old stream has noticed
+        with book.stream("bank.1"):  # reconnected before its old stream closed
             pass
         with pytest.raises(QuotaExceeded, match=r"2 other uploads .* allows 2"), book.stream("bank.3"):
             pass
@@ -152,7 +152,7 @@ def test_streams_are_counted_by_client_while_they_are_open() -> None:
         book.announce("bank.1", A, 1, now=0.0)
 
 
-def test_a_spec_cannot_found_a_larger_adapter_than_allowed() -> None:
+def test_a_spec_cannot_initialize_a_larger_adapter_than_allowed() -> None:
     spec = AdapterSpec((ModuleShape("a", 60, 40),))
     check_adapter_size(limits(adapter_bytes=800), spec, 2, "client 'ada'")
     with capture_logs() as lines, pytest.raises(InvalidRequest, match=r"client 'ada'.* 800 bytes at rank 2"):

@@ -1,4 +1,4 @@
-"""Logs: one line an event, with its context, for people or for machines."""
+"""Logging: one line per event, with its context, as text or JSON."""
 
 import json
 import logging
@@ -37,7 +37,7 @@ def test_json_lines_carry_context_fields_and_level(capsys: pytest.CaptureFixture
     }  # fmt: skip
 
 
-def test_other_libraries_speak_the_same_language(capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_libraries_log_in_the_same_format(capsys: pytest.CaptureFixture[str]) -> None:
     set_up_logs("json", "info", federation="digits")
     logging.getLogger("grpc").warning("lost %s", "connection")
     line = json.loads(capsys.readouterr().err)
@@ -55,7 +55,7 @@ def test_text_is_one_readable_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert "lora_rank=4" in line
 
 
-def test_what_is_below_the_level_is_not_written(capsys: pytest.CaptureFixture[str]) -> None:
+def test_events_below_the_level_are_not_written(capsys: pytest.CaptureFixture[str]) -> None:
     set_up_logs("text", "warning")
     structlog.get_logger().info("quiet")
     logging.getLogger("grpc").info("quiet")

@@ -1,4 +1,4 @@
-"""How long a text may be: by the settings, the tokenizer and the model's positions, of which RoBERTa has fewer."""
+"""The maximum input length, given the settings, the tokenizer and the model's positions (fewer in RoBERTa)."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +19,7 @@ from raflora.worker.trainer.tasks.task import longest_input
 pytestmark = pytest.mark.torch
 
 POSITIONS = 34
-LONGEST = POSITIONS - 1  # positions begin behind that of the padding token, which is token 0 here
+LONGEST = POSITIONS - 1  # positions start after the padding token's index, which is 0 here
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ def roberta(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_a_roberta_takes_a_text_that_is_too_long(roberta: Path) -> None:
+def test_a_long_text_is_truncated_to_the_usable_positions_of_roberta(roberta: Path) -> None:
     model = load_model(ModelConfig(path=str(roberta), device="cpu", offline=True), BERT_ORDER)
     config = DataConfig(train="x.csv", max_length=64)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)

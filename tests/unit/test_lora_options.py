@@ -1,4 +1,4 @@
-"""PEFT's options in [adapter]: each is refused with its reason, or with the key that says it here."""
+"""Unsupported PEFT options in [adapter] are rejected with a reason or with the equivalent setting."""
 
 import tomllib
 from pathlib import Path
@@ -33,18 +33,18 @@ def settings(folder: Path, option: str = "", *overrides: str) -> CoordinatorConf
 @pytest.mark.parametrize(
     ("option", "reason"),
     [
-        ("use_dora = true", "adapter: use_dora: DoRA .* magnitude .*leave it out"),
-        ('bias = "lora_only"', "adapter: bias: only LoRA's factors and modules_to_save .*name a whole module"),
-        ("use_rslora = true", 'adapter: use_rslora: write scaling = "alpha_over_sqrt_rank"'),
-        ("lora_dropout = 0.1", r"adapter: lora_dropout: .*write lora_dropout under \[training\]"),
-        ("rank_pattern = { q_proj = 4 }", r"adapter: rank_pattern: a client has one rank .*write \[ranks\]"),
+        ("use_dora = true", "adapter: use_dora: DoRA .* magnitude, .*remove this option"),
+        ('bias = "lora_only"', "adapter: bias: only the LoRA factors and modules_to_save .*list a whole module"),
+        ("use_rslora = true", 'adapter: use_rslora: for rsLoRA, set scaling = "alpha_over_sqrt_rank"'),
+        ("lora_dropout = 0.1", r"adapter: lora_dropout: .*set lora_dropout under \[training\]"),
+        ("rank_pattern = { q_proj = 4 }", r"adapter: rank_pattern: a client has one rank .*set \[ranks\]"),
         ("alpha_pattern = { q_proj = 4 }", "adapter: alpha_pattern: all layers share one scaling"),
         ("layers_to_transform = [1, 2]", r'layers_to_transform: .*target_modules = \["layers.1\?.self_attn.q_proj"\]'),
-        ('layers_pattern = "layers"', "layers_pattern: write the layers as patterns"),
-        ('init_lora_weights = "pissa"', "init_lora_weights: the coordinator makes the first adapter from rounds.seed"),
+        ('layers_pattern = "layers"', "layers_pattern: select layers with patterns"),
+        ('init_lora_weights = "pissa"', "init_lora_weights: the coordinator initializes the adapter from rounds.seed"),
         ('target_parameters = ["experts"]', "target_parameters: only linear layers are adapted"),
-        ('exclude_modules = ["lm_head"]', "exclude_modules: write in target_modules"),
-        ("r = 8", "adapter: r: .*write global_rank"),
+        ('exclude_modules = ["lm_head"]', "exclude_modules: list the layers to adapt in target_modules"),
+        ("r = 8", "adapter: r: .*set global_rank"),
     ],
 )
 def test_an_option_of_peft_is_refused_with_its_reason(tmp_path: Path, option: str, reason: str) -> None:
@@ -54,14 +54,14 @@ def test_an_option_of_peft_is_refused_with_its_reason(tmp_path: Path, option: st
     assert str(tmp_path / "federation.toml") in str(raised.value)
 
 
-def test_what_the_refusals_advise_is_taken(tmp_path: Path) -> None:
+def test_the_suggested_settings_are_accepted(tmp_path: Path) -> None:
     advised = 'scaling = "alpha_over_sqrt_rank"\nlora_alpha = 16'
     config = settings(tmp_path, advised, "training.lora_dropout=0.1")
     assert (config.adapter.scaling, config.training.lora_dropout) == ("alpha_over_sqrt_rank", 0.1)
     settings(tmp_path, "", 'adapter.target_modules=["layers.1?.self_attn.q_proj"]')
 
 
-def test_two_of_them_are_told_together_and_a_slip_is_told_as_one(tmp_path: Path) -> None:
+def test_two_options_are_reported_together_and_a_typo_gets_a_suggestion(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"use_dora: .*; bias: "):
         settings(tmp_path, 'use_dora = true\nbias = "all"')
     with pytest.raises(ConfigError, match=r"adapter\.global_rnak: there is no such key; did you mean global_rank"):
@@ -71,8 +71,8 @@ def test_two_of_them_are_told_together_and_a_slip_is_told_as_one(tmp_path: Path)
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ('adapter.target_modules=["[qv]_proj"]', r"'\[qv\]_proj': a layer's name.*\* and \? stand for anything"),
-        ('adapter.target_modules=[".*q_proj|v"]', "there is no other pattern"),
+        ('adapter.target_modules=["[qv]_proj"]', r"'\[qv\]_proj': expected a layer name.*wildcards are \* and \?"),
+        ('adapter.target_modules=[".*q_proj|v"]', r"the only wildcards are \* and \?"),
         ('adapter.modules_to_save=["classif*"]', r"'classif\*': .*not a pattern"),
     ],
 )
@@ -81,7 +81,7 @@ def test_a_pattern_of_another_kind_is_refused(tmp_path: Path, override: str, mes
         settings(tmp_path, "", override)
 
 
-def test_a_section_that_is_none_is_told_as_one() -> None:
+def test_a_section_that_is_not_a_table_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"--set adapter: .*valid dictionary"):
         load_settings(CoordinatorConfig, None, overrides=["adapter=everything"], environ={})
 

@@ -1,4 +1,4 @@
-"""The truncated SVD of a product of factors: its bases are orthonormal, whatever the columns are like."""
+"""The truncated SVD of a product of factors has orthonormal bases, however ill-conditioned the factors are."""
 
 import numpy as np
 import pytest
@@ -12,8 +12,8 @@ def rows_of(width: int, count: int, seed: int = 0) -> Matrix:
 
 
 @pytest.mark.parametrize("rank", [4, 18, 22, 26])
-def test_columns_that_only_their_condition_gives_away_come_out_orthonormal(rank: int) -> None:
-    """Ones above a diagonal of ones: every side of the triangle is 1, and its condition grows as 2^rank."""
+def test_ill_conditioned_factors_with_a_unit_diagonal_give_orthonormal_bases(rank: int) -> None:
+    """The triangular matrix has a unit diagonal and -1 above it, so its condition number grows as 2^rank."""
     triangle = np.eye(rank) - np.triu(np.ones((rank, rank)), 1)
     right = triangle @ rows_of(300, rank)
     left = np.random.default_rng(1).standard_normal((200, rank))
@@ -24,8 +24,8 @@ def test_columns_that_only_their_condition_gives_away_come_out_orthonormal(rank:
 
 
 @pytest.mark.parametrize("spread", [1.0, 1e-1, 1e-3, 1e-5, 1e-9, 0.0])
-def test_columns_that_differ_little_are_as_exact_as_those_that_differ(spread: float) -> None:
-    """From well conditioned over twice-orthonormalised to dependent columns, against the dense product."""
+def test_nearly_dependent_columns_lose_no_accuracy(spread: float) -> None:
+    """Compare with the dense product for well-conditioned, twice-orthonormalized and dependent columns."""
     rng = np.random.default_rng(3)
     shared = rng.standard_normal((1, 300))
     right = shared + spread * rng.standard_normal((6, 300))
@@ -37,8 +37,8 @@ def test_columns_that_differ_little_are_as_exact_as_those_that_differ(spread: fl
     assert np.abs(found - values).max() < 1e-9 * values[0]
 
 
-def test_a_direction_that_begins_with_zeros_counts_and_one_of_zeros_does_not() -> None:
-    """As of a layer whose first outputs nobody trains."""
+def test_a_direction_with_leading_zeros_is_kept_and_an_all_zero_direction_is_not() -> None:
+    """Leading zeros occur in a layer whose first outputs are not trained."""
     left = np.random.default_rng(4).standard_normal((300, 4))
     left[:200, 1] = 0.0
     left[:, 2] = 0.0
@@ -51,8 +51,8 @@ def test_a_direction_that_begins_with_zeros_counts_and_one_of_zeros_does_not() -
 @pytest.mark.parametrize(
     ("spread", "is_told"), [(1.0, True), (1e-1, True), (1e-2, True), (1e-5, False), (1e-9, False), (0.0, False)]
 )
-def test_squares_alone_are_as_exact_or_say_nothing(spread: float, is_told: bool) -> None:
-    """From far apart to dependent directions, of which eight of twenty are kept."""
+def test_truncate_by_squares_is_accurate_or_returns_none(spread: float, is_told: bool) -> None:
+    """Keep 8 of 20 directions, which range from well separated to dependent."""
     rng = np.random.default_rng(5)
     left = rng.standard_normal((200, 20))
     right = rng.standard_normal((1, 300)) + spread * rng.standard_normal((20, 300))
@@ -66,7 +66,7 @@ def test_squares_alone_are_as_exact_or_say_nothing(spread: float, is_told: bool)
         assert found.energy_lost == pytest.approx(expected.energy_lost)
 
 
-def test_squares_say_nothing_of_what_cancels() -> None:
+def test_truncate_by_squares_returns_none_if_terms_cancel() -> None:
     rng = np.random.default_rng(6)
     left, right = rng.standard_normal((200, 8)), rng.standard_normal((8, 300))
     left, right = np.hstack([left, -left]), np.vstack([right, right + 1e-9 * rng.standard_normal((8, 300))])

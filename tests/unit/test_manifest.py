@@ -1,4 +1,4 @@
-"""The manifest: one digest for everything that both sides must agree on, and a founded federation keeps it."""
+"""The manifest: one digest over everything that coordinator and workers must agree on, fixed at initialization."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ def manifest_of(folder: Path, **changes: Any) -> Manifest:
     return Manifest.of(config_of(folder, **changes), SPEC, BASE_MODEL)
 
 
-def test_a_manifest_comes_back_from_its_content(tmp_path: Path) -> None:
+def test_a_manifest_round_trips_through_its_content(tmp_path: Path) -> None:
     manifest = manifest_of(
         tmp_path,
         ranks__policy="table",
@@ -35,7 +35,7 @@ def test_a_manifest_comes_back_from_its_content(tmp_path: Path) -> None:
     assert (again.content, again.digest) == (manifest.content, manifest.digest)
 
 
-def test_what_changes_no_number_changes_no_digest(tmp_path: Path) -> None:
+def test_operational_settings_do_not_change_the_digest(tmp_path: Path) -> None:
     plain = manifest_of(tmp_path)
     elsewhere = manifest_of(
         tmp_path / "elsewhere",
@@ -52,48 +52,52 @@ def test_what_changes_no_number_changes_no_digest(tmp_path: Path) -> None:
     "changes",
     [{"rounds__seed": 12}, {"training__learning_rate": 0.2}, {"adapter__wire_dtype": "bfloat16"}, {"name": "letters"}],
 )
-def test_what_changes_a_number_changes_the_digest(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_settings_that_affect_results_change_the_digest(tmp_path: Path, changes: dict[str, Any]) -> None:
     assert manifest_of(tmp_path, **changes).digest != manifest_of(tmp_path).digest
 
 
 def test_a_format_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     fields = json.loads(manifest_of(tmp_path).content) | {"format": 2}
-    with pytest.raises(CorruptStore, match="format 2, but this version knows 1; upgrade it"):
+    with pytest.raises(CorruptStore, match="format 2, but this version reads 1; upgrade raflora"):
         Manifest.from_content(json.dumps(fields).encode())
 
 
 def test_a_setting_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     fields = json.loads(manifest_of(tmp_path).content)
     fields["aggregation"]["novelty"] = 3
-    with pytest.raises(CorruptStore, match=r"novelty: .*; a newer version founded this federation, start that one"):
+    with pytest.raises(
+        CorruptStore, match=r"novelty: .*; a newer version created this federation, so run that version"
+    ):
         Manifest.from_content(json.dumps(fields).encode())
 
 
-def test_a_founded_federation_may_move_but_not_change(tmp_path: Path) -> None:
+def test_only_operational_settings_can_change_after_initialization(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path)
     check_unchanged(manifest, config_of(tmp_path, server__listen="127.0.0.1:1", aggregation__processes=2))
     check_unchanged(manifest, config_of(tmp_path, rounds__quorum=1, rounds__round_deadline_seconds=7.0))
-    with pytest.raises(ConfigError, match=r"training.learning_rate: 0.2, but federation 'digits' was founded with 0.1"):
+    with pytest.raises(
+        ConfigError, match=r"training.learning_rate: 0.2, but federation 'digits' was initialized with 0.1"
+    ):
         check_unchanged(manifest, config_of(tmp_path, training__learning_rate=0.2))
 
 
-def test_a_federation_from_before_there_was_a_choice_of_download_keeps_its_digest(tmp_path: Path) -> None:
+def test_a_federation_that_predates_the_download_setting_keeps_its_digest(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path)
-    # Of what 11a0a0f writes for these settings.
+    # The digest that commit 11a0a0f computes for these settings.
     assert manifest.digest == "50ee67df8ccfc2ae163bbf695b1d619c753b402d7963a16aa75f3222839d4cb2"
     assert manifest_of(tmp_path, adapter__download="slice").digest == manifest.digest
     whole = manifest_of(tmp_path, adapter__download="whole")
     assert Manifest.from_content(whole.content).adapter.download == "whole"
     with pytest.raises(
-        ConfigError, match=r"adapter.download: 'whole', but federation 'digits' was founded with 'slice'"
+        ConfigError, match=r"adapter.download: 'whole', but federation 'digits' was initialized with 'slice'"
     ):
         check_unchanged(manifest, config_of(tmp_path, adapter__download="whole"))
-    with pytest.raises(ConfigError, match=r"adapter.download: 'slice', but .* founded with 'whole'"):
+    with pytest.raises(ConfigError, match=r"adapter.download: 'slice', but .* initialized with 'whole'"):
         check_unchanged(whole, config_of(tmp_path))
 
 
 @pytest.mark.parametrize("method", sorted(METHODS))
-def test_the_whole_adapter_goes_with_methods_that_average_changes(method: str) -> None:
+def test_downloading_the_full_adapter_requires_a_method_that_averages_changes(method: str) -> None:
     check_download("slice", MethodOptions(method))
     if method in ("raflora", "raflora-factors", "core"):
         check_download("whole", MethodOptions(method))
@@ -126,17 +130,17 @@ def test_the_learning_rate_decays_over_the_rounds(tmp_path: Path, decay: str, ra
     assert [manifest.learning_rate(number) for number in (1, 2, 3)] == pytest.approx(rates)
 
 
-def test_the_learning_rate_follows_the_rounds_that_there_are_to_be_now(tmp_path: Path) -> None:
+def test_the_learning_rate_schedule_follows_the_current_number_of_rounds(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path, rounds__num_rounds=3, training__learning_rate=1.0, training__final_fraction=0.2)
     rates = [manifest.plan(number, "ada", num_rounds=5).learning_rate for number in (1, 3, 4, 5)]
     assert rates == pytest.approx([1.0, 0.6, 0.4, 0.2])
 
 
-def test_a_single_round_trains_at_the_full_rate(tmp_path: Path) -> None:
+def test_a_single_round_uses_the_full_learning_rate(tmp_path: Path) -> None:
     assert manifest_of(tmp_path, rounds__num_rounds=1).learning_rate(1) == pytest.approx(0.1)
 
 
-def test_every_client_and_round_has_a_seed_of_its_own_that_any_generator_accepts(tmp_path: Path) -> None:
+def test_every_client_and_round_gets_a_distinct_31_bit_seed(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path)
     seeds = [manifest.plan(number, client).seed for number in (1, 2) for client in ("ada", "bob")]
     assert len(set(seeds)) == 4
@@ -150,23 +154,23 @@ def test_a_method_that_freezes_lora_A_says_so_in_every_plan(tmp_path: Path, meth
     assert (manifest.freezes_lora_A, manifest.plan(1, "ada").freezes_lora_A) == (freezes, freezes)
 
 
-def test_the_layout_is_that_of_the_wire(tmp_path: Path) -> None:
+def test_the_layout_uses_the_wire_dtype(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path, adapter__wire_dtype="bfloat16")
     assert manifest.layout(3) == Layout(SPEC, 3, WireDtype.BFLOAT16)
 
 
-def test_layouts_are_kept_but_not_of_every_rank_that_there_is(tmp_path: Path) -> None:
+def test_the_layout_cache_is_bounded(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path)
     assert manifest.layout(3) is manifest.layout(3)
     assert [manifest.layout(rank).rank for rank in range(1, 30)] == list(range(1, 30))
     assert len(manifest._layouts) <= 8
 
 
-def test_the_rules_are_the_state_machine_s_part(tmp_path: Path) -> None:
+def test_the_rules_hold_the_settings_of_the_state_machine(tmp_path: Path) -> None:
     changes = {"ranks__policy": "cycle", "ranks__levels": [2, 4], "rounds__quorum": 2}
     manifest = manifest_of(tmp_path, **changes)
     rules = manifest.rules
-    assert rules == rules_of(config_of(tmp_path, **changes)), "a plan goes by the rules of the federation to come"
+    assert rules == rules_of(config_of(tmp_path, **changes)), "`raflora plan` must use the same rules"
     assert (rules.num_rounds, rules.global_rank, rules.min_clients, rules.quorum) == (2, 8, 3, 2)
     assert (rules.rank_policy, rules.rank_levels) == (RankPolicy.CYCLE, (2, 4))
 
@@ -174,7 +178,7 @@ def test_the_rules_are_the_state_machine_s_part(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- what must match
 
 
-def test_a_worker_with_other_layers_is_told_which(tmp_path: Path) -> None:
+def test_a_spec_mismatch_names_the_differing_layers(tmp_path: Path) -> None:
     manifest = manifest_of(tmp_path)
     check_spec(manifest, AdapterSpec(SPEC.modules[::-1], SPEC.tensors[::-1]), "ada")
     with pytest.raises(SpecMismatch, match=r"ada: .* missing \['encoder.1.dense'\], unexpected none"):
@@ -205,8 +209,8 @@ def test_a_spec_file_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"modules": 3}', '{"modules": [{}], "tensors": []}'])
-def test_another_file_is_no_spec_file(tmp_path: Path, text: str) -> None:
+def test_an_invalid_spec_file_is_rejected(tmp_path: Path, text: str) -> None:
     file = tmp_path / "spec.json"
     file.write_text(text)
-    with pytest.raises(ConfigError, match=r"adapter.spec: .*spec.json is not what `raflora spec` writes"):
+    with pytest.raises(ConfigError, match=r"adapter.spec: .*spec.json is not a file written by `raflora spec`"):
         read_spec_file(file)

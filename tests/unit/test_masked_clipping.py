@@ -1,4 +1,4 @@
-"""Where nobody else sees an update, a site clips its own."""
+"""Under secure aggregation the coordinator sees no individual update, so each site clips its own."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -16,12 +16,12 @@ SPEC = AdapterSpec((ModuleShape("a", 12, 9), ModuleShape("b", 10, 14)), (TensorS
 GLOBAL_RANK = 8
 
 
-def test_a_site_whose_update_is_broken_clips_itself(tmp_path: Path) -> None:
-    """And sends the direction that it has; the sum alone shows that somebody did."""
+def test_a_site_clips_its_own_oversized_update(tmp_path: Path) -> None:
+    """The update keeps its direction, and the sum reveals only that some site clipped."""
     sites = sites_of((GLOBAL_RANK,) * 4)
     roster, kept = roster_of(sites)
     _, trained = trained_at(tmp_path, SPEC, sites, GLOBAL_RANK)
-    broken, size = "site-02", LIMIT / 4 / np.sqrt(3)  # the root mean square of everybody's change
+    broken, size = "site-02", LIMIT / 4 / np.sqrt(3)  # the root mean square of each site's change
     trained = {name: replace(each, usual=2 * size, max_change=4.0) for name, each in trained.items()}
     began, ended = (decode(path.read_bytes(), trained[broken].layout, "") for path in paths_of(trained[broken]))
     expected = {}

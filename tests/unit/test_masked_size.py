@@ -1,4 +1,4 @@
-"""The largest masked sum: what its members tell each other fits one message of gRPC, and no round invites more."""
+"""The largest secure aggregation cohort: its messages fit into one gRPC message, and no round invites more sites."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +20,7 @@ from raflora.v1 import federation_pb2 as pb
 
 
 @pytest.mark.parametrize("num_ranks", [1, 6, 64])
-def test_what_the_largest_sum_tells_its_members_fits_a_message(tmp_path: Path, num_ranks: int) -> None:
+def test_the_messages_of_the_largest_cohort_fit_into_one_grpc_message(tmp_path: Path, num_ranks: int) -> None:
     name, members = "c" * 50, largest_roster(num_ranks)
     papers = Identities(tmp_path / "authority").worker(name)
     assert papers.certificate is not None
@@ -32,15 +32,13 @@ def test_what_the_largest_sum_tells_its_members_fits_a_message(tmp_path: Path, n
     sealed = bytes((1 + num_ranks) * SHARE_BYTES + SEAL_BYTES)
     letter = RelayedMessage(name, 4096, bytes(room_for_keys(members, num_ranks)), sealed, has_arrived=True)
     task = pb.Task(masked=message_of(MaskedTask(MaskedStep.OPEN, 3, (letter,) * members)))
-    assert 0.7 * MAX_MESSAGE_BYTES < task.ByteSize() < MAX_MESSAGE_BYTES - 10_000, (
-        "beside it stands the rest of the task"
-    )
+    assert 0.7 * MAX_MESSAGE_BYTES < task.ByteSize() < MAX_MESSAGE_BYTES - 10_000, "the rest of the task needs room too"
 
     answer = Shares({f"{number:050}": sealed for number in range(members)}, (bytes(32),) * num_ranks)
     assert len(answer.to_bytes()) < MAX_MESSAGE_BYTES - 10_000
 
 
-def test_a_masked_round_draws_as_many_as_fit_and_an_open_one_invites_all() -> None:
+def test_only_secure_aggregation_limits_the_cohort_size() -> None:
     known = next(iter(started().clients.values()))
     clients = tuple(replace(known, client_id=f"{number}", rank=1 + number % 4) for number in range(3000))
     rules = started(masks_updates=True).known_rules

@@ -1,4 +1,4 @@
-"""The probe's file: its line, and whether it is about the worker that reads it."""
+"""The probe file: its linear memory fit, and whether it applies to the worker that reads it."""
 
 import json
 from dataclasses import replace
@@ -71,7 +71,7 @@ def probed(folder: Path, **changes: Any) -> Path:
     return folder
 
 
-def test_two_ranks_give_the_line_and_a_third_says_how_far_off_it_is() -> None:
+def test_two_ranks_define_the_fit_and_a_third_gives_its_deviation() -> None:
     assert fit_memory(MEASURED) == MemoryFit(base_bytes=100 * MIB, bytes_per_rank=MIB, deviation=0.0)
     bent = (MEASURED[0], taken(16, 120 * MIB), MEASURED[2])
     line = fit_memory(bent)
@@ -79,12 +79,12 @@ def test_two_ranks_give_the_line_and_a_third_says_how_far_off_it_is() -> None:
     assert line.deviation == pytest.approx(4 / 120)
 
 
-def test_where_noise_says_that_memory_falls_the_line_is_flat_at_the_larger() -> None:
+def test_a_negative_slope_gives_a_flat_fit_at_the_larger_value() -> None:
     assert fit_memory([taken(8, 110), taken(16, 100)]) == MemoryFit(base_bytes=110, bytes_per_rank=0, deviation=0.0)
 
 
 def test_a_flat_line_lies_above_both_ends() -> None:
-    # 3/8 of a byte a rank are none.
+    # A slope of 3/8 byte per rank rounds to zero.
     assert fit_memory([taken(8, 100), taken(16, 103)]) == MemoryFit(base_bytes=103, bytes_per_rank=0, deviation=0.0)
 
 
@@ -93,7 +93,7 @@ def test_one_rank_gives_no_line() -> None:
         fit_memory([taken(8, 100), taken(8, 110)])
 
 
-def test_what_was_written_is_read(tmp_path: Path) -> None:
+def test_a_probe_file_round_trips(tmp_path: Path) -> None:
     assert read_probe(tmp_path / FILE_NAME) is None
     assert write_probe(tmp_path / "new", PROBE) == tmp_path / "new" / FILE_NAME
     assert read_probe(tmp_path / "new" / FILE_NAME) == PROBE
@@ -109,7 +109,7 @@ def test_what_was_written_is_read(tmp_path: Path) -> None:
         (json.dumps({**PROBE.model_dump(mode="json"), "memory_bytes": -1}), "memory_bytes"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_named_with_what_to_do(tmp_path: Path, content: str, complaint: str) -> None:
+def test_an_unusable_file_is_reported_with_its_path_and_advice(tmp_path: Path, content: str, complaint: str) -> None:
     (tmp_path / FILE_NAME).write_text(content)
     with pytest.raises(ConfigError, match="run `raflora probe") as caught:
         read_probe(tmp_path / FILE_NAME)
@@ -122,19 +122,19 @@ def test_speed_is_that_of_the_next_larger_measured_rank() -> None:
     assert speeds == [8.0, 8.0, 4.0, 2.0, 2.0]
 
 
-def test_measurements_of_another_setting_say_nothing_about_the_proposal_s_speed() -> None:
+def test_measurements_with_other_settings_do_not_affect_the_speed() -> None:
     small = taken(64, 1, micro_batch=1, seconds=1e-3)
     assert PROBE.model_copy(update={"measurements": (*MEASURED, small)}).examples_per_second(64) == 2.0
 
 
-def test_a_rank_of_0_is_the_probe_s_and_so_is_an_open_micro_batch(tmp_path: Path) -> None:
+def test_rank_0_and_an_unset_micro_batch_use_the_proposal(tmp_path: Path) -> None:
     settled = apply_probe(worker(probed(tmp_path)), WELCOME)
     assert (settled.config.rank, settled.config.batch_size) == (32, 4)
     assert settled.measured == MemoryMeasurement(100 * MIB, MIB, 4, "none")
     assert settled.examples_per_second == 2.0
 
 
-def test_a_core_s_rank_is_the_federation_s_and_a_probe_of_cores_says_what_fits(tmp_path: Path) -> None:
+def test_core_training_uses_the_global_rank_and_needs_a_probe_of_core_matrices(tmp_path: Path) -> None:
     cores = replace(WELCOME, trains_core=True)
     without = apply_probe(worker(tmp_path), cores)
     assert (without.config.rank, without.config.batch_size, without.measured) == (64, None, None)
@@ -145,19 +145,19 @@ def test_a_core_s_rank_is_the_federation_s_and_a_probe_of_cores_says_what_fits(t
         apply_probe(worker(tmp_path), WELCOME)
 
 
-def test_a_rank_of_one_s_own_stays_and_what_was_measured_goes_with_it(tmp_path: Path) -> None:
+def test_an_explicit_rank_is_kept_and_the_measurements_are_still_sent(tmp_path: Path) -> None:
     settled = apply_probe(worker(probed(tmp_path), rank=8, batch_size=4), WELCOME)
     assert (settled.config.rank, settled.config.batch_size) == (8, 4)
     assert settled.measured is not None
     assert settled.examples_per_second == 8.0
 
 
-def test_no_more_is_held_at_one_time_than_the_probe_proposed(tmp_path: Path) -> None:
+def test_the_micro_batch_never_exceeds_the_proposal(tmp_path: Path) -> None:
     settled = apply_probe(worker(probed(tmp_path, memory_batch=6), batch_size=6), WELCOME)
     assert settled.config.batch_size == 4
 
 
-def test_the_site_s_largest_rank_has_the_last_word(tmp_path: Path) -> None:
+def test_max_rank_overrides_the_proposal(tmp_path: Path) -> None:
     assert apply_probe(worker(probed(tmp_path), policy=SitePolicy(max_rank=4)), WELCOME).config.rank == 4
 
 
@@ -169,14 +169,16 @@ def test_without_a_probe_a_rank_is_needed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("is_private", "warnings"), [(True, 0), (False, 1)])
-def test_a_site_with_a_budget_is_told_that_its_probe_had_none(tmp_path: Path, is_private: bool, warnings: int) -> None:
+def test_a_site_with_a_privacy_budget_is_warned_if_the_probe_ran_without_dp_sgd(
+    tmp_path: Path, is_private: bool, warnings: int
+) -> None:
     config = worker(probed(tmp_path, is_private=is_private), policy=SitePolicy(privacy=PrivacyPolicy(epsilon=8)))
     with capture_logs() as logs:
         assert apply_probe(config, WELCOME).config.rank == PROPOSAL.lora_rank
     assert len(logs) == warnings
 
 
-def test_an_evaluator_needs_no_probe_and_tells_none(tmp_path: Path) -> None:
+def test_an_evaluator_needs_no_probe_and_sends_no_measurements(tmp_path: Path) -> None:
     config = worker(probed(tmp_path), evaluator=True, data=DataConfig(test="test.jsonl"))
     assert apply_probe(config, WELCOME) == ResolvedConfig(config, None)
 
@@ -205,7 +207,7 @@ def test_a_probe_of_other_settings_gives_no_rank_and_is_not_sent(
     assert [complaint in entry["why"] for entry in logs] == [True]
 
 
-def test_a_batch_size_that_was_set_when_the_probe_ran_is_no_other_setting(tmp_path: Path) -> None:
+def test_a_batch_size_that_was_set_during_the_probe_still_matches(tmp_path: Path) -> None:
     check_rank(worker(probed(tmp_path, memory_batch=6), batch_size=6))
 
 
@@ -227,7 +229,7 @@ def test_a_probe_for_another_federation_gives_no_rank(tmp_path: Path, asked: dic
     assert apply_probe(worker(tmp_path, rank=8), welcome).measured is None
 
 
-def test_a_federation_that_drops_out_more_is_another(tmp_path: Path) -> None:
+def test_a_probe_with_less_dropout_than_the_federation_is_rejected(tmp_path: Path) -> None:
     welcome = HandshakeResult(1, "other", MODEL, batch_size=16, lora_dropout=0.1)
     with pytest.raises(ConfigError, match=r"lora_dropout = 0\.0, and the federation says 0\.1"):
         apply_probe(worker(probed(tmp_path)), welcome)
@@ -260,6 +262,6 @@ def test_a_probe_of_another_base_model_or_device_is_not_sent(
     assert [complaint in entry["why"] for entry in logs] == [True]
 
 
-def test_a_driver_that_keeps_a_little_more_makes_no_other_device(tmp_path: Path) -> None:
+def test_slightly_less_available_memory_counts_as_the_same_device(tmp_path: Path) -> None:
     settled = apply_probe(worker(probed(tmp_path)), WELCOME)
     assert settled.on(loaded(device="cuda:1", memory_bytes=995 * MIB)) == settled

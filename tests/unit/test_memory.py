@@ -1,4 +1,4 @@
-"""What a process decides about its own memory, in a process of its own: it cannot be taken back."""
+"""`freeze_imports`, tested in a subprocess because its effect on the garbage collector is permanent."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from raflora.common.system.memory import freeze_imports
 class Node:
     pass
 
-leave_imports_alone()
+freeze_imports()
 assert gc.get_freeze_count() > 1000, gc.get_freeze_count()
 assert len(gc.get_objects()) < 1000, len(gc.get_objects())
 node = Node()
@@ -21,5 +21,5 @@ assert gone() is None
 """
 
 
-def test_the_collector_looks_at_what_came_later_only() -> None:
+def test_the_garbage_collector_tracks_only_objects_created_after_the_freeze() -> None:
     subprocess.run([sys.executable, "-c", _PROGRAM], check=True, timeout=60)

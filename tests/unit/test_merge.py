@@ -1,4 +1,4 @@
-"""raflora.merge as somebody uses it who has adapters and nothing else, against dense products."""
+"""`raflora.merge` on standalone adapters, checked against dense products."""
 
 import doctest
 import json
@@ -43,14 +43,14 @@ def save_adapter(folder: Path, client: Client, state: dict[str, Any] | None = No
 
 
 def update_in(folder: Path) -> np.ndarray[Any, Any]:
-    """What a model with this adapter adds to its weight, by PEFT's formula."""
+    """Return the weight update of the adapter in `folder`, by PEFT's formula."""
     config = json.loads((folder / "adapter_config.json").read_text())
     state = load_file(folder / "adapter_model.safetensors")
     A, B = (state[f"base_model.model.{LAYER}.lora_{factor}.weight"].astype(float) for factor in "AB")
     return np.asarray(config["lora_alpha"] / (sqrt(len(A)) if config["use_rslora"] else len(A)) * B @ A)
 
 
-def test_folders_of_unequal_ranks_and_scalings_become_one(tmp_path: Path) -> None:
+def test_folders_with_different_ranks_and_scalings_are_merged(tmp_path: Path) -> None:
     large, small = trained(1, 6, 300), trained(2, 2, 1200)
     one = save_adapter(tmp_path / "a", large, lora_alpha=12)
     other = save_adapter(tmp_path / "b", small, lora_alpha=3, use_rslora=True)
@@ -70,7 +70,7 @@ def test_folders_of_unequal_ranks_and_scalings_become_one(tmp_path: Path) -> Non
     assert f"3-6    {merged.report.partitions[1].energy_share:.1%}  {one}" in str(merged.report)
 
 
-def test_any_rank_comes_out_and_any_lora_alpha_computes_the_same(tmp_path: Path) -> None:
+def test_the_result_can_be_saved_at_any_rank_and_lora_alpha(tmp_path: Path) -> None:
     one, other = trained(1, 6, 1), trained(2, 2, 1)
     adapters = {
         raflora.AdapterState(state_of(one), {"lora_alpha": 6}): 1,
@@ -89,7 +89,7 @@ def test_any_rank_comes_out_and_any_lora_alpha_computes_the_same(tmp_path: Path)
         merged.at_rank(9)
 
 
-def test_layers_have_ranks_and_alphas_of_their_own(tmp_path: Path) -> None:
+def test_rank_and_alpha_patterns_are_applied_per_layer(tmp_path: Path) -> None:
     up, down = "model.layers.0.up_proj", "model.layers.1.up_proj"
     client, wide, narrow = trained(1, 4), trained(2, 8), trained(3, 2)
     state = state_of(client) | state_of(wide, up) | state_of(narrow, down)
@@ -103,7 +103,7 @@ def test_layers_have_ranks_and_alphas_of_their_own(tmp_path: Path) -> None:
         np.testing.assert_allclose(B @ A, expected, atol=1e-4)
 
 
-def test_what_nobody_has_stays_as_it_was_in_the_previous_adapter(tmp_path: Path) -> None:
+def test_untrained_ranks_keep_the_values_of_the_previous_adapter(tmp_path: Path) -> None:
     before = raflora.merge({raflora.AdapterState(state_of(trained(1, 6)), {"lora_alpha": 6}): 1})
     small = raflora.AdapterState(state_of(trained(2, 2)), {"lora_alpha": 2}, name="small")
     merged = raflora.merge({small: 7}, previous=before)
@@ -121,7 +121,7 @@ def _product(state: dict[str, Any]) -> np.ndarray[Any, Any]:
 
 
 def test_every_method_merges(tmp_path: Path) -> None:
-    assert set(get_args(Method)) == METHODS.keys() - {"core"}  # which merges no LoRA factors
+    assert set(get_args(Method)) == METHODS.keys() - {"core"}  # "core" does not merge LoRA factors
     shared = trained(1, 6)
     average = flexlora([shared, Client(shared.B[:, :2] * 3, shared.A[:2], 1)])
     adapters = {
@@ -140,7 +140,7 @@ def test_every_method_merges(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dtype", [np.float64, np.float16, bfloat16])
-def test_other_precisions_are_taken(tmp_path: Path, dtype: Any) -> None:
+def test_other_dtypes_are_accepted(tmp_path: Path, dtype: Any) -> None:
     client = trained(1, 3)
     merged = raflora.merge({save_adapter(tmp_path / "a", client, state_of(client, dtype=dtype)): 1})
     np.testing.assert_allclose(_product(merged.state_dict()), client.update(), atol=0.1)
@@ -153,11 +153,15 @@ def _refused(tmp_path: Path, kind: type[Exception], words: str, **changes: Any) 
         raflora.merge({good: 1, bad: 1})
 
 
-def test_what_does_not_fit_is_named(tmp_path: Path) -> None:
+def test_incompatible_adapters_are_rejected_with_the_reason(tmp_path: Path) -> None:
     client = trained(2, 2)
     cases: list[tuple[type[Exception], str, dict[str, Any]]] = [
-        (AdapterMismatch, r"good: other layers than .*bad: lacks \['x'\]", {"state": state_of(client, "x")}),
-        (BaseModelMismatch, "trained on 'org/model', but .* say base_model=NAME", {"base_model_name_or_path": "org/b"}),
+        (AdapterMismatch, r"good: layers differ from .*bad: missing \['x'\]", {"state": state_of(client, "x")}),
+        (
+            BaseModelMismatch,
+            "trained on 'org/model', but .* pass base_model=NAME",
+            {"base_model_name_or_path": "org/b"},
+        ),
         (AdapterMismatch, "q_proj has rank 2, but its config says 3", {"r": 3}),
         (AdapterMismatch, "bad: trained with use_dora", {"use_dora": True}),
         (AdapterMismatch, "peft_type is 'LOHA'", {"peft_type": "LOHA"}),
@@ -165,23 +169,23 @@ def test_what_does_not_fit_is_named(tmp_path: Path) -> None:
         (AdapterMismatch, "is I32; one of F64", {"state": state_of(client, dtype=np.int32)}),
         (
             NotFinite,
-            "bad: .*q_proj.lora_B.weight holds NaN",
+            "bad: .*q_proj.lora_B.weight contains NaN",
             {"state": state_of(Client(client.B * np.nan, client.A, 1))},
         ),
-        (AdapterMismatch, "another base model", {"state": state_of(Client(client.B[:5], client.A, 1))}),
+        (AdapterMismatch, "the base models differ", {"state": state_of(Client(client.B[:5], client.A, 1))}),
     ]
     for number, (kind, words, changes) in enumerate(cases):
         (tmp_path / str(number)).mkdir()
         _refused(tmp_path / str(number), kind, words, **changes)
 
 
-def test_two_adapters_of_one_name_are_told_apart_by_whoever_gives_them() -> None:
+def test_duplicate_adapter_names_are_rejected() -> None:
     twice = [raflora.AdapterState(state_of(trained(seed, 2)), {"lora_alpha": 2}, "clinic") for seed in (1, 2)]
-    with pytest.raises(InvalidRequest, match="two adapters are called 'clinic'; give each a name of its own"):
+    with pytest.raises(InvalidRequest, match="two adapters are called 'clinic'; give each a unique name"):
         raflora.merge(dict.fromkeys(twice, 1))
 
 
-def test_one_model_under_two_names_is_merged_when_its_name_is_said(tmp_path: Path) -> None:
+def test_one_model_under_two_names_is_merged_if_base_model_is_given(tmp_path: Path) -> None:
     one = save_adapter(tmp_path / "a", trained(1, 2), base_model_name_or_path="/data/llama")
     other = save_adapter(tmp_path / "b", trained(2, 2), base_model_name_or_path="meta-llama/Llama-3.2-1B")
     merged = raflora.merge({one: 1, other: 1}, base_model="meta-llama/Llama-3.2-1B")
@@ -196,7 +200,7 @@ def test_wrong_calls_say_what_to_do(tmp_path: Path) -> None:
         (InvalidRequest, "num_examples, ...} is expected", [folder], {}),
         (InvalidRequest, "num_examples is 0", {folder: 0}, {}),
         (InvalidRequest, "num_examples is 1.5", {folder: 1.5}, {}),
-        (InvalidRequest, r"int is no adapter; a PEFT folder or raflora.AdapterState", {3: 1}, {}),
+        (InvalidRequest, r"int is not an adapter; pass a PEFT folder or raflora.AdapterState", {3: 1}, {}),
         (AdapterMismatch, "nowhere.*cannot be read", {"nowhere": 1}, {}),
         (AdapterMismatch, "a pickle, which can run code", {tmp_path / "pickled": 1}, {}),
         (ConfigError, "'fedavg' is not known; the methods are core, fedex-lora", {folder: 1}, {"method": "fedavg"}),
@@ -208,7 +212,7 @@ def test_wrong_calls_say_what_to_do(tmp_path: Path) -> None:
             raflora.merge(adapters, **more)
 
 
-def test_the_package_is_imported_at_once_and_merges_without_torch_and_grpc(tmp_path: Path) -> None:
+def test_the_package_imports_quickly_and_merges_without_torch_and_grpc(tmp_path: Path) -> None:
     save_adapter(tmp_path / "a", trained(1, 2))
     script = (
         "import sys, time; started = time.perf_counter()\n"

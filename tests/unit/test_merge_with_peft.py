@@ -1,4 +1,4 @@
-"""raflora.merge between models of stock PEFT: what they trained goes in, what comes out they load."""
+"""`raflora.merge` accepts adapters trained by stock PEFT, and PEFT loads the result."""
 
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ def site(seed: int, **config: Any) -> Any:
     return model
 
 
-def test_stock_peft_trains_what_goes_in_and_loads_what_comes_out(tmp_path: Path) -> None:
+def test_adapters_from_stock_peft_are_merged_and_the_result_loads_in_peft(tmp_path: Path) -> None:
     one, other = site(1, r=4, lora_alpha=8, alpha_pattern={"up_proj": 20}), site(2, r=2, lora_alpha=8, use_rslora=True)
     one.save_pretrained(tmp_path / "one")
     state = raflora.AdapterState(get_peft_model_state_dict(other), other.peft_config["default"], name="other")
@@ -59,7 +59,7 @@ def _saved(merged: raflora.MergedAdapter, folder: Path) -> Path:
 
 
 def trained(**config: Any) -> Any:
-    """A model that PEFT began and some steps changed."""
+    """Return a PEFT model after a few training steps."""
     torch.manual_seed(0)
     model = get_peft_model(Base(), LoraConfig(r=2, lora_alpha=6, target_modules=["up_proj"], **config))
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
@@ -77,7 +77,7 @@ def assert_merged_alone_computes_the_same(model: Any, given: Any, folder: Path) 
 
 
 @pytest.mark.parametrize("start", [True, False, "gaussian", "orthogonal", "mica"])
-def test_starts_that_leave_the_base_alone_are_merged(tmp_path: Path, start: Any) -> None:
+def test_initializations_that_do_not_change_the_base_model_are_merged(tmp_path: Path, start: Any) -> None:
     model = trained(init_lora_weights=start)
     model.save_pretrained(tmp_path / "one")
     assert_merged_alone_computes_the_same(model, tmp_path / "one", tmp_path / "merged")
@@ -85,22 +85,22 @@ def test_starts_that_leave_the_base_alone_are_merged(tmp_path: Path, start: Any)
 
 @pytest.mark.filterwarnings("ignore:.*changes the base weights of the model")
 @pytest.mark.parametrize("start", ["pissa", "pissa_niter_4", "olora"])
-def test_starts_that_change_the_base_are_refused_unless_they_were_converted(tmp_path: Path, start: str) -> None:
+def test_initializations_that_change_the_base_model_are_rejected_unless_converted(tmp_path: Path, start: str) -> None:
     torch.manual_seed(0)
     begun = get_peft_model(Base(), LoraConfig(r=2, lora_alpha=6, target_modules=["up_proj"], init_lora_weights=start))
-    begun.peft_config["default"].init_lora_weights = True  # as PEFT's documentation has it
+    begun.peft_config["default"].init_lora_weights = True  # as PEFT's documentation instructs
     begun.save_pretrained(tmp_path / "begun")
     model = trained(init_lora_weights=start)
     model.save_pretrained(tmp_path / "one")
-    with pytest.raises(AdapterMismatch, match=f"init_lora_weights='{start}', which changes the base model"):
+    with pytest.raises(AdapterMismatch, match=f"init_lora_weights='{start}', which also changes the base model"):
         raflora.merge({tmp_path / "one": 1})
-    if start != "pissa_niter_4":  # whose start differs each time
+    if start != "pissa_niter_4":  # this initialization is random
         model.save_pretrained(tmp_path / "two", path_initial_model_for_weight_conversion=str(tmp_path / "begun"))
         assert_merged_alone_computes_the_same(model, tmp_path / "two", tmp_path / "merged")
 
 
 @pytest.mark.parametrize("around", ["", "module.", "_orig_mod.", "_fsdp_wrapped_module."])
-def test_what_a_loop_collects_by_itself_is_named_as_peft_names_it(tmp_path: Path, around: str) -> None:
+def test_raw_parameter_names_are_converted_to_peft_names(tmp_path: Path, around: str) -> None:
     model = trained(modules_to_save=["head"])
     state = {f"{around}{name}": p for name, p in model.named_parameters() if p.requires_grad}
     given = raflora.AdapterState(state, model.peft_config["default"])
@@ -111,14 +111,14 @@ def test_two_adapters_in_one_state_are_not_mixed_up() -> None:
     model = trained()
     model.add_adapter("other", LoraConfig(r=2, target_modules=["up_proj"]))
     state = {name: tensor for name, tensor in model.state_dict().items() if "lora_" in name}
-    with pytest.raises(AdapterMismatch, match="for two adapters; take one"):
+    with pytest.raises(AdapterMismatch, match="for two adapters; select one"):
         raflora.merge({raflora.AdapterState(state, model.peft_config["default"]): 1})
     with pytest.raises(AdapterMismatch, match="state dict of a whole model"):
         raflora.merge({raflora.AdapterState(model.state_dict(), model.peft_config["default"]): 1})
 
 
 def test_a_targeted_language_head_keeps_its_base_as_peft_saves_it(tmp_path: Path) -> None:
-    """PEFT writes lm_head.base_layer.weight into the folder, for the vocabulary may have grown."""
+    """PEFT saves lm_head.base_layer.weight with the adapter, because the vocabulary may have grown."""
     model = trained()
     base = model.base_model.model.up_proj.base_layer.weight
     state = {name.replace("up_proj", "lm_head"): t for name, t in get_peft_model_state_dict(model).items()}

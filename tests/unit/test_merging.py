@@ -1,4 +1,4 @@
-"""What a merge says of files that changed on the coordinator's disk: that, and nothing that follows from it."""
+"""Aggregation reports a corrupted blob as corruption, and not as an error that the corruption causes."""
 
 from pathlib import Path
 
@@ -17,9 +17,11 @@ from raflora.coordinator.stores.blobs import FileBlobs
 RANK = 8
 
 
-@pytest.mark.parametrize("changed_bytes", [1, 4000])  # one number of the head; the factors are NaN too
+@pytest.mark.parametrize("changed_bytes", [1, 4000])  # one value of the head, or NaN factors as well
 @pytest.mark.parametrize("which", [0, 1, 2])
-def test_a_file_that_changed_is_told_whatever_came_of_the_merge(tmp_path: Path, which: int, changed_bytes: int) -> None:
+def test_a_corrupted_blob_is_reported_whatever_the_aggregation_result(
+    tmp_path: Path, which: int, changed_bytes: int
+) -> None:
     manifest, blobs = Manifest.of(config_of(tmp_path), SPEC, BASE_MODEL), FileBlobs(tmp_path / "blobs")
     contents = [encode(initial_adapter(SPEC, RANK, seed), WireDtype.FLOAT32) for seed in range(3)]
     previous, *updates = digests = [blobs.put(content) for content in contents]

@@ -1,4 +1,4 @@
-"""The model card: what it says, what it keeps to itself, and that nothing in it steers a reader's screen."""
+"""The model card: what it includes, what it omits, and how it escapes untrusted text."""
 
 from dataclasses import replace
 from datetime import date
@@ -60,7 +60,7 @@ def test_a_merged_model_is_a_transformers_model() -> None:
         ("", False),
     ],
 )
-def test_only_what_the_hub_could_have_is_called_a_base_model(name: str, is_one: bool) -> None:
+def test_base_model_is_set_only_for_a_valid_hub_id(name: str, is_one: bool) -> None:
     assert is_hub_id(name) is is_one
     assert ("base_model" in front_matter(card_of(replace(ORIGIN, base_model=name), EDITION))) is is_one
 
@@ -68,47 +68,48 @@ def test_only_what_the_hub_could_have_is_called_a_base_model(name: str, is_one: 
 @pytest.mark.parametrize(
     "line",
     [
-        "# moods: LoRA adapter of org/bert, round 7",
-        "of global rank 32, cut to its first 16 directions",
-        f"| SHA-256 of the base model's weights, as `raflora spec` prints it | `{'b' * 64}` |",
-        "| round | 7 of 9 |",
-        "| classes | sad, happy |",
-        "| adapted layers | 2: query, value |",
-        f"| manifest | `{'c' * 64}` |",
-        f"| global adapter | `{'d' * 64}` |",
-        f"| weights in this folder (SHA-256) | `{'e' * 64}` |",
-        "| exported | 2026-11-23 with raflora 0.1.0 |",
-        "Trained by 3 clients that kept their data",
+        "# moods: LoRA adapter for org/bert, round 7",
+        "at global rank 32, truncated to rank 16",
+        f"| Base model weights (SHA-256, as printed by `raflora spec`) | `{'b' * 64}` |",
+        "| Round | 7 of 9 |",
+        "| Labels | sad, happy |",
+        "| Adapted layers | 2: query, value |",
+        f"| Manifest digest | `{'c' * 64}` |",
+        f"| Global adapter digest | `{'d' * 64}` |",
+        f"| Exported weights (SHA-256) | `{'e' * 64}` |",
+        "| Exported | 2026-11-23 with raflora 0.1.0 |",
+        "fine-tuned by 3 clients with federated LoRA",
+        "The training data stayed with the clients.",
         "| 8 | 2 | 300 | 14 |",
         "| 32 | 1 | 50 | 6 |",
-        "| clients' own data | 75.0 % | 0.500 |",
-        "| evaluators' data | 70.0 % |  |",
+        "| Clients (federated) | 75.0 % | 0.500 |",
+        "| Evaluators (central) | 70.0 % |  |",
         "| 8 | 2 | 30 | 60.0 % |",
-        "The best so far is round 5's: accuracy 81.2 % (federated).",
-        "What the evaluation of this adapter measured:",
+        "The best result so far is from round 5: accuracy 81.2 % (federated).",
+        "Results for this adapter:",
         "model = PeftModel.from_pretrained(base, 'ada/moods')",
-        "None is stated here",
+        "No license is specified",
     ],
 )
-def test_the_card_says(line: str) -> None:
+def test_the_card_contains_the_line(line: str) -> None:
     assert line in card_of(ORIGIN, EDITION)
 
 
-def test_a_padded_adapter_says_how_many_of_its_directions_are_zeros() -> None:
+def test_the_card_reports_zero_padding() -> None:
     card = card_of(ORIGIN, replace(EDITION, written_rank=64))
-    assert "and padded with zeros to rank 64" in card
-    assert "| rank in this folder | 64: 16 and zeros |" in card
+    assert "and zero-padded to rank 64" in card
+    assert "| Exported rank | 64 (zero-padded from 16) |" in card
 
 
-def test_an_older_evaluation_says_whose_it_is() -> None:
+def test_an_older_evaluation_names_its_round() -> None:
     origin = replace(ORIGIN, round=8)
-    assert "What the evaluation of round 7, the last before it measured:" in card_of(origin, EDITION)
+    assert "Results for round 7, the last round evaluated before this adapter:" in card_of(origin, EDITION)
 
 
-def test_nothing_is_said_of_what_nobody_measured() -> None:
+def test_sections_without_data_are_omitted() -> None:
     card = card_of(replace(ORIGIN, measured=None, best=None, groups=()), EDITION)
     assert "## Evaluation" not in card
-    assert "## Who trained it" not in card
+    assert "## Training clients" not in card
 
 
 def test_clients_are_named_if_the_record_names_them() -> None:
@@ -139,7 +140,7 @@ def test_of_a_thousand_clients_fifty_are_named() -> None:
         "\u202egnirts",
     ],
 )
-def test_hostile_names_are_text(hostile: str) -> None:
+def test_hostile_names_are_escaped(hostile: str) -> None:
     origin = replace(
         ORIGIN,
         federation=hostile,
@@ -151,21 +152,21 @@ def test_hostile_names_are_text(hostile: str) -> None:
     )
     card = card_of(origin, replace(EDITION, place=ModelLocation(hostile, hostile, merged=False)))
     below = card.split("---\n", 2)[2]
-    prose = "".join(below.split("```")[::2])  # without the code, where names are quoted as Python quotes them
+    prose = "".join(below.split("```")[::2])  # exclude code blocks, where names are Python string literals
     assert hostile not in prose
     assert escaped(hostile) in prose
     assert "\n# owned" not in card
     assert not any(not char.isprintable() and char != "\n" for char in card)
     assert front_matter(card)["library_name"] == "peft"
     code = card.split("```python\n")[1].split("```")[0]
-    compile(code, "card", "exec")  # a name cannot end its quotes
+    compile(code, "card", "exec")  # a name cannot break out of its string literal
 
 
-def test_the_card_says_what_ends_an_answer_and_who_must_be_told() -> None:
+def test_the_card_lists_the_stop_tokens_and_how_to_set_them() -> None:
     ends = {"<|endoftext|>": 0, "<|im_end|>": 7}
     card = card_of(replace(ORIGIN, answer_ends=ends), EDITION)
     named = r"\<\|im\_end\|\> (7)"
-    assert f'{named}; tell `generate(eos_token_id=[0, 7])`, or vLLM with `"stop_token_ids": [0, 7]`' in card
+    assert f'{named}; use `generate(eos_token_id=[0, 7])`, or `"stop_token_ids": [0, 7]` with vLLM' in card
     merged = card_of(replace(ORIGIN, answer_ends=ends), replace(EDITION, place=replace(EDITION.place, merged=True)))
-    assert rf"{named}; generation\_config.json says so" in merged
-    assert "an answer ends" not in card_of(ORIGIN, EDITION)
+    assert rf"{named}; set in generation\_config.json" in merged
+    assert "Stop tokens" not in card_of(ORIGIN, EDITION)

@@ -1,6 +1,6 @@
-"""One live adapter on models of many families: tiny, random, loaded from safetensors as a site would.
+"""The live adapter on tiny random models of many families, loaded from safetensors as at a site.
 
-What a spec says of a layer is compared with what goes in and comes out of that layer, and with stock PEFT.
+The tests compare each layer's spec with its actual input and output shapes, and the outputs with stock PEFT.
 """
 
 import dataclasses
@@ -63,7 +63,7 @@ _ENCODER = {
 
 @dataclasses.dataclass(frozen=True)
 class Family:
-    """A configuration of transformers, and what is adapted by name on it."""
+    """A transformers configuration and the modules to adapt in it."""
 
     config_class: str
     settings: dict[str, Any]
@@ -159,7 +159,7 @@ def load(folder: Path, order: ModelOrder) -> AdaptedModel:
 
 @contextmanager
 def watched(model: AdaptedModel, see: Callable[[str, nn.Module, torch.Tensor, torch.Tensor], None]) -> Iterator[None]:
-    """While it lasts `see` is given name, layer, input and output of every adapted layer that runs."""
+    """Within the context, call `see` with the name, layer, input and output of every adapted layer that runs."""
     hooks = []
     for shape in model.spec.modules:
 
@@ -174,7 +174,7 @@ def watched(model: AdaptedModel, see: Callable[[str, nn.Module, torch.Tensor, to
             each.remove()
 
 
-def test_the_spec_is_what_goes_in_and_comes_out(loaded: Loaded) -> None:
+def test_the_spec_matches_the_input_and_output_shapes(loaded: Loaded) -> None:
     seen = {}
 
     def see(name: str, _: nn.Module, into: torch.Tensor, out: torch.Tensor) -> None:
@@ -191,7 +191,7 @@ def test_all_linear_leaves_the_head_alone(loaded: Loaded) -> None:
     assert {m.name.partition(".")[0] for m in loaded.model.spec.modules} == {base.base_model_prefix}
 
 
-def test_any_rank_is_written_read_and_cut(loaded: Loaded) -> None:
+def test_slices_of_any_rank_round_trip_through_the_model(loaded: Loaded) -> None:
     for rank in (8, 3, 1):
         adapter = random_adapter(loaded.model.spec, 8)
         part = slice_adapter(adapter, rank, scaling=1.0)
@@ -217,17 +217,17 @@ def test_each_layer_adds_scaling_times_the_factors(loaded: Loaded) -> None:
     assert_each_layer_adds(loaded, adapter, scaling=0.5)
 
 
-def test_with_its_remainder_a_slice_adds_what_the_whole_adapter_does(loaded: Loaded) -> None:
+def test_a_slice_with_its_remainder_computes_the_same_as_the_full_adapter(loaded: Loaded) -> None:
     whole = random_adapter(loaded.model.spec, 6)
     own = slice_adapter(whole, 2, scaling=0.5)
     write_adapter(loaded.model, own, scaling=0.5, remainder=remainder_above(whole, 2))
     assert_each_layer_adds(loaded, whole, scaling=1.0)
-    assert same(read_adapter(loaded.model), own), "the remainder is nobody's to send"
+    assert same(read_adapter(loaded.model), own), "the remainder must not be sent"
     write_adapter(loaded.model, own, scaling=0.5)
     assert_each_layer_adds(loaded, own, scaling=0.5)
 
 
-def test_stock_peft_and_transformers_load_what_is_exported_and_say_the_same(
+def test_stock_peft_and_transformers_load_the_export_and_give_the_same_logits(
     loaded: Loaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     adapter = random_adapter(loaded.model.spec, 2)
@@ -235,10 +235,10 @@ def test_stock_peft_and_transformers_load_what_is_exported_and_say_the_same(
     export(loaded, tmp_path, adapter)
     base = type(loaded.model.base).from_pretrained(loaded.folder)
     plain = loaded.logits(base)
-    monkeypatch.chdir(loaded.folder.parent)  # the folder names the base model without the paths of this machine
+    monkeypatch.chdir(loaded.folder.parent)  # the export names the base model without local paths
     by_task = AutoPeftModelForCausalLM if loaded.family.task == "causal-lm" else AutoPeftModel
     with warnings.catch_warnings():
-        # GPT-2's layers are transposed, which PEFT sees and says; test_stock_peft_turns_conv1d_round_itself has it.
+        # PEFT warns about GPT-2's transposed layers; see test_stock_peft_handles_transposed_conv1d_layers.
         warnings.filterwarnings("ignore", message="fan_in_fan_out is set to False")
         stock = (
             PeftModel.from_pretrained(base, tmp_path),
@@ -250,8 +250,8 @@ def test_stock_peft_and_transformers_load_what_is_exported_and_say_the_same(
     assert not torch.allclose(loaded.logits(loaded.model.live), plain, atol=1e-3)
 
 
-def test_nothing_of_a_frozen_base_moves_while_it_trains(tmp_path: Path) -> None:
-    """Batch normalisations keep means of what they see; whoever loads the adapter has those of the base model."""
+def test_training_does_not_change_the_frozen_base_model(tmp_path: Path) -> None:
+    """Batch norm statistics must not change, because the adapter is later loaded onto the original base model."""
     family = FAMILIES["mobilevit"]
     model = load(family.save(tmp_path), family.order())
     write_adapter(model, initial_adapter(model.spec, 4, seed=5), scaling=0.5)
@@ -297,19 +297,19 @@ def test_a_step_through_trl_starts_at_the_models_own_loss_and_lowers_it(name: st
     plan = dataclasses.replace(PLAN, local_steps=1, batch_size=2)
     how: Any = {"collator": preparation.collator, "memory_batch": 1, "report": lambda *_: None}
     assert train(model, examples, plan, **how).metrics["train_loss"] == pytest.approx(own, rel=1e-3)
-    assert all(factors.lora_B.any() for factors in read_adapter(model).modules.values()), "every layer has learnt"
+    assert all(factors.lora_B.any() for factors in read_adapter(model).modules.values()), "every layer must be trained"
     assert own_loss(model, examples) < own
 
 
-def test_a_mixture_of_experts_learns_from_its_tokens_alone(tmp_path: Path) -> None:
+def test_a_mixture_of_experts_trains_without_the_auxiliary_router_loss(tmp_path: Path) -> None:
     family, ids = FAMILIES["qwen2-moe"], TOKENS["input_ids"]
     found = load(family.save(tmp_path), family.order()).base(input_ids=ids, labels=ids)
     own = nn.functional.cross_entropy(found.logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten())
-    torch.testing.assert_close(found.loss, own, msg="the balance among experts depends on the parts of a batch")
+    torch.testing.assert_close(found.loss, own, msg="the load-balancing loss would depend on the micro-batch size")
 
 
 def own_loss(model: AdaptedModel, examples: Sequence[Any]) -> float:
-    """The mean over all tokens that are learnt, text by text, as transformers computes it."""
+    """Return the mean loss over all labeled tokens, computed by transformers one text at a time."""
     model.live.eval()
     texts = [{key: torch.tensor([text[key]]) for key in ("input_ids", "labels")} for text in examples]
     with torch.inference_mode():
@@ -318,7 +318,7 @@ def own_loss(model: AdaptedModel, examples: Sequence[Any]) -> float:
 
 
 @pytest.mark.parametrize("name", sorted(FAMILIES))
-def test_layers_by_name_ending_and_pattern(name: str, tmp_path: Path) -> None:
+def test_layers_are_selected_by_name_suffix_and_pattern(name: str, tmp_path: Path) -> None:
     family = FAMILIES[name]
     model = load(family.save(tmp_path), family.order())
     ends = {m.name.rpartition(".")[2] for m in model.spec.modules}
@@ -346,14 +346,14 @@ def test_weights_in_many_files_are_the_same_model(tmp_path: Path) -> None:
     assert (one / "model.safetensors").is_file()
     first, second = load(many, family.order()), load(one, family.order())
     assert first.spec == second.spec
-    assert digest_of_weights(many) != digest_of_weights(one), "a digest is of the files"
+    assert digest_of_weights(many) != digest_of_weights(one), "the digest covers the files"
     for model in (first, second):
         write_adapter(model, random_adapter(model.spec, 2), scaling=1.0)
     answers = [model.live.eval()(**TOKENS).logits for model in (first, second)]
     torch.testing.assert_close(*answers, atol=0, rtol=0)
 
 
-def test_stock_peft_turns_conv1d_round_itself(tmp_path: Path) -> None:
+def test_stock_peft_handles_transposed_conv1d_layers(tmp_path: Path) -> None:
     family = FAMILIES["gpt2"]
     folder = family.save(tmp_path / "model")
     model = load(folder, family.order("c_attn"))  # a warning of PEFT would fail this test
@@ -376,7 +376,7 @@ def test_stock_peft_turns_conv1d_round_itself(tmp_path: Path) -> None:
         ({"modules_to_save": ("embed_tokens",)}, "embed_tokens is also lm_head.weight .tied"),
     ],
 )
-def test_a_tied_weight_is_not_changed_for_one_of_two(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
+def test_a_tied_weight_cannot_be_trained(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
     family = FAMILIES["llama-tied"]
     order = dataclasses.replace(family.order(), **changes)
     with pytest.raises(ModelError, match=message):

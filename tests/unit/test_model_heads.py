@@ -1,4 +1,4 @@
-"""What `raflora init` knows of a model without torch, against the models of transformers themselves."""
+"""The model facts that `raflora init` uses without torch, checked against the models in transformers."""
 
 import tomllib
 import warnings
@@ -38,7 +38,7 @@ LABELS = ("one", "two", "three")
 TINY: dict[str, Any] = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 24}
 TEXT = {**TINY, "vocab_size": 60, "max_position_embeddings": 40}
 PICTURE = {**TINY, "image_size": 8, "patch_size": 4}
-# What their configurations leave to the checkpoint.
+# Settings for which these configurations have no usable default.
 UNSAID: dict[str, dict[str, Any]] = {
     "esm": {"vocab_size": 33, "pad_token_id": 1},
     **{name: {"head_dim": 64} for name in ("hunyuan_v1_dense", "hunyuan_v1_moe", "ministral")},
@@ -46,11 +46,11 @@ UNSAID: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_every_head_is_called_as_transformers_calls_it(task: str, tmp_path: Path) -> None:
+def test_every_head_has_the_same_name_as_in_transformers(task: str, tmp_path: Path) -> None:
     order = ModelOrder(task, LABELS, ("all-linear",), (), lora_rank=1, seed=0)
     wrong = []
     for known_for, family in _HEADS:
-        if known_for != task or family not in CONFIG_MAPPING_NAMES:  # of a transformers older than the table
+        if known_for != task or family not in CONFIG_MAPPING_NAMES:  # transformers is older than the table
             continue
         config = AutoConfig.for_model(family, **UNSAID.get(family, {}))
         config.save_pretrained(tmp_path / family)
@@ -63,7 +63,7 @@ def test_every_head_is_called_as_transformers_calls_it(task: str, tmp_path: Path
                 model = task_named(task).auto_class.from_config(config)
         if found != known:
             wrong.append(f"{family}: {found}, not {known}")
-        heads = resolve_heads(model, known)  # what is written is what a worker finds, and no more
+        heads = resolve_heads(model, known)  # a worker must find exactly the listed modules
         linear = [n for n in layers_of_the_base(model) if not any(is_under(n, head) for head in heads)]
         if bool(linear) != takes_lora(family):
             wrong.append(f"{family}: has the linear layers {linear[:3]}")
@@ -79,10 +79,14 @@ def test_every_head_is_called_as_transformers_calls_it(task: str, tmp_path: Path
         (RobertaForMaskedLM, RobertaConfig(**TEXT), ["classifier"]),
         (GPT2LMHeadModel, GPT2Config(n_embd=16, n_layer=1, n_head=2, vocab_size=60, n_positions=40), ["score"]),
         (Dinov2Model, Dinov2Config(**PICTURE), ["classifier"]),
-        (SiglipModel, SiglipConfig(text_config=TEXT, vision_config=PICTURE), ["classifier"]),  # has no base of its own
+        (
+            SiglipModel,
+            SiglipConfig(text_config=TEXT, vision_config=PICTURE),
+            ["classifier"],
+        ),  # has no separate base model
     ],
 )
-def test_a_worker_takes_what_is_written_for_a_checkpoint_without_a_head(
+def test_a_worker_accepts_the_generated_settings_for_a_checkpoint_without_a_head(
     base: Any, config: Any, head: list[str], tmp_path: Path
 ) -> None:
     base(config).save_pretrained(tmp_path)

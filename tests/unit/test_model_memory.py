@@ -1,4 +1,4 @@
-"""Bases that take less memory: quantised for real (bitsandbytes has CPU kernels), recomputed, in bfloat16; dropout."""
+"""Memory savings (quantization with bitsandbytes' CPU kernels, gradient checkpointing, bfloat16), and dropout."""
 
 import dataclasses
 import json
@@ -93,7 +93,7 @@ def logits(model: AdaptedModel) -> torch.Tensor:
 
 
 def trained(model: AdaptedModel, start: Adapter, folder: Path, **plan: Any) -> Adapter:
-    """What a round makes of `start`, with the real Trainer."""
+    """Return the adapter after one round of training from `start` with the real Trainer."""
     config = DataConfig(train=str(folder / "train.jsonl"), holdout=0.25)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     data = load_data(config, preparation, seed=1, offline=True)
@@ -104,10 +104,12 @@ def trained(model: AdaptedModel, start: Adapter, folder: Path, **plan: Any) -> A
     return read_adapter(model)
 
 
-# --- quantised
+# --- quantization
 
 
-def test_what_is_quantised_is_computed_in_a_precision_that_the_gpu_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_compute_dtype_of_a_quantized_model_is_one_that_the_device_supports(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     for has_kernels, expected in ((True, "bfloat16"), (False, "float32")):
         monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda has=has_kernels: has)
         assert half_precision_of(torch.device("cpu")) == expected
@@ -117,7 +119,7 @@ def test_what_is_quantised_is_computed_in_a_precision_that_the_gpu_has(monkeypat
 
 
 @needs_bitsandbytes
-def test_a_checkpoint_that_is_quantised_already_is_loaded_to_where_it_is_trained(
+def test_a_prequantized_checkpoint_is_loaded_onto_the_training_device(
     llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bits: Any = BitsAndBytesConfig(load_in_4bit=True)  # type: ignore[no-untyped-call]
@@ -132,14 +134,14 @@ def test_a_checkpoint_that_is_quantised_already_is_loaded_to_where_it_is_trained
     assert load(tmp_path, LLAMA_ORDER).base.is_quantized
     load(llama, LLAMA_ORDER)
     assert maps == [{"": torch.device("cpu")}, None]
-    monkeypatch.setattr(Bnb4BitHfQuantizer, "is_trainable", False)  # as those of other kinds are
-    with pytest.raises(ModelError, match="nothing can be trained over weights quantised by "):
+    monkeypatch.setattr(Bnb4BitHfQuantizer, "is_trainable", False)  # as with other quantization methods
+    with pytest.raises(ModelError, match="cannot train on weights quantized with "):
         load(tmp_path, LLAMA_ORDER)
 
 
 @needs_bitsandbytes
 @pytest.mark.parametrize(("bits", "kind"), [("4bit", "Linear4bit"), ("8bit", "Linear8bitLt")])
-def test_a_quantised_base_has_the_same_layers_and_the_same_digest(llama: Path, bits: str, kind: str) -> None:
+def test_a_quantized_base_model_has_the_same_layers_and_digest(llama: Path, bits: str, kind: str) -> None:
     plain, model = load(llama, ALL), load(llama, ALL, quantization=bits)
     assert model.spec == plain.spec
     assert model.base_model_digest == plain.base_model_digest == digest_of_weights(llama)
@@ -156,7 +158,7 @@ def test_a_quantised_base_has_the_same_layers_and_the_same_digest(llama: Path, b
 
 @needs_bitsandbytes
 @pytest.mark.parametrize("bits", ["4bit", "8bit"])
-def test_a_quantised_base_says_nearly_the_same(llama: Path, bits: str) -> None:
+def test_a_quantized_base_model_gives_nearly_the_same_logits(llama: Path, bits: str) -> None:
     plain, model = load(llama, ALL), load(llama, ALL, quantization=bits)
     adapter = random_adapter(plain.spec, 2)
     for each in (plain, model):
@@ -169,7 +171,7 @@ def test_a_quantised_base_says_nearly_the_same(llama: Path, bits: str) -> None:
 
 @needs_bitsandbytes
 @pytest.mark.parametrize("bits", ["4bit", "8bit"])
-def test_a_quantised_base_is_trained_round_after_round_at_any_rank(vit: Path, bits: str) -> None:
+def test_a_quantized_base_model_trains_for_several_rounds_at_any_rank(vit: Path, bits: str) -> None:
     model = load(vit, VIT_ORDER, quantization=bits)
     frozen = {name: p.detach().clone() for name, p in model.base.named_parameters() if not p.requires_grad}
     starts = [random_adapter(model.spec, rank) for rank in (4, 2, 4)]
@@ -194,7 +196,7 @@ def test_a_quantised_base_is_trained_round_after_round_at_any_rank(vit: Path, bi
         (RuntimeError("\nCUDA SETUP ERROR: no libcudart\n\nadvice"), "RuntimeError: CUDA SETUP ERROR: no libcudart$"),
     ],
 )
-def test_what_goes_wrong_while_weights_are_quantised_is_told(
+def test_errors_during_quantization_are_reported(
     llama: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, said: str
 ) -> None:
     def fails(*_: Any, **__: Any) -> None:
@@ -206,7 +208,7 @@ def test_what_goes_wrong_while_weights_are_quantised_is_told(
 
 
 @needs_bitsandbytes
-def test_what_is_trained_whole_is_not_quantised(bert: Path) -> None:
+def test_modules_to_save_are_not_quantized(bert: Path) -> None:
     order = dataclasses.replace(BERT_ORDER, modules_to_save=("classifier", "pooler"), target_modules=("all-linear",))
     model = load(bert, order, quantization="8bit")
     assert {t.name.rpartition(".")[0] for t in model.spec.tensors} == {"bert.pooler.dense", "classifier"}
@@ -217,7 +219,7 @@ def test_what_is_trained_whole_is_not_quantised(bert: Path) -> None:
 
 
 @needs_bitsandbytes
-def test_a_frozen_head_is_not_quantised(vit: Path) -> None:
+def test_a_frozen_head_is_not_quantized(vit: Path) -> None:
     model = load(vit, VIT_ORDER, quantization="4bit")
     assert type(model.base.classifier) is nn.Linear
 
@@ -234,7 +236,7 @@ def test_an_explicit_float16_is_refused_on_a_cpu_before_anything_is_loaded(tmp_p
         load(tmp_path, ALL, quantization="4bit", dtype="float16")
 
 
-# --- activations recomputed
+# --- gradient checkpointing
 
 
 @needs_bitsandbytes
@@ -264,7 +266,7 @@ def test_checkpointing_gives_the_same_gradients_and_runs_each_layer_twice(llama:
 @needs_bitsandbytes
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize("bits", ["none", "4bit", "8bit"])
-def test_beside_a_frozen_remainder_a_slice_gets_the_gradients_that_it_has_in_the_whole_adapter(
+def test_a_slice_with_a_frozen_remainder_gets_the_same_gradients_as_in_the_full_adapter(
     llama: Path, bits: str, checkpointing: bool
 ) -> None:
     model = load(llama, ALL, quantization=bits, gradient_checkpointing=checkpointing)
@@ -278,7 +280,7 @@ def test_beside_a_frozen_remainder_a_slice_gets_the_gradients_that_it_has_in_the
     for in_the_whole, beside in zip(*found, strict=True):
         if bits == "none":
             torch.testing.assert_close(beside, in_the_whole, atol=1e-5, rtol=1e-3)
-        # Beside quantised weights the remainder is in bfloat16, as what it is added to.
+        # With quantized weights the remainder is in bfloat16, like the output that it is added to.
         assert torch.cosine_similarity(beside, in_the_whole, dim=0) > 0.98
 
 
@@ -312,7 +314,7 @@ def test_dropout_is_on_while_training_and_survives_a_new_rank(llama: Path) -> No
     assert torch.equal(first, second)
 
 
-def test_dropout_begins_in_the_mode_that_the_model_is_in(llama: Path) -> None:
+def test_new_dropout_layers_inherit_the_mode_of_the_model(llama: Path) -> None:
     model = load(llama, LLAMA_ORDER)
     write_adapter(model, random_adapter(model.spec, 4), scaling=1.0)
     plain = logits(model)

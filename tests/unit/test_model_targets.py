@@ -1,4 +1,4 @@
-"""From the federation's words to the full names of layers, and what the words cannot mean."""
+"""Resolving target_modules to full layer names, and rejecting invalid targets."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ SMALL: Any = {
 
 
 def sketched(config: Any) -> Any:
-    """The model's layers without their weights."""
+    """Build the model on the meta device, without weights."""
     with torch.device("meta"):
         return transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
 
@@ -56,20 +56,20 @@ def resolved(base: Any, *targets: str, modules_to_save: tuple[str, ...] = ()) ->
         ("3.mlp.up_proj", ["3.mlp.up_proj"]),
     ],
 )
-def test_a_pattern_stands_for_whole_names_and_their_ends(llama: Any, target: str, expected: list[str]) -> None:
+def test_a_pattern_matches_full_names_and_suffixes(llama: Any, target: str, expected: list[str]) -> None:
     assert resolved(llama, target) == expected
 
 
-def test_a_pattern_takes_only_linear_layers_of_the_base(llama: Any) -> None:
+def test_a_pattern_matches_only_linear_layers_below_the_head(llama: Any) -> None:
     every = sorted(name.removeprefix("model.layers.") for name in layers_of_the_base(llama))
     assert len(every) == 12 * 7
     assert resolved(llama, "*") == resolved(llama, "*_proj") == every  # no norm, no embedding, no head
-    with pytest.raises(ModelError, match=r"'lm_\?ead'.*no linear layer of the base.*called so.*end in down_proj"):
+    with pytest.raises(ModelError, match=r"'lm_\?ead'.*no linear layer below the head.*matches.*end in down_proj"):
         resolved(llama, "lm_?ead")
-    assert resolved(llama, "lm_head") == ["lm_head"], "by its name the head is meant"
+    assert resolved(llama, "lm_head") == ["lm_head"], "an exact name selects the head"
 
 
-def test_a_pattern_leaves_alone_what_is_trained_whole(llama: Any) -> None:
+def test_a_pattern_skips_modules_to_save(llama: Any) -> None:
     assert "0.mlp.up_proj" not in resolved(llama, "*", modules_to_save=("layers.0.mlp",))
 
 
@@ -78,15 +78,13 @@ def test_a_pattern_leaves_alone_what_is_trained_whole(llama: Any) -> None:
     [
         "*proj*q",  # matches nothing
         "q_proj*x",
-        "Layers.0.mlp.*",  # in another case
-        "proj",  # a part of a name's last part
+        "Layers.0.mlp.*",  # wrong case
+        "proj",  # only part of the last name component
         "1.self_attn.q",
     ],
 )
-def test_what_matches_nothing_is_answered_with_the_names_there_are(llama: Any, target: str) -> None:
-    with pytest.raises(
-        ModelError, match="LlamaForCausalLM is called so; linear layers here end in down_proj, gate"
-    ) as no:
+def test_a_target_without_a_match_lists_the_available_names(llama: Any, target: str) -> None:
+    with pytest.raises(ModelError, match="LlamaForCausalLM matches; linear layers here end in down_proj, gate") as no:
         resolved(llama, target)
     assert "lm_head" not in str(no.value), "LoRA on a language model's head is not trained"
 
@@ -94,12 +92,12 @@ def test_what_matches_nothing_is_answered_with_the_names_there_are(llama: Any, t
 @pytest.mark.parametrize(
     ("target", "reason"),
     [
-        ("embed_tokens", "model.embed_tokens is no linear layer but a Embedding, and only the factors of a matrix"),
-        ("norm", "model.norm is no linear layer but a LlamaRMSNorm"),
-        ("layers.0.mlp", r"no linear layer but a LlamaMLP; name layers inside it.*model.layers.0.mlp.gate_proj"),
+        ("embed_tokens", "model.embed_tokens is a Embedding, not a linear layer, and only the factors of a matrix"),
+        ("norm", "model.norm is a LlamaRMSNorm, not a linear layer"),
+        ("layers.0.mlp", r"a LlamaMLP, not a linear layer; name layers inside it.*model.layers.0.mlp.gate_proj"),
     ],
 )
-def test_what_is_no_linear_layer_is_refused_with_the_reason(llama: Any, target: str, reason: str) -> None:
+def test_a_module_that_is_not_linear_is_rejected_with_the_reason(llama: Any, target: str, reason: str) -> None:
     with pytest.raises(ModelError, match=reason):
         resolved(llama, target)
 
@@ -118,7 +116,7 @@ def test_conv1d_is_a_linear_layer() -> None:
 
 
 def test_a_hostile_pattern_costs_linear_time() -> None:
-    # A pattern that a backtracking match would try in about 10^40 ways; it ends, or the test's own limit ends it.
+    # A backtracking matcher would try about 10^40 combinations and hit the test timeout.
     hostile = "*a" * 99 + "?b"
     names = ["a" * 200] * 100
     assert _matching(hostile, names) == set()

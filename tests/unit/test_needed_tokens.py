@@ -1,4 +1,4 @@
-"""Layers that leave out the tokens that nobody reads come to the same loss and gradients, with less work."""
+"""Skipping tokens whose outputs are unused gives the same loss and gradients with fewer FLOPs."""
 
 import pytest
 import torch
@@ -38,7 +38,7 @@ def batch_of(head, mask):
 
 
 def both_ways(model, batch):
-    """Loss with gradients, and the products of the way forward: of all tokens, and of the needed ones."""
+    """Return the loss, gradients and forward FLOPs, first with all tokens and then with only the needed ones."""
     needed = NeededTokens(model, next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList)))
     needed.begin(torch.empty(3, 5, 16), batch.get("attention_mask"))
     found = []
@@ -54,7 +54,7 @@ def both_ways(model, batch):
 
 @pytest.mark.parametrize("side", ["right", "left"])
 @pytest.mark.parametrize(("kind", "head"), CASES)
-def test_loss_and_gradients_are_the_same_for_fewer_products(kind, head, side):
+def test_loss_and_gradients_are_the_same_with_fewer_flops(kind, head, side):
     model = model_of(kind, head)
     (whole, all_products), (found, products) = both_ways(
         model, batch_of(head, RIGHT if side == "right" else RIGHT.flip(1))
@@ -64,7 +64,7 @@ def test_loss_and_gradients_are_the_same_for_fewer_products(kind, head, side):
 
 
 @pytest.mark.parametrize(("kind", "more"), [("convbert", {}), ("bert", {"chunk_size_feed_forward": 1})])
-def test_a_model_that_mixes_neighbours_or_divides_its_tokens_computes_all(kind, more):
+def test_a_model_that_mixes_neighboring_tokens_or_chunks_them_computes_all_tokens(kind, more):
     head = "SequenceClassification"
     (_, all_products), (_, products) = both_ways(model_of(kind, head, **more), batch_of(head, RIGHT))
     assert products == all_products
@@ -72,7 +72,7 @@ def test_a_model_that_mixes_neighbours_or_divides_its_tokens_computes_all(kind, 
 
 @pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
 @pytest.mark.parametrize(("kind", "head"), list(dict(CASES).items()))
-def test_checkpointed_layers_compute_the_same_on_the_way_back(kind, head):
+def test_checkpointed_layers_give_the_same_gradients(kind, head):
     model = model_of(kind, head).train()
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     (whole, _), (found, _) = both_ways(model, batch_of(head, RIGHT))

@@ -1,4 +1,4 @@
-"""Memory runs out for real: an allocation that no machine has, and a process that may have no more."""
+"""Handling of real out-of-memory errors, caused by an impossibly large allocation or a process memory limit."""
 
 import dataclasses
 import json
@@ -31,7 +31,7 @@ TOO_LARGE = 1 << 60
 
 
 def allocate(size: int, *, fits: int) -> int:
-    """As a training step whose activations grow with its examples."""
+    """Simulate a training step that runs out of memory above `fits` examples."""
     return len(torch.empty(TOO_LARGE if size > fits else 1, dtype=torch.uint8))
 
 
@@ -54,14 +54,14 @@ def test_the_micro_batch_is_halved_until_it_fits(batch_size: int, fits: int, tri
     assert fit(MicroBatch(), fits=fits, batch_size=batch_size) == (tried, tried[-1])
 
 
-def test_what_fitted_is_where_the_next_round_begins() -> None:
+def test_the_next_round_starts_at_the_micro_batch_that_fit() -> None:
     limit = MicroBatch(at_most=6)
     assert fit(limit, fits=3) == ([6, 3], 3)
     assert fit(limit, fits=12) == ([3], 3)
-    assert fit(limit, fits=12, batch_size=8) == ([2], 2)  # of another batch, the largest divisor up to 3
+    assert fit(limit, fits=12, batch_size=8) == ([2], 2)  # the largest divisor of 8 up to 3
 
 
-def test_it_is_told_what_was_tried() -> None:
+def test_a_retry_is_logged_with_both_sizes() -> None:
     with capture_logs() as logs:
         fit(MicroBatch(), fits=6)
     (told,) = logs
@@ -88,7 +88,7 @@ def test_another_error_is_not_tried_again() -> None:
     assert tried == [4]
 
 
-def test_what_filled_the_memory_is_let_go_before_the_next_try() -> None:
+def test_activations_are_freed_before_the_retry() -> None:
     seen: list[Any] = []
 
     def work(size: int) -> int:
@@ -109,12 +109,12 @@ def test_a_model_that_does_not_fit_names_the_rank_and_the_remedies(capsys: pytes
         load_within_memory(lambda: int("something else"), lora_rank=64, device="cpu")
 
 
-def test_a_gpu_too_full_for_cuda_itself_is_told_as_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gpu_too_full_to_initialize_cuda_is_reported_as_out_of_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(_: object = None) -> int:
         raise RuntimeError("CUDA error: out of memory")
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "mem_get_info", fails)  # it would begin there too
+    monkeypatch.setattr(torch.cuda, "mem_get_info", fails)  # this call also initializes CUDA
     with pytest.raises(OutOfMemory, match="does not fit into the memory of cuda:0; set"):
         load_within_memory(fails, lora_rank=64, device="cuda:0")
 
@@ -128,7 +128,7 @@ def test_the_largest_divisor(number: int, at_most: int, divisor: int) -> None:
 
 
 class TooManyAtOnce:
-    """The site's own batches, and as much memory beside them as a much larger model would take."""
+    """A collator that runs out of memory above `fits` examples, as a much larger model would."""
 
     def __init__(self, collator: Any, fits: int) -> None:
         self.collator, self.fits = collator, fits
@@ -139,7 +139,7 @@ class TooManyAtOnce:
 
 
 def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooManyAtOnce]:
-    """A trainer in whose memory so many examples fit."""
+    """Return a trainer with enough memory for `fits` examples at a time."""
     data_config = DataConfig(train=str(folder / "train.jsonl"), holdout=0.25)
     config = WorkerConfig(model=ModelConfig(path=str(folder), device="cpu", offline=True), data=data_config)
     model = load_model(config.model, VIT_ORDER)
@@ -147,14 +147,14 @@ def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooMan
     data = load_data(config.data, preparation, seed=1, offline=True)
     memory = preparation.collator = TooManyAtOnce(preparation.collator, fits)
     trainer = _Trainer(lambda _: None, threading.Event())
-    # Not by a Load, which sets up logs and warnings for a whole process.
+    # Avoid a Load request, which would configure logging and warnings for the whole process.
     session = trainer._session = _Session(config, model, preparation, data, 1, MicroBatch(), MicroBatch())
     write_slice(folder, random_adapter(session.model.spec, 4))
     return trainer, session, memory
 
 
 def trained_with(folder: Path, *, fits: int) -> tuple[list[Trained], list[Adapter]]:
-    """Two rounds of such a trainer, and the factors of each."""
+    """Train two rounds, and return the results and adapters of both."""
     trainer, session, _ = trainer_with(folder, fits=fits)
     answers, factors = [], []
     for _ in range(2):
@@ -182,7 +182,7 @@ def vit(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_the_trainer_begins_again_from_the_slice_and_trains_the_same_batch(vit: Path) -> None:
+def test_the_trainer_restarts_from_the_slice_and_trains_the_same_batch(vit: Path) -> None:
     with capture_logs() as logs:
         (first, second), (one, other) = trained_with(vit, fits=2)
     (whole, _), (expected, _) = trained_with(vit, fits=4)
@@ -196,7 +196,7 @@ def test_the_trainer_begins_again_from_the_slice_and_trains_the_same_batch(vit: 
         np.testing.assert_allclose(one.modules[name].lora_B, factors.lora_B, atol=1e-3)
 
 
-def test_training_and_evaluation_each_remember_what_fitted_them(vit: Path) -> None:
+def test_training_and_evaluation_keep_separate_micro_batch_limits(vit: Path) -> None:
     trainer, session, memory = trainer_with(vit, fits=2)
     test = to_line(Evaluate(str(vit / "slice"), 4, 1.0, "float32"))
     assert isinstance(trainer.answer(test), Evaluated)
@@ -229,9 +229,9 @@ for line, mib in zip(requests, map(int, sys.argv[2:]), strict=True):
 
 @pytest.mark.search
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="limits its memory as Linux does")
-def test_a_process_whose_memory_runs_out_goes_on_with_less(tmp_path: Path) -> None:
-    # The logits of a batch are 16 x 128 x 10,000 numbers, 82 MB, and a step holds several such tensors.
+@pytest.mark.skipif(sys.platform != "linux", reason="uses Linux memory limits")
+def test_a_process_that_runs_out_of_memory_continues_with_a_smaller_micro_batch(tmp_path: Path) -> None:
+    # The logits of a batch are 16 x 128 x 10,000 values, 82 MB, and a step holds several such tensors.
     save_bpe(tmp_path)
     settings: Any = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     LlamaForCausalLM(LlamaConfig(vocab_size=10_000, **settings)).save_pretrained(tmp_path)

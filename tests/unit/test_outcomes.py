@@ -1,4 +1,4 @@
-"""How right a model is on each record, by kind of task: what two adapters are compared by."""
+"""Per-record scores for each task, which are used to compare two adapters."""
 
 import numpy as np
 import pytest
@@ -21,14 +21,14 @@ def test_a_class_is_right_or_wrong() -> None:
     assert SequenceClassification().num_classes(found) == 1
 
 
-def test_a_text_is_right_as_far_as_its_tokens_are() -> None:
-    sums = np.array([[1.5, 3.0], [0.5, 0.0]])  # of losses, and right tokens
+def test_a_text_scores_its_fraction_of_correct_tokens() -> None:
+    sums = np.array([[1.5, 3.0], [0.5, 0.0]])  # summed loss and number of correct tokens
     found = EvalPrediction(predictions=sums, label_ids=np.array([4, 2]))
     assert CausalLanguageModel().outcomes(found) == [0.75, 0.0]
     assert CausalLanguageModel().num_classes(found) is None
 
 
-def test_entities_are_right_from_the_first_word_to_the_last() -> None:
+def test_an_entity_counts_only_if_its_whole_span_is_correct() -> None:
     task = TokenClassification()
     task._labels = TAGS
     true = np.array([[1, 2, 0, 3, NOT_LEARNT], [0, 0, 0, 0, NOT_LEARNT], [1, 2, 0, 0, NOT_LEARNT]])

@@ -1,4 +1,4 @@
-"""The start of a site's steps at home: of the same rank, and near to the sum of what both adapters have learnt."""
+"""Local fine-tuning starts from a same-rank approximation of the sum of the local-only and global updates."""
 
 import numpy as np
 import pytest
@@ -19,7 +19,7 @@ def update_of(adapter: Adapter) -> np.ndarray:
     return factors.lora_B @ factors.lora_A
 
 
-def test_it_is_the_nearest_update_of_the_same_rank() -> None:
+def test_the_result_is_the_nearest_update_of_the_same_rank() -> None:
     alone, together = adapter_of(1, 2), adapter_of(2, 2)
     begun = from_both(alone, together)
     both = 0.7 * (update_of(alone) + update_of(together))
@@ -29,18 +29,18 @@ def test_it_is_the_nearest_update_of_the_same_rank() -> None:
     assert begun.modules["dense"].lora_A.dtype == np.float32
 
 
-def test_an_untrained_one_adds_nothing() -> None:
+def test_an_untrained_adapter_adds_nothing() -> None:
     alone, untouched = adapter_of(1, 3), adapter_of(2, 3, size=0.0)
     assert update_of(from_both(alone, untouched)) == pytest.approx(0.7 * update_of(alone), abs=1e-5)
     assert not np.any(update_of(from_both(untouched, untouched)))
 
 
-def test_as_many_directions_as_the_layer_has_lose_nothing() -> None:
+def test_nothing_is_lost_at_full_rank() -> None:
     alone, together = adapter_of(1, 5), adapter_of(2, 5)
     assert update_of(from_both(alone, together)) == pytest.approx(
         0.7 * (update_of(alone) + update_of(together)), abs=1e-5
     )
 
 
-def test_a_head_begins_in_the_middle() -> None:
+def test_the_heads_are_averaged() -> None:
     assert from_both(adapter_of(1, 2), adapter_of(2, 2)).tensors["head"].tolist() == [1.5] * 3

@@ -1,4 +1,4 @@
-"""How far a site's own adapter is, and what it gained, as who asks reads it."""
+"""How personalization progress and gains are shown to the user."""
 
 import json
 from dataclasses import asdict, replace
@@ -25,7 +25,7 @@ from raflora.worker.personalization.selection import Adapter, Outcomes
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 
-def test_the_steps_of_a_part_are_counted_over_its_legs(tmp_path: Path) -> None:
+def test_the_steps_of_a_phase_are_counted_across_its_stages(tmp_path: Path) -> None:
     (tmp_path / WORK).mkdir()
     course = ProgressReporter(tmp_path, seconds_per_step=2.0)
     assert read_progress(tmp_path) == PersonalizationProgress()
@@ -38,18 +38,18 @@ def test_the_steps_of_a_part_are_counted_over_its_legs(tmp_path: Path) -> None:
     assert read_progress(tmp_path) == PersonalizationProgress()
 
 
-def test_without_a_terminal_each_part_and_each_answer_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_without_a_terminal_each_phase_and_each_result_is_printed_as_a_line(capsys: pytest.CaptureFixture[str]) -> None:
     alone = PersonalizationProgress("training alone", 0, 240, seconds_left=380.0, answers=("First answer",))
     with _Screen() as screen:
         for standing in (PersonalizationProgress(), alone, replace(alone, step=80), PersonalizationProgress(), alone):
             screen.show(standing)
     said = capsys.readouterr()
     line = "... training alone: step 0 of 240, about 6 min 20 s left"
-    assert said.err.splitlines() == ["First answer", line, line]  # a round came between, and it goes on
+    assert said.err.splitlines() == ["First answer", line, line]  # the phase resumes after a round interrupts it
     assert said.out == ""
 
 
-def test_a_gain_is_told_of_the_newest_adapter_alone_and_not_of_an_earlier_run_s(tmp_path: Path) -> None:
+def test_a_gain_is_reported_only_for_the_latest_adapter(tmp_path: Path) -> None:
     order = ModelOrder("sequence-classification", (), (), (), 4, 7)
     begin(tmp_path, Federation(Load("{}", order), "f" * 64, "float32", 4))
     gain = Gain("On your 100 held-out records", Adapter.HOME, 100, alone=0.7, together=0.8, home=0.9, give_or_take=0.1)
@@ -61,7 +61,7 @@ def test_a_gain_is_told_of_the_newest_adapter_alone_and_not_of_an_earlier_run_s(
         assert gains_in({"ada": tmp_path, "bob": tmp_path / "bob"}) == told
 
 
-def test_of_a_site_that_does_not_say_what_it_gained_there_is_a_reason(tmp_path: Path) -> None:
+def test_a_reason_is_given_for_each_site_without_a_gain(tmp_path: Path) -> None:
     def site(name: str, **settings: str) -> WorkerConfig:
         own = {"name": name, "state_dir": tmp_path / name}
         return WorkerConfig.model_validate({"model": {"path": "m"}, "data": {"train": "t.csv"}, **own, **settings})
@@ -75,11 +75,11 @@ def test_of_a_site_that_does_not_say_what_it_gained_there_is_a_reason(tmp_path: 
     story = RunRecord("raflora", gains={"ada": replace(few, num_records=100)})
     off = site("cem", home="off")
     assert missing_gain_reasons([site("ada"), site("bob"), off, site("dan")], story, Path("logs")) == {
-        "bob": "your 4 held-out records are too few.",
-        "cem": "not asked for it (home in its settings)",
-        "dan": "logs/dan.log says why not",
+        "bob": "your 4 test records are too few.",
+        "cem": "personalization is not enabled (the home setting)",
+        "dan": "see logs/dan.log",
     }
-    assert missing_gain_reasons([off], RunRecord("raflora"), Path("logs")) == {}, "nobody was asked"
+    assert missing_gain_reasons([off], RunRecord("raflora"), Path("logs")) == {}, "no site personalizes"
 
 
 @pytest.mark.parametrize("base_model", ["", "org/base"])
@@ -93,14 +93,14 @@ def test_the_card_names_a_base_model_only_if_it_is_known(tmp_path: Path, base_mo
     assert "''" not in card
 
 
-def test_a_table_of_gains_says_of_what_each_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_gains_table_names_the_kept_adapter(capsys: pytest.CaptureFixture[str]) -> None:
     gain = Gain("", Adapter.HOME, 100, alone=0.7, together=0.8, home=0.9, give_or_take=0.1)
     kept = {str(adapter): replace(gain, kept=adapter) for adapter in Adapter}
     print_screen(gains_table(kept))
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
     shares = ["70.0", "%", "80.0", "%", "90.0", "%"]
     assert rows == [
-        ["alone", *shares, "alone", "0.0"],
-        ["home", *shares, "then", "at", "home", "+20.0", "±", "10.0"],
-        ["together", *shares, "together", "+10.0", "±", "10.0"],
+        ["alone", *shares, "local-only", "0.0"],
+        ["home", *shares, "personalized", "+20.0", "±", "10.0"],
+        ["together", *shares, "global", "+10.0", "±", "10.0"],
     ]

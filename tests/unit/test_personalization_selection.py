@@ -1,4 +1,4 @@
-"""Which adapter a site keeps, and what it is told of its gain."""
+"""Which adapter a site keeps, and the sentence that reports its gain."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from raflora.worker.personalization.selection import FEW_RECORDS, Adapter, Outco
 
 
 def right(count: int, of: int = 100) -> tuple[float, ...]:
-    """The first `count` records right, the others wrong."""
+    """Return outcomes in which only the first `count` records are correct."""
     return (1.0,) * count + (0.0,) * (of - count)
 
 
@@ -15,65 +15,65 @@ def outcomes(alone: int, together: int, home: int, of: int = 100) -> Outcomes:
     return Outcomes(right(alone, of), right(together, of), right(home, of))
 
 
-def test_the_steps_at_home_are_kept_though_another_is_a_little_better() -> None:
+def test_the_personalized_adapter_is_kept_if_another_is_only_slightly_better() -> None:
     assert choose(outcomes(alone=82, together=83, home=80)) is Adapter.HOME
 
 
-def test_what_is_clearly_better_is_kept_and_the_best_of_it() -> None:
+def test_the_best_of_the_clearly_better_adapters_is_kept() -> None:
     assert choose(outcomes(alone=95, together=50, home=80)) is Adapter.ALONE
     assert choose(outcomes(alone=50, together=95, home=80)) is Adapter.TOGETHER
     assert choose(outcomes(alone=95, together=99, home=80)) is Adapter.TOGETHER
 
 
-def test_few_records_or_one_class_choose_nothing() -> None:
+def test_the_personalized_adapter_is_kept_with_few_records_or_one_class() -> None:
     assert choose(outcomes(alone=10, together=0, home=0, of=FEW_RECORDS)) is Adapter.HOME
     assert choose(Outcomes(right(100), right(0), right(0), num_classes=1)) is Adapter.HOME
     assert choose(Outcomes((), (), ())) is Adapter.HOME
 
 
-def test_a_difference_is_as_uncertain_as_the_records_on_which_both_differ() -> None:
-    # Of 98 records 9 are better and 1 is worse; with one more of each, 12 of 100 differ, by 8 in all.
+def test_the_confidence_interval_depends_on_the_records_where_the_adapters_differ() -> None:
+    # Of 98 records, 9 are better and 1 is worse. With one more of each, 12 of 100 differ, for a net gain of 8.
     found = difference((1.0,) * 9 + (0.0,) * 89, than=(0.0,) * 9 + (1.0,) + (0.0,) * 88)
     assert found.mean == pytest.approx(8 / 98)
     assert found.give_or_take == pytest.approx(1.96 * ((0.12 - 0.08**2) / 100) ** 0.5)
     assert found.is_clear
 
 
-def test_two_that_agree_on_a_few_records_are_not_taken_for_equal() -> None:
+def test_agreement_on_a_few_records_leaves_a_wide_confidence_interval() -> None:
     assert difference(right(6, of=12), than=right(6, of=12)).give_or_take > 0.1
 
 
 def test_the_sentence_has_both_numbers_their_difference_and_its_uncertainty() -> None:
     told = gain_sentence(outcomes(alone=70, together=75, home=90))
-    assert told == ("On your 100 held-out records: alone 70.0 %, with the federation 90.0 % (+20.0, give or take 8.2).")
+    assert told == ("On your 100 test records: local-only 70.0 %, federated 90.0 % (+20.0 +/- 8.2 at 95 % confidence).")
 
 
-def test_the_sentence_says_when_nothing_can_be_told_apart() -> None:
+def test_the_sentence_says_when_the_difference_is_not_significant() -> None:
     told = gain_sentence(outcomes(alone=80, together=80, home=81))
-    assert "(+1.0, give or take 3.3: too close to tell). More held-out records would help: data.test" in told
+    assert "(+1.0 +/- 3.3 at 95 % confidence: too close to tell). More test records would help (data.test" in told
 
 
-def test_the_sentence_says_that_alone_is_better() -> None:
+def test_the_sentence_says_when_local_only_training_is_better() -> None:
     told = gain_sentence(outcomes(alone=95, together=60, home=75))
-    assert "alone 95.0 %, with the federation 75.0 % (-20.0, " in told
-    assert told.endswith("Alone is better here, and is what you keep.")
+    assert "local-only 95.0 %, federated 75.0 % (-20.0 +/- " in told
+    assert told.endswith("Local-only training is better here, so that adapter is kept.")
 
 
 @pytest.mark.parametrize(
     ("found", "sentence"),
     [
-        (Outcomes((), (), ()), "no records are held out"),
-        (outcomes(1, 1, 1, of=1), "your 1 held-out record is too few"),
-        (outcomes(9, 1, 1, of=10), "your 10 held-out records are too few"),
-        (Outcomes(right(90), right(80), right(85), num_classes=1), "your 100 held-out records are all of one class"),
+        (Outcomes((), (), ()), "there is no test split"),
+        (outcomes(1, 1, 1, of=1), "your 1 test record is too few"),
+        (outcomes(9, 1, 1, of=10), "your 10 test records are too few"),
+        (Outcomes(right(90), right(80), right(85), num_classes=1), "your 100 test records are all of one class"),
     ],
 )
-def test_without_enough_to_go_by_there_is_a_sentence_and_no_number(found: Outcomes, sentence: str) -> None:
+def test_insufficient_test_data_gives_a_reason_and_no_score(found: Outcomes, sentence: str) -> None:
     told = gain_sentence(found)
     assert sentence in told
     assert "%" not in told
 
 
-def test_without_a_training_alone_there_is_nothing_to_compare_with() -> None:
+def test_without_a_local_only_baseline_there_is_no_comparison() -> None:
     told = gain_sentence(Outcomes((), right(70), right(90)))
-    assert told.startswith("On your 100 held-out records: with the federation 90.0 %; nothing was trained alone")
+    assert told.startswith("On your 100 test records: federated 90.0 %; no local-only baseline was trained")

@@ -1,4 +1,4 @@
-"""What `raflora plan` expects of a federation under a privacy budget: against what was measured, and by hand."""
+"""The differential privacy forecast of `raflora plan`, checked against measurements and hand calculations."""
 
 import json
 from functools import partial
@@ -50,7 +50,7 @@ def test_the_noise_is_the_one_that_a_site_will_add(batch: int, rounds: int, epsi
         assert found == pytest.approx(exact, rel=0.1), records
 
 
-def test_more_records_sites_and_epsilon_keep_more_and_nobody_keeps_more_than_all() -> None:
+def test_more_records_sites_or_epsilon_keep_more_of_the_gain_up_to_all_of_it() -> None:
     usual = forecast([1000] * 4).batches[0].gain_kept
     assert forecast([3000] * 4).batches[0].gain_kept > usual
     assert forecast([1000] * 16).batches[0].gain_kept > usual
@@ -74,13 +74,13 @@ def test_a_larger_batch_keeps_the_steps_where_epochs_are_counted() -> None:
     assert found.gain_kept == forecast([2000], **steps).batches[0].gain_kept
 
 
-def test_no_batch_is_proposed_that_a_masked_sum_would_refuse() -> None:
+def test_no_batch_size_is_proposed_that_secure_aggregation_would_reject() -> None:
     masked = {"aggregation__method": "raflora-factors", "aggregation__masked": True}
     found = forecast([300, 5000, 5000], training__batch_size=25, rounds__quorum=3, **masked)
     assert [batch.size for batch in found.batches] == [25, 50], "300 records fill three batches of 100"
 
 
-def test_a_budget_that_has_to_last_longer_leaves_less() -> None:
+def test_a_privacy_budget_spread_over_more_rounds_keeps_less_gain() -> None:
     question = PlanInputs(config_of(), SMALL, LLAMA, STEP, tuple(site(name, 8, 2000) for name in "abc"))
     usual, longer = (forecast_private(question, PrivacyPolicy(epsilon=8.0, rounds=rounds), 3) for rounds in (None, 100))
     assert usual is not None
@@ -89,9 +89,11 @@ def test_a_budget_that_has_to_last_longer_leaves_less() -> None:
     assert usual.batches[0].gain_kept > longer.batches[0].gain_kept
 
 
-def test_a_plan_says_what_to_expect_and_which_batch_serves(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_plan_reports_the_expected_gain_and_a_better_batch_size(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     told = told_plan(tmp_path, capsys, "--site a=8:4000 --site b=8:4000 --epsilon 8", training__batch_size=16)
-    assert "With epsilon 8 at every site expect about " in told
+    assert "With epsilon 8 at every site, expect about " in told
     assert "with training.batch_size = " in told
     arguments = ["plan", str(tmp_path / "federation.toml"), "--sites", "8x3", "--examples", "4000", "--format", "json"]
     assert main([*arguments, "--epsilon", "8"]) == 0
@@ -101,7 +103,9 @@ def test_a_plan_says_what_to_expect_and_which_batch_serves(tmp_path: Path, capsy
     assert json.loads(capsys.readouterr().out)["privacy"] is None
 
 
-def test_the_budget_may_stand_in_the_settings_of_a_site(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_privacy_budget_can_come_from_the_worker_settings(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "worker.toml").write_text(
         '[data]\ntrain = "a.csv"\n[model]\npath = "b"\n[policy.privacy]\nepsilon = 3\n'
     )
@@ -109,16 +113,16 @@ def test_the_budget_may_stand_in_the_settings_of_a_site(tmp_path: Path, capsys: 
     assert "With epsilon 3 at every site" in told
 
 
-def test_the_figures_of_cores_are_taken_from_the_table_once_it_has_them(tmp_path: Path) -> None:
+def test_measurements_of_core_matrices_are_used_if_the_table_has_them(tmp_path: Path) -> None:
     table = tmp_path / "private.csv"
     lines = (pages_folder() / TABLE).read_text().splitlines()
     table.write_text("\n".join(line for line in lines if ",core," not in line) + "\n")
     of_core = partial(utility_curve_for, table, trains_core=True, has_core_beside=False)
     clarity, notes = of_core()
     assert clarity == LORA
-    assert "measured with LoRA factors, and not with cores" in notes[0]
+    assert "measurements with LoRA factors, not with core matrices" in notes[0]
 
-    with table.open("a") as file:  # more than LoRA keeps: 75 % of what training gains, and 60 %
+    with table.open("a") as file:  # 75 % and 60 % of the gain, more than LoRA keeps
         file.write("5,core,,0.02,90.2,0.1,3\n5,core,8,0.02,83.2,0.1,3\n5,core,3,0.02,79.0,0.1,3\n")
     clarity, notes = of_core()
     assert notes == ()
@@ -131,18 +135,18 @@ def test_the_figures_of_cores_are_taken_from_the_table_once_it_has_them(tmp_path
     assert kept == pytest.approx([0.75, 0.60], abs=0.05)
 
 
-def test_a_core_beside_slices_is_no_part_of_what_a_budget_leaves(
+def test_the_privacy_estimate_excludes_a_core_matrix_trained_beside_slices(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = told_plan(tmp_path, capsys, "--sites 8x3 --examples 4000 --epsilon 8", adapter__core=True)
-    assert "a site with a privacy budget trains its slice alone" in " ".join(told.split())
+    assert "a site with a privacy budget trains only its rank slice" in " ".join(told.split())
 
 
 @pytest.mark.parametrize(
     ("flags", "why"),
-    [("--delta 1e-5", "give --epsilon, too"), ("--epsilon 101", "epsilon"), ("--epsilon 8 --delta 2", "delta")],
+    [("--delta 1e-5", "--delta requires --epsilon"), ("--epsilon 101", "epsilon"), ("--epsilon 8 --delta 2", "delta")],
 )
-def test_a_budget_that_no_site_could_have_is_refused(
+def test_an_invalid_privacy_budget_is_rejected(
     flags: str, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told_plan(tmp_path, capsys, "--sites 8x3")
@@ -150,9 +154,9 @@ def test_a_budget_that_no_site_could_have_is_refused(
     assert why in capsys.readouterr().err
 
 
-def test_without_records_nothing_is_expected_and_it_is_said_why(
+def test_without_a_number_of_records_the_plan_explains_why_there_is_no_estimate(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = told_plan(tmp_path, capsys, "--sites 8x3 --epsilon 8")
-    assert "What a privacy budget leaves depends on the records: give --examples" in told
+    assert "The privacy estimate needs the number of records: pass --examples" in told
     assert "With epsilon" not in told

@@ -1,4 +1,4 @@
-"""The federation's plan in a Trainer that somebody has: what it decides, what it sets aside, and that it says so."""
+"""Applying the federation's training plan to a user's Trainer, and reporting the settings that it overrides."""
 
 from pathlib import Path
 from typing import Any
@@ -37,7 +37,7 @@ def arguments(folder: Path, **more: Any) -> TrainingArguments:
 
 
 class Seen(list[Any]):
-    """A data set that remembers which of its rows were taken."""
+    """A dataset that records which rows were read."""
 
     def __init__(self) -> None:
         super().__init__(examples(1000, 1))
@@ -79,7 +79,7 @@ class Rates(TrainerCallback):
         self.found += [group["lr"] for group in optimizer.param_groups]
 
 
-def test_an_optimizer_of_one_s_own_learns_at_the_plan_s_rate(base: Path, tmp_path: Path) -> None:
+def test_a_custom_optimizer_uses_the_learning_rate_of_the_plan(base: Path, tmp_path: Path) -> None:
     rates = Rates()
     own = (torch.optim.SGD, {"lr": 0.5, "momentum": 0.9})
     trainer = trainer_of(base, tmp_path, optimizer_cls_and_kwargs=own, callbacks=[rates])
@@ -101,7 +101,7 @@ def test_the_model_that_was_joined_is_trained_whatever_model_init_makes(base: Pa
     assert "model_init" in overridden_settings(trainer, PLAN)
 
 
-def test_what_would_end_a_round_early_is_set_aside_and_named(base: Path, tmp_path: Path) -> None:
+def test_settings_that_would_end_a_round_early_are_overridden_and_reported(base: Path, tmp_path: Path) -> None:
     best: dict[str, Any] = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
     args = arguments(tmp_path, metric_for_best_model="eval_loss", num_train_epochs=9, **best)
     data = {"train_dataset": examples(24, 1), "eval_dataset": examples(10, 2)}
@@ -122,14 +122,14 @@ def test_what_would_end_a_round_early_is_set_aside_and_named(base: Path, tmp_pat
     assert trainer.callback_handler.callbacks == callbacks
 
 
-def test_nothing_is_said_of_settings_that_nobody_made(base: Path, tmp_path: Path) -> None:
+def test_default_settings_are_not_reported_as_overridden(base: Path, tmp_path: Path) -> None:
     trainer = Weighted(model=model_in(base), args=arguments(tmp_path), train_dataset=examples(24, 1))
     assert overridden_settings(trainer, PLAN) == []
 
 
 def test_a_batch_is_divided_among_the_gpus_of_one_process(base: Path, tmp_path: Path) -> None:
     trainer = trainer_of(base, tmp_path)
-    trainer.args._n_gpu = 2  # as where the Trainer copies the model to each
+    trainer.args._n_gpu = 2  # as with DataParallel on two GPUs
     with applying_plan(trainer, PLAN, 3):
         assert trainer.get_total_train_batch_size(trainer.args) == PLAN.batch_size
         assert trainer.args.per_device_train_batch_size == 2
@@ -142,7 +142,9 @@ class Plain(Weighted):
 
 
 @pytest.mark.parametrize("kind", [Weighted, Plain])
-def test_a_batch_in_parts_teaches_what_it_teaches_at_once(base: Path, tmp_path: Path, kind: type[Trainer]) -> None:
+def test_gradient_accumulation_gives_the_same_update_as_a_full_batch(
+    base: Path, tmp_path: Path, kind: type[Trainer]
+) -> None:
     learnt = []
     for at_most in (8, 2):
         model = model_in(base)
@@ -151,7 +153,7 @@ def test_a_batch_in_parts_teaches_what_it_teaches_at_once(base: Path, tmp_path: 
             if isinstance(module, torch.nn.Dropout):
                 module.p = 0.0
         args = arguments(tmp_path, optim="sgd")
-        trainer = kind(model=model, args=args, train_dataset=examples(64, 1)[::2])  # of one class: all weigh the same
+        trainer = kind(model=model, args=args, train_dataset=examples(64, 1)[::2])  # one class, so equal weights
         before = model.classifier.weight.detach().clone()
         with applying_plan(trainer, TrainingPlan(**{**vars(PLAN), "max_grad_norm": 0.0}), at_most):
             trainer.train()
@@ -160,19 +162,19 @@ def test_a_batch_in_parts_teaches_what_it_teaches_at_once(base: Path, tmp_path: 
 
 
 class Draws(Weighted):
-    """A loss of chance, as of augmented examples."""
+    """A trainer with a random loss, as with data augmentation."""
 
     def compute_loss(self, *args: Any, **more: Any) -> Any:
         return super().compute_loss(*args, **more) * (1 + torch.rand(()))
 
 
-def test_what_a_loss_draws_does_not_make_it_one_of_the_whole_batch(base: Path, tmp_path: Path) -> None:
+def test_a_random_loss_is_not_mistaken_for_a_loss_scaled_for_accumulation(base: Path, tmp_path: Path) -> None:
     trainer = Draws(model=model_in(base), args=arguments(tmp_path), train_dataset=examples(24, 1))
     with applying_plan(trainer, PLAN, 2):
         assert trainer.loss_is_scaled_for_ga is False
 
 
-def test_rows_in_their_order_go_on_where_the_last_round_ended(base: Path, tmp_path: Path) -> None:
+def test_sequential_sampling_resumes_where_the_last_round_ended(base: Path, tmp_path: Path) -> None:
     usual, in_order = (
         Weighted(model=model_in(base), args=arguments(tmp_path, **more), train_dataset=examples(5, 1))
         for more in ({}, {"train_sampling_strategy": "sequential"})
@@ -186,11 +188,11 @@ class Chooses(Weighted):
         return torch.utils.data.SequentialSampler(self.train_dataset)
 
 
-def test_who_chooses_the_examples_of_short_rounds_is_told_of_the_seed(
+def test_a_custom_sampler_with_short_rounds_causes_a_warning_about_the_seed(
     base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for kind, count in ((Weighted, 1000), (Chooses, 24), (Chooses, 1000)):
         trainer = kind(model=model_in(base), args=arguments(tmp_path), train_dataset=examples(count, 1))
         _warn_custom_sampling(trainer, PLAN)
     [told] = caplog.messages
-    assert "a round sees 24 of this trainer's 1000 examples, which Chooses._get_train_sampler chooses" in told
+    assert "a round uses 24 of this trainer's 1000 examples, chosen by Chooses._get_train_sampler" in told

@@ -1,4 +1,4 @@
-"""What a plan predicts: exact numbers against tables and by hand, estimates against their own arithmetic."""
+"""The predictions of `raflora plan`: exact values against tables and hand calculations, estimates by formula."""
 
 import math
 from dataclasses import replace
@@ -60,7 +60,7 @@ def planned(sites: list[PlannedSite], spec: AdapterSpec = SMALL, **changes: Any)
 
 THREE = [site("ada", 2), site("bob", 4), site("cem", 8)]
 
-# ---------------------------------------------------------------- exact: numbers and bytes
+# ---------------------------------------------------------------- exact: parameters and bytes
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_a_core_is_the_same_whatever_the_rank_and_its_directions_are_frozen() ->
     assert found.remainder_bytes == 2 * 8 * (16 + 12 + 11 + 20)
 
 
-def test_what_is_trained_takes_sixteen_bytes_a_number() -> None:
+def test_a_trained_parameter_takes_sixteen_bytes() -> None:
     footprint = footprint_of(SMALL, 4, LLAMA, STEP)
     parts = (footprint.factors_bytes, footprint.gradient_bytes, footprint.adam_bytes)
     assert parts == (4 * 284, 4 * 284, 8 * 284)
@@ -109,31 +109,31 @@ def test_what_is_trained_takes_sixteen_bytes_a_number() -> None:
 
 
 def test_a_core_beside_slices_is_counted_by_hand() -> None:
-    # Two layers, the global rank 8: 2 * 64 numbers more than the 284 of rank 4.
+    # Two layers at global rank 8 add 2 * 64 parameters to the 284 of rank 4.
     setting = replace(STEP, core_beside=8)
     footprint = footprint_of(SMALL, 4, LLAMA, setting, frozen_ranks=4)
     assert footprint.trained_bytes == 16 * (284 + 128)
-    # All directions stand beside those that are trained, and their strengths.
+    # A frozen copy of all directions and their strengths is held besides the trained slice.
     assert footprint.remainder_bytes == 2 * (8 * 59 + 128)
     sites = tuple(site(name, 4) for name in ("ada", "bob", "cem"))
     settings = config_of(adapter__download="whole", adapter__core=True)
     plan = plan_federation(PlanInputs(settings, SMALL, LLAMA, setting, sites))
     assert plan.levels[0].update_bytes == Layout(slice_and_core_spec(SMALL, 8), 4, WireDtype.FLOAT32).size_bytes
     assert plan.levels[0].slice_bytes == Layout(SMALL, 4, WireDtype.FLOAT32).size_bytes
-    assert plan.warnings == (), "who trains no slice of the ranks 5 to 8 teaches them all the same"
+    assert plan.warnings == (), "the core matrix trains ranks 5 to 8, although no slice has them"
 
 
 @pytest.mark.parametrize(
     ("rounds", "evaluate_every", "versions"),
     [
-        (10, 1, 11),  # the seeded adapter, and each round's own for its evaluation: the next round has it already
+        (10, 1, 11),  # the initial adapter, plus one per round for evaluation, which the next round reuses
         (10, 0, 10),  # nobody fetches the last one
         (10, 4, 11),
         (1, 1, 2),
         (1, 0, 1),
     ],
 )
-def test_down_is_one_slice_a_version_of_the_adapter(rounds: int, evaluate_every: int, versions: int) -> None:
+def test_download_traffic_is_one_slice_per_adapter_version(rounds: int, evaluate_every: int, versions: int) -> None:
     plan = planned(THREE, rounds__num_rounds=rounds, rounds__evaluate_every=evaluate_every)
     once = sum(Layout(SMALL, rank).size_bytes for rank in (2, 4, 8))
     traffic = plan.traffic
@@ -141,7 +141,7 @@ def test_down_is_one_slice_a_version_of_the_adapter(rounds: int, evaluate_every:
     assert (traffic.down_total, traffic.up_total) == (versions * once, rounds * once)
 
 
-def test_up_is_an_update_a_round_also_where_it_is_larger_than_what_comes_down() -> None:
+def test_upload_traffic_is_one_update_per_round_even_if_larger_than_the_download() -> None:
     setting = replace(STEP, core_beside=8)  # a core of 8 x 8 goes up beside each layer's slice
     settings = config_of(adapter__core=True, rounds__num_rounds=10)
     traffic = plan_federation(PlanInputs(settings, SMALL, LLAMA, setting, tuple(THREE))).traffic
@@ -150,7 +150,7 @@ def test_up_is_an_update_a_round_also_where_it_is_larger_than_what_comes_down() 
     assert traffic.up_total == 10 * traffic.up_round
 
 
-def test_a_cohort_that_is_drawn_moves_its_share_and_is_an_expectation() -> None:
+def test_a_sampled_cohort_gives_the_expected_traffic_of_its_share() -> None:
     sites = [site(f"s{i}", 4) for i in range(10)]
     plan = planned(sites, rounds__fraction=0.5, rounds__evaluate_every=5)
     once = Layout(SMALL, 4).size_bytes
@@ -162,7 +162,7 @@ def test_a_cohort_that_is_drawn_moves_its_share_and_is_an_expectation() -> None:
 # ---------------------------------------------------------------- estimates: memory and time
 
 
-def test_the_base_is_exact_unless_it_is_quantised() -> None:
+def test_base_model_memory_is_exact_unless_quantized() -> None:
     plain = footprint_of(SMALL, 4, LLAMA, STEP)
     assert (plain.base_bytes, plain.is_base_exact) == (2 * LLAMA.parameters, True)
     small = footprint_of(SMALL, 4, LLAMA, replace(STEP, quantization="4bit"))
@@ -204,7 +204,7 @@ def test_more_of_anything_needs_no_less_memory(
 
 
 def logits_bytes(micro_batch: int, **changes: Any) -> int:
-    """What a language model's step holds more than the same step without a head over the vocabulary."""
+    """Return the extra activation memory that the language modeling head needs in a step."""
     setting = replace(STEP, micro_batch=micro_batch, **changes)
     classifier = replace(setting, is_language_model=False)
     return footprint_of(SMALL, 4, LLAMA, setting).activation_bytes - (
@@ -212,7 +212,7 @@ def logits_bytes(micro_batch: int, **changes: Any) -> int:
     )
 
 
-def test_logits_count_until_there_are_so_many_that_they_are_made_in_tiles() -> None:
+def test_logits_memory_grows_until_the_logits_are_tiled() -> None:
     # 512 tokens of 128,256 words are 250.5 MiB in float32: held at once, unlike those of two examples.
     assert logits_bytes(1) == 14 * 512 * LLAMA.vocabulary
     assert logits_bytes(2) == logits_bytes(64) == logits_bytes(2, tokens=4096) == 896 << 20
@@ -229,12 +229,12 @@ def test_what_checkpointing_keeps_is_counted_by_hand() -> None:
     setting = StepSetting(micro_batch=2, tokens=16)
     adapted = 4 * ((12 + 4) + (20 + 4))  # lora_A's input and output in float32, of both layers
     assert footprint_of(SMALL, 4, base, setting).activation_bytes == 32 * (2 * 34 * 64 + adapted)
-    # Of every layer its input, and one layer with its half of the adapted ones at a time.
+    # The input of every layer, plus the activations of one layer and its half of the adapted modules.
     checkpointed = replace(setting, checkpoints_gradients=True)
     assert footprint_of(SMALL, 4, base, checkpointed).activation_bytes == 32 * (2 * 2 * 64 + 34 * 64 + adapted // 2)
 
 
-def test_a_model_of_patches_decides_itself_how_long_an_example_is() -> None:
+def test_a_vision_transformer_has_a_fixed_sequence_length() -> None:
     vit = replace(LLAMA, tokens=197, vocabulary=0)
     short, long = replace(STEP, tokens=16), replace(STEP, tokens=4096)
     assert footprint_of(SMALL, 4, vit, short) == footprint_of(SMALL, 4, vit, long)
@@ -276,7 +276,7 @@ def test_more_processes_and_fewer_sites_aggregate_sooner() -> None:
 def test_the_work_of_an_aggregation_is_counted_by_hand() -> None:
     spec = AdapterSpec((ModuleShape("a.query", 16, 12),))
     plan = planned([site("ada", 4)], spec, rounds__min_clients=1)
-    # A stack of width 4: a QR of either side (4 m n^2 - 4/3 n^3) and the way back to rank 8 (2 m n r) ...
+    # A stack of width 4: a QR of either side (4 m n^2 - 4/3 n^3) and the projection back to rank 8 (2 m n r) ...
     sides = (4 * 16 * 16 - 4 / 3 * 64 + 2 * 16 * 4 * 8) + (4 * 12 * 16 - 4 / 3 * 64 + 2 * 12 * 4 * 8)
     # ... then the product and the SVD of a core of 4 x 4.
     core = 2 * 4 * 4 * 4 + 22 * 4**2 * 4
@@ -286,7 +286,7 @@ def test_the_work_of_an_aggregation_is_counted_by_hand() -> None:
 def test_a_large_stack_is_multiplied_and_not_decomposed() -> None:
     spec, changes = llama("q"), {"adapter__global_rank": 64}
     plan = planned([site(f"s{i}", 64) for i in range(50)], spec, **changes)
-    # Four half passes with a block of the rank over (m + n) x 3200 numbers, a product and a sum each.
+    # Four half passes with a rank-sized block over (m + n) x 3200 values, at one multiply and one add each.
     sides = sum(module.out_features + module.in_features for module in spec.modules)
     assert plan.aggregation_seconds == pytest.approx(4 * 2 * sides * 3200 * 64 / AGGREGATION_FLOPS, rel=1e-12)
 
@@ -294,7 +294,7 @@ def test_a_large_stack_is_multiplied_and_not_decomposed() -> None:
 # ---------------------------------------------------------------- the collapse, and warnings
 
 
-def test_every_partition_is_told_apart() -> None:
+def test_every_partition_has_its_own_forecast() -> None:
     # Shares of examples above ranks 2 and 4: 5/6 and 3/6; an average keeps their squares.
     plan = planned([site("ada", 2, 100), site("bob", 4, 200), site("cem", 8, 300)])
     found = [(p.low, p.high, p.sites) for p in plan.partitions]
@@ -310,7 +310,7 @@ def test_sites_of_unknown_size_count_as_the_mean_of_the_others() -> None:
 
 
 @given(share=st.floats(0.0, 1.0), clients=st.integers(2, 50), data=st.data())
-def test_a_draw_never_keeps_less_than_all_together_and_never_more_than_everything(
+def test_the_energy_factor_of_a_sampled_cohort_is_between_the_squared_share_and_the_share(
     share: float, clients: int, data: st.DataObject
 ) -> None:
     drawn = data.draw(st.integers(1, clients))
@@ -319,21 +319,21 @@ def test_a_draw_never_keeps_less_than_all_together_and_never_more_than_everythin
     assert half_life_of(factor) >= 0.0
 
 
-def test_lone_and_missing_owners_are_warned_of_partition_by_partition() -> None:
+def test_partitions_with_one_site_or_none_cause_warnings() -> None:
     plan = planned([site("ada", 2), site("bob", 2), site("cem", 4)])
     assert plan.warnings == (
-        "ranks 3-4: one site alone trains them, and its noise goes into the adapter whole",
-        "ranks 5-8: no site trains them; a smaller adapter.global_rank would do",
-        "let a second site train each of these ranks, or set aggregation.weight_floor (0.3, say)",
+        "ranks 3-4: trained by only one site, and its noise enters the adapter unaveraged",
+        "ranks 5-8: not trained by any site; a smaller adapter.global_rank is sufficient",
+        "add a second site for each of these ranks, or set aggregation.weight_floor (for example, 0.3)",
     )
     assert planned([site("ada", 8), site("bob", 8), site("cem", 8)]).warnings == ()
     bounded = planned([site("ada", 4), site("bob", 4), site("cem", 8)], aggregation__weight_floor=0.3)
     assert bounded.warnings == (
-        "ranks 5-8: one site alone trains them, and aggregation.weight_floor 0.3 bounds what it does",
+        "ranks 5-8: trained by only one site, and aggregation.weight_floor 0.3 limits its influence",
     )
 
 
-def test_what_cannot_work_is_warned_of() -> None:
+def test_infeasible_settings_cause_warnings() -> None:
     measured = MeasuredMemory(10 * GIB, GIB // 8, 4)
     tight = site("ada", 8, memory_bytes=12 * GIB, measured=measured, examples_per_second=0.01)
     room = site("bob", 8, memory_bytes=24 * GIB, measured=measured, examples_per_second=9.0)
@@ -352,7 +352,7 @@ def test_levels_that_may_be_granted_are_partitions_too() -> None:
 # ---------------------------------------------------------------- what `raflora spec` writes
 
 
-def test_facts_of_a_base_are_read_and_what_is_new_is_left() -> None:
+def test_base_model_facts_are_read_and_unknown_keys_are_ignored() -> None:
     written = {"parameters": 9, "hidden_size": 2, "model_type": "llama", "dtype": "bfloat16", "mood": "good"}
     assert BaseFacts.from_json(written, "spec.json") == BaseFacts(
         parameters=9, hidden_size=2, model_type="llama", dtype="bfloat16"
@@ -360,6 +360,6 @@ def test_facts_of_a_base_are_read_and_what_is_new_is_left() -> None:
 
 
 @pytest.mark.parametrize("value", [-1, 1.5, "many", None, True])
-def test_facts_that_are_no_numbers_are_refused(value: object) -> None:
-    with pytest.raises(ConfigError, match=r"spec.json: base.layers is .*; a whole number is expected"):
+def test_facts_that_are_not_non_negative_integers_are_rejected(value: object) -> None:
+    with pytest.raises(ConfigError, match=r"spec.json: base.layers is .*; expected a non-negative integer"):
         BaseFacts.from_json({"layers": value}, "spec.json")

@@ -1,4 +1,4 @@
-"""What a site refuses, one line a case."""
+"""The site policy: which tasks, base models and settings a site rejects."""
 
 import json
 import math
@@ -107,14 +107,14 @@ def test_the_policy_bounds_what_is_generated(policy: SitePolicy, plan: Evaluatio
         (0, 500, ""),
         (500, 500, ""),
         (501, 500, ""),
-        (1, 9_999, "on at most so many examples: 1; at least 500 (min_examples) is allowed here"),
-        (499, 9_999, "examples: 499; at least 500"),
+        (1, 9_999, "an evaluation with max_examples 1; at least 500 (min_examples) is allowed here"),
+        (499, 9_999, "max_examples 499; at least 500"),
         (0, 499, "asks for an evaluation, but there are 499 test examples here and min_examples is 500"),
         (9_999, 499, "there are 499 test examples"),
         (0, 0, "there are 0 test examples"),
     ],
 )
-def test_no_metric_is_that_of_a_few_records(most: int, there_are: int, sentence: str) -> None:
+def test_metrics_over_too_few_records_are_refused(most: int, there_are: int, sentence: str) -> None:
     task = replace(TASK, kind=TaskKind.EVALUATE, evaluation=EvaluationPlan(LOSS, max_examples=most))
     few, many = SitePolicy(), SitePolicy(min_examples=500)
     for is_evaluator in (False, True):
@@ -161,7 +161,7 @@ def test_infinite_steps_do_not_overflow() -> None:
 # --- two policies
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
-LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # one, other, what both allow
+LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the stricter combination
     "allowed_federations": (("x", "y"), ("y", "z"), ("y",)),
     "allowed_manifests": ((A, B), (B, C), (B,)),
     "allowed_base_models": ((A,), (B,), ()),
@@ -232,9 +232,7 @@ def test_a_policy_file_adds_to_the_settings_and_nothing_overrides_it(
         ("require_offline = true", "site policy: require_offline is set; set model.offline = true"),
     ],
 )
-def test_a_policy_that_does_not_hold_stops_the_worker_before_it_starts(
-    tmp_path: Path, content: str, sentence: str
-) -> None:
+def test_an_invalid_or_violated_policy_stops_the_worker_at_startup(tmp_path: Path, content: str, sentence: str) -> None:
     file = tmp_path / "policy.toml"
     file.write_text(content)
     with pytest.raises(ConfigError) as error:
@@ -256,7 +254,7 @@ def test_an_offline_worker_may_start_where_that_is_required() -> None:
     with_policy_file(settings(offline=True, require_offline=True))
 
 
-# --- budgets
+# --- limits on the results sent
 
 DAY = 86_400.0
 EVALUATE = replace(TASK, kind=TaskKind.EVALUATE)
@@ -274,17 +272,17 @@ EVALUATE = replace(TASK, kind=TaskKind.EVALUATE)
         (SitePolicy(max_tasks_per_day=2), EVALUATE, SentSoFar(last_day=2), False),
     ],
 )
-def test_a_budget_counts_updates_and_evaluations_apart(
+def test_updates_and_evaluations_have_separate_limits(
     policy: SitePolicy, task: Task, spent: SentSoFar, is_allowed: bool
 ) -> None:
     if is_allowed:
         check_budget(policy, task, spent)
     else:
-        with pytest.raises(PolicyRefused, match=r"results have left.* are allowed"):
+        with pytest.raises(PolicyRefused, match=r"results were sent.* are allowed"):
             check_budget(policy, task, spent)
 
 
-def test_what_has_left_is_counted_from_the_report_of_this_and_earlier_runs(tmp_path: Path) -> None:
+def test_sent_results_are_counted_from_the_egress_report_across_runs(tmp_path: Path) -> None:
     ledger = EgressCount(tmp_path)
     assert ledger.spent(now_seconds=0.0) == SentSoFar()
     for kind in ("join", "update", "evaluation", "failure"):
@@ -296,6 +294,6 @@ def test_what_has_left_is_counted_from_the_report_of_this_and_earlier_runs(tmp_p
     assert EgressCount(tmp_path).spent(now_seconds=1e9 + DAY) == SentSoFar(updates=2, evaluations=1, last_day=1)
 
 
-def test_a_line_that_a_crash_tore_counts_as_one_of_each(tmp_path: Path) -> None:
+def test_a_truncated_line_counts_as_both_an_update_and_an_evaluation(tmp_path: Path) -> None:
     (tmp_path / "egress.jsonl").write_text(json.dumps({"kind": "update"})[:10] + "\n[]\n")
     assert EgressCount(tmp_path).spent(now_seconds=1e9) == SentSoFar(updates=2, evaluations=2, last_day=2)

@@ -1,4 +1,4 @@
-"""Epsilon against the exact formula of a Gaussian and against dp-accounting 0.6.0, whose numbers stand here."""
+"""Privacy accounting, checked against the exact Gaussian formula and against values from dp-accounting 0.6.0."""
 
 import math
 from collections.abc import Sequence
@@ -13,13 +13,13 @@ ROUNDS = [Steps(3.0 + 0.1 * number, 32 / (400 + 7 * number), 12 + number) for nu
 
 
 def dense_epsilon(steps: Sequence[Steps], delta: float, width: float = 2e-3, size: int = 1 << 15) -> float:
-    """The slow way: every point of one even grid, and epsilon by trying; of both directions the larger."""
+    """Compute epsilon slowly, by bisection on a full uniform grid, taking the larger of both directions."""
     grid = (np.arange(size) - size // 2) * width
     found = 0.0
     for sign in (1, -1):
         together, infinite = np.ones(size, dtype=complex), 0.0
         for step in steps:
-            # What is seen where the loss has each value of the grid; how probable that is with and without the record.
+            # The output at which the loss takes each grid value, and its probability with and without the record.
             with np.errstate(over="ignore", divide="ignore"):
                 inside = np.maximum(np.expm1(sign * grid) + step.sampling_rate, 0) / step.sampling_rate
                 seen = step.noise**2 * np.log(inside) + 0.5
@@ -42,7 +42,7 @@ def dense_epsilon(steps: Sequence[Steps], delta: float, width: float = 2e-3, siz
 
 
 def gaussian_delta(epsilon: float, mean: float) -> float:
-    """Of one Gaussian whose mean moves by so many standard deviations (Balle and Wang 2018)."""
+    """Return delta for a Gaussian whose mean shifts by `mean` standard deviations (Balle and Wang 2018)."""
 
     def below(x: float) -> float:
         return 0.5 * math.erfc(-x / math.sqrt(2))
@@ -51,19 +51,19 @@ def gaussian_delta(epsilon: float, mean: float) -> float:
 
 
 @pytest.mark.parametrize(("noise", "count", "delta"), [(5.0, 20, 1e-5), (0.7, 1, 1e-6), (40.0, 1000, 1e-7)])
-def test_whole_batches_cost_what_one_gaussian_costs(noise: float, count: int, delta: float) -> None:
+def test_full_batches_cost_the_same_as_one_gaussian(noise: float, count: int, delta: float) -> None:
     found = compute_epsilon([Steps(noise, 1.0, count)], delta)
     mean = math.sqrt(count) / noise
     assert gaussian_delta(found, mean) <= delta  # never below the truth
     assert gaussian_delta(found * 0.998, mean) > delta  # and hardly above
 
 
-# By dp_accounting.pld.PLDAccountant, neighbours by adding or removing one.
+# From dp_accounting.pld.PLDAccountant, with add-or-remove-one adjacency.
 @pytest.mark.parametrize(
     ("steps", "delta", "expected"),
     [
         ((Steps(5.0, 1.0, 20),), 1e-5, 3.84861),
-        ((Steps(1.4, 0.2, 100),), 1e-4, 7.25823),  # 8.0907 by Renyi's divergence
+        ((Steps(1.4, 0.2, 100),), 1e-4, 7.25823),  # 8.0907 with Renyi DP
         ((Steps(0.8, 0.01, 1000),), 1e-5, 3.14102),
         ((Steps(2.0, 0.005, 5000),), 1e-6, 0.79592),
         ((Steps(1.0, 0.008, 400),), 1e-5, 0.95093),
@@ -71,13 +71,13 @@ def test_whole_batches_cost_what_one_gaussian_costs(noise: float, count: int, de
         ((Steps(3.0, 0.2, 30), Steps(2.0, 0.1, 50), Steps(4.0, 1.0, 2)), 1e-5, 2.74368),
     ],
 )
-def test_sampled_batches_cost_what_a_known_accountant_says(
+def test_sampled_batches_match_the_reference_accountant(
     steps: tuple[Steps, ...], delta: float, expected: float
 ) -> None:
     assert compute_epsilon(steps, delta) == pytest.approx(expected, rel=1e-3)
 
 
-def test_nothing_costs_nothing_and_every_step_costs() -> None:
+def test_epsilon_starts_at_zero_and_grows_with_every_step() -> None:
     costs = [compute_epsilon([Steps(2.0, 0.1, count)] if count else [], 1e-5) for count in (0, 1, 2, 20)]
     assert costs[0] == 0
     assert costs == sorted(set(costs))
@@ -92,7 +92,7 @@ def test_nothing_costs_nothing_and_every_step_costs() -> None:
         (1.3, ROUNDS, [(0.2, 10), (0.1, 5)]),  # hardly anything is left
     ],
 )
-def test_the_noise_that_is_chosen_is_the_least_that_fits_beside_what_is_spent(
+def test_the_chosen_noise_is_the_smallest_that_fits_the_remaining_budget(
     epsilon: float, spent: list[Steps], planned: list[tuple[float, int]]
 ) -> None:
     noise = noise_for(epsilon, 1e-4, spent=spent, planned=planned)
@@ -102,11 +102,11 @@ def test_the_noise_that_is_chosen_is_the_least_that_fits_beside_what_is_spent(
 
 
 @pytest.mark.parametrize("steps", [ROUNDS, ROUNDS[:1], [Steps(0.9, 0.02, 200), Steps(6.0, 1.0, 3)]])
-def test_few_points_say_what_the_whole_grid_says(steps: list[Steps]) -> None:
+def test_the_sparse_grid_agrees_with_the_full_grid(steps: list[Steps]) -> None:
     assert compute_epsilon(steps, 1e-5) == pytest.approx(dense_epsilon(steps, 1e-5), rel=3e-3)
 
 
-def test_an_epsilon_beyond_what_a_float_can_raise_e_to_is_told_all_the_same() -> None:
+def test_an_epsilon_whose_exponential_overflows_is_still_computed() -> None:
     found, mean = compute_epsilon([Steps(0.5, 1.0, 292)], 1e-6), math.sqrt(292) / 0.5
     distance = found / mean - mean / 2
     assert 0.5 * math.erfc(distance / math.sqrt(2)) * mean / (distance + mean) == pytest.approx(1e-6, rel=0.05)
@@ -116,11 +116,11 @@ def test_a_budget_that_needs_no_noise_gets_the_least() -> None:
     assert noise_for(90.0, 1e-5, spent=[], planned=[(0.5, 3)]) == MIN_NOISE
 
 
-def test_where_nothing_is_left_no_noise_is_enough() -> None:
+def test_an_exhausted_budget_needs_infinite_noise() -> None:
     assert math.isinf(noise_for(2.0, 1e-4, spent=[Steps(1.0, 0.2, 100)], planned=[(0.2, 10)]))
 
 
-def test_what_is_no_training_is_refused() -> None:
+def test_invalid_parameters_are_rejected() -> None:
     for noise, rate, count in ((0.0, 0.1, 1), (1.0, 0.0, 1), (1.0, 1.1, 1), (1.0, 0.1, 0), (math.nan, 0.1, 1)):
         with pytest.raises(InvalidRequest, match="privacy"):
             Steps(noise, rate, count)

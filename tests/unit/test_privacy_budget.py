@@ -1,4 +1,4 @@
-"""The site's ledger of private trainings: what a round may be, what is written before it, what is refused."""
+"""The site's privacy ledger: how the budget is spent, what is recorded before training, and what is refused."""
 
 import subprocess
 import sys
@@ -43,7 +43,7 @@ NUM_EXAMPLES = 40
 
 
 def trained(folder: Path, *rounds: int, policy: PrivacyPolicy = POLICY, num_rounds: int = 3) -> list[float]:
-    """What is spent after each."""
+    """Spend the budget for the given rounds, and return the total epsilon after each."""
     tasks = [replace(FIRST, round=number, num_rounds=num_rounds) for number in rounds]
     return [spend(folder, policy, task, NUM_EXAMPLES, "2026-12-21T20:00:00+00:00")[1].epsilon for task in tasks]
 
@@ -58,8 +58,8 @@ def test_the_budget_is_divided_among_the_rounds_announced_and_ends_with_them(tmp
     assert len(trainings_in(tmp_path)) == 3
 
 
-def test_a_round_that_is_trained_again_is_another_round(tmp_path: Path) -> None:
-    """Whether its result ever left, nobody knows after a crash; the rounds that follow get more noise."""
+def test_a_retrained_round_is_charged_again(tmp_path: Path) -> None:
+    """After a crash it is unknown whether the update was sent, so later rounds get more noise."""
     trained(tmp_path, 1, 1, 2, 3)
     costs = [training.cost for training in trainings_in(tmp_path)]
     assert len(costs) == 4
@@ -88,14 +88,14 @@ def test_a_smaller_budget_counts_what_was_spent_under_a_larger(tmp_path: Path) -
 @pytest.mark.parametrize(
     "content", ["", "{", "[]", '{"format": 2, "trainings": []}', '{"format": 1, "trainings": [{}]}']
 )
-def test_a_ledger_that_cannot_be_read_is_no_empty_ledger(tmp_path: Path, content: str) -> None:
+def test_an_unreadable_ledger_is_not_treated_as_empty(tmp_path: Path, content: str) -> None:
     (tmp_path / FILE).write_text(content)
     with pytest.raises(LedgerDamaged, match="count the whole epsilon as spent"):
         trained(tmp_path, 1)
 
 
 def left(folder: Path, *, masked: bool = False, marked: bool = True) -> None:
-    """As if the newest training's update had been sent; `marked` as this version writes it."""
+    """Record the latest training's update as sent; with `marked`, in this version's format."""
     newest = trainings_in(folder)[-1]
     words, digest = egress.MASKED_PRIVATE if masked else egress.PRIVATE, sha256(newest.mark.encode()).hexdigest()
     update = egress.EgressEntry("update", newest.round, newest.attempt, digest, words=words)
@@ -103,9 +103,7 @@ def left(folder: Path, *, masked: bool = False, marked: bool = True) -> None:
 
 
 @pytest.mark.parametrize(("masked", "marked"), [(False, True), (True, True), (False, False), (True, False)])
-def test_a_ledger_that_is_missing_or_older_than_what_has_left_gives_nothing_back(
-    tmp_path: Path, masked: bool, marked: bool
-) -> None:
+def test_a_missing_or_outdated_ledger_does_not_restore_the_budget(tmp_path: Path, masked: bool, marked: bool) -> None:
     trained(tmp_path, 1)
     left(tmp_path, masked=masked, marked=marked)
     older = (tmp_path / FILE).read_bytes()
@@ -119,14 +117,14 @@ def test_a_ledger_that_is_missing_or_older_than_what_has_left_gives_nothing_back
     (tmp_path / FILE).write_bytes(older)
     with pytest.raises(LedgerDamaged, match=r"lists 1 trainings, but not those of 1 private updates"):
         trained(tmp_path, 3)
-    with pytest.raises(LedgerDamaged, match=r"set policy\.privacy\.epsilon to what you allow on top"):
+    with pytest.raises(LedgerDamaged, match=r"set policy\.privacy\.epsilon to the additional budget that you allow"):
         report_on(tmp_path, POLICY)
 
     (tmp_path / FILE).write_bytes(newest)
     assert trained(tmp_path, 3)
 
 
-def test_another_worker_s_ledger_is_not_this_one_s(tmp_path: Path) -> None:
+def test_the_ledger_of_another_worker_is_rejected(tmp_path: Path) -> None:
     mine, other = tmp_path / "mine", tmp_path / "other"
     for folder in (mine, other):
         folder.mkdir()
@@ -138,7 +136,7 @@ def test_another_worker_s_ledger_is_not_this_one_s(tmp_path: Path) -> None:
         trained(mine, 2)
 
 
-def test_what_was_announced_twice_because_of_a_crash_was_trained_once(tmp_path: Path) -> None:
+def test_an_update_recorded_twice_after_a_crash_counts_as_one_training(tmp_path: Path) -> None:
     trained(tmp_path, 1)
     left(tmp_path)
     left(tmp_path)
@@ -155,7 +153,7 @@ def test_the_stricter_of_two_policies_is_the_more_private() -> None:
     assert stricter(SitePolicy(privacy=one), SitePolicy()).privacy == one
 
 
-def test_numbers_that_the_budget_does_not_cover_are_told_as_the_site_decides() -> None:
+def test_values_outside_the_budget_are_reported_as_the_policy_specifies() -> None:
     exact, rounded, withheld = (
         SitePolicy(privacy=PrivacyPolicy(epsilon=8, metrics=how, num_examples="exact" if how == "exact" else "rounded"))
         for how in ("exact", "rounded", "withheld")
@@ -171,7 +169,7 @@ def test_numbers_that_the_budget_does_not_cover_are_told_as_the_site_decides() -
     ]
 
 
-def test_nothing_that_is_told_depends_on_more_than_the_rounded_number_of_records() -> None:
+def test_reported_values_depend_only_on_the_rounded_number_of_records() -> None:
     policy = SitePolicy(privacy=PrivacyPolicy(epsilon=8))
     by_epochs = replace(FIRST, plan=replace(PLAN, local_steps=0, local_epochs=1.0, batch_size=1))
     evaluation = replace(FIRST, kind=TaskKind.EVALUATE)
@@ -181,7 +179,9 @@ def test_nothing_that_is_told_depends_on_more_than_the_rounded_number_of_records
             steps = [reported_progress(policy, task, Progress("training", 7, total)) for total in (few, many)]
             assert steps == [Progress("training")] * 2
     assert reported_speed(policy, 137.21) == 140.0
-    assert reported_progress(policy, FIRST, Progress("training", 7, 10)) == Progress("training", 7, 10), "everybody's"
+    assert reported_progress(policy, FIRST, Progress("training", 7, 10)) == Progress("training", 7, 10), (
+        "same for all sites"
+    )
 
     exact = SitePolicy(privacy=PrivacyPolicy(epsilon=8, num_examples="exact"))
     for open_policy in (exact, SitePolicy()):
@@ -196,11 +196,11 @@ def settings(**more: object) -> WorkerConfig:
     )
 
 
-def test_what_cannot_be_covered_keeps_a_worker_from_starting() -> None:
+def test_settings_that_dp_sgd_cannot_protect_stop_the_worker() -> None:
     assert not with_policy_file(settings()).policy.may_send_metrics
     with pytest.raises(ConfigError, match=r"set data\.packing = false"):
         with_policy_file(settings(data=DataConfig(train="x.csv", packing=True)))
-    with pytest.raises(ConfigError, match=r"leave \[launch\] out"):
+    with pytest.raises(ConfigError, match=r"remove \[launch\]"):
         with_policy_file(settings(launch=LaunchConfig(processes=2)))
 
 
@@ -230,12 +230,12 @@ for step in range(1, 100):
 """
 
 
-def test_whenever_it_is_killed_no_training_begins_that_is_not_in_the_ledger(tmp_path: Path) -> None:
+def test_training_never_starts_without_a_ledger_entry_wherever_the_process_is_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", KILLED_AT_EVERY_STEP, str(tmp_path)]
     said = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
     counts = [int(line.split()[1]) for line in said.splitlines()]
-    assert len(counts) > 5, "it was killed at several steps"
-    assert counts == sorted(counts), "none is ever lost"
+    assert len(counts) > 5, "the process was killed at several steps"
+    assert counts == sorted(counts), "no entry is ever lost"
     assert (tmp_path / "begun").read_text() == "training\n"
     known = trainings_in(tmp_path)
-    assert len(known) == counts[-1] > 1, "what was written down and killed counts, too"
+    assert len(known) == counts[-1] > 1, "a training that was recorded and then killed counts too"

@@ -1,4 +1,4 @@
-"""What `raflora probe` says of what it measured."""
+"""How `raflora probe` reports its measurements."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ MIB = 1 << 20
 
 
 def proposed(folder: Path, peaks: dict[int, int]) -> str:
-    """The sentence about the proposal, from peak memory in MiB at each rank."""
+    """Return the proposal sentence for the given peak memory in MiB at each rank."""
     measured = tuple(
         Measurement(lora_rank=rank, micro_batch=2, peak_bytes=peak * MIB, seconds_per_step=0.5)
         for rank, peak in peaks.items()
@@ -48,18 +48,18 @@ def proposed(folder: Path, peaks: dict[int, int]) -> str:
 @pytest.mark.parametrize(
     "peaks",
     [
-        {8: 300, 64: 300},  # nothing
-        {8: 305, 64: 300},  # less than nothing
-        {8: 300, 32: 310, 64: 304},  # 4 MiB in all, and off by more between
+        {8: 300, 64: 300},  # zero slope
+        {8: 305, 64: 300},  # negative slope
+        {8: 300, 32: 310, 64: 304},  # 4 MiB in total, less than the fit error
     ],
 )
-def test_a_slope_out_of_noise_is_not_told_as_a_figure(tmp_path: Path, peaks: dict[int, int]) -> None:
+def test_a_slope_within_the_noise_is_not_reported_as_a_number(tmp_path: Path, peaks: dict[int, int]) -> None:
     said = proposed(tmp_path, peaks)
-    assert said.endswith("MiB, and what one more rank takes is below what this measurement can tell")
+    assert said.endswith("MiB; the memory per additional rank is too small to measure")
     assert "0 B" not in said
 
 
-def test_a_slope_that_was_measured_is_told(tmp_path: Path) -> None:
-    assert proposed(tmp_path, {8: 300, 64: 356}).endswith("; 292.0 MiB and 1.0 MiB more for every rank")
+def test_a_measurable_slope_is_reported(tmp_path: Path) -> None:
+    assert proposed(tmp_path, {8: 300, 64: 356}).endswith("; 292.0 MiB plus 1.0 MiB per rank")
     said = proposed(tmp_path, {8: 300, 32: 327, 64: 356})
-    assert said.endswith("; 292.0 MiB and 1.0 MiB more for every rank, between them off by at most 0.9 %")
+    assert said.endswith("; 292.0 MiB plus 1.0 MiB per rank (fit error at most 0.9 %)")

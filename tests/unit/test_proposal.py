@@ -1,4 +1,4 @@
-"""What is measured in which order, on machines that are a formula."""
+"""The probe's search order and proposal, on simulated machines whose memory use is a formula."""
 
 from dataclasses import dataclass, field
 
@@ -14,13 +14,13 @@ WEIGHTS = {"none": 1000, "8bit": 500, "4bit": 250}
 
 @dataclass
 class Machine:
-    """Weights, 10 bytes for a rank, and 100 for an example or, with checkpointing, 20."""
+    """A machine that uses the weights, 10 bytes per rank, and 100 bytes per example (20 with checkpointing)."""
 
     memory_bytes: int
     largest_rank: int = 64
     dies_above: int = 1 << 60  # bytes
     lacks: str = ""  # a quantization whose library is missing
-    bends_at: int = 0  # a rank that takes 5 bytes more than the line says
+    bends_at: int = 0  # a rank that takes 5 bytes more than the linear fit predicts
     asked: list[tuple[int, int, str, bool]] = field(default_factory=list)
 
     async def measure(self, attempt: Attempt) -> DryRunDone:
@@ -66,7 +66,7 @@ async def test_where_there_is_room_the_largest_rank_and_the_whole_batch_are_prop
     ]
 
 
-async def test_a_rank_between_tells_how_straight_the_line_is() -> None:
+async def test_an_intermediate_rank_gives_the_deviation_of_the_fit() -> None:
     answer = await propose(question(), Machine(10_000, bends_at=16).measure)
     assert answer.proposal is not None
     assert answer.proposal.line.deviation == pytest.approx(5 / (1800 + 160 + 5))
@@ -85,7 +85,7 @@ async def test_the_share_of_the_memory_is_kept_to_the_byte() -> None:
         assert answer.proposal.lora_rank == rank
 
 
-async def test_a_micro_batch_that_two_smaller_ones_say_is_too_large_is_not_tried() -> None:
+async def test_a_micro_batch_predicted_to_be_too_large_is_not_tried() -> None:
     # At rank 64: 1640 + 100 m, so 2040 for four.
     machine = Machine(1900)
     answer = await propose(question(checkpointings=(False,)), machine.measure)
@@ -94,7 +94,7 @@ async def test_a_micro_batch_that_two_smaller_ones_say_is_too_large_is_not_tried
     assert [size for _, size, *_ in machine.asked] == [1, 1, 2, 2, 2, 2]
 
 
-async def test_levels_that_the_line_says_are_too_large_are_not_tried() -> None:
+async def test_levels_predicted_to_be_too_large_are_not_tried() -> None:
     machine = Machine(1300)
     answer = await propose(question(checkpointings=(False,)), machine.measure)
     assert answer.proposal is not None
@@ -103,7 +103,7 @@ async def test_levels_that_the_line_says_are_too_large_are_not_tried() -> None:
     assert answer.proposal.micro_batch == 1
 
 
-async def test_a_measurement_that_kills_its_trainer_costs_that_measurement_alone() -> None:
+async def test_a_crashed_trainer_fails_only_that_measurement() -> None:
     answer = await propose(question(checkpointings=(False,)), Machine(10_000, dies_above=1500).measure)
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.micro_batch) == (32, 1)
@@ -120,7 +120,7 @@ async def test_checkpointing_is_proposed_if_it_makes_room_for_a_larger_rank() ->
     assert answer.proposal.micro_batch == 2
 
 
-async def test_a_quantised_base_is_proposed_only_if_nothing_fits_without() -> None:
+async def test_quantization_is_proposed_only_if_nothing_fits_without_it() -> None:
     barely = await propose(question(), Machine(1200).measure)
     assert barely.proposal is not None
     assert (barely.proposal.lora_rank, barely.proposal.quantization) == (16, "none")
@@ -131,14 +131,14 @@ async def test_a_quantised_base_is_proposed_only_if_nothing_fits_without() -> No
     assert {quantization for _, _, quantization, _ in machine.asked} == {"none", "8bit"}
 
 
-async def test_a_quantization_without_its_library_is_told_and_passed_over() -> None:
+async def test_a_quantization_without_its_library_is_reported_and_skipped() -> None:
     answer = await propose(question(), Machine(1000, lacks="8bit").measure)
     assert answer.proposal is not None
     assert answer.proposal.quantization == "4bit"
     assert {failure.message for failure in answer.failures} == {"8bit: no such library"}
 
 
-async def test_where_nothing_fits_there_is_no_proposal_but_all_that_was_tried() -> None:
+async def test_if_nothing_fits_all_measurements_are_returned_without_a_proposal() -> None:
     answer = await propose(question(), Machine(200).measure)
     assert answer.proposal is None
     assert [(m.quantization, m.gradient_checkpointing) for m in answer.measurements] == [
@@ -146,12 +146,12 @@ async def test_where_nothing_fits_there_is_no_proposal_but_all_that_was_tried() 
     ]
 
 
-async def test_where_not_even_one_measurement_survives_the_machine_stays_unknown() -> None:
+async def test_the_machine_stays_unknown_if_every_measurement_fails() -> None:
     answer = await propose(question(), Machine(10_000, dies_above=1).measure)
     assert (answer.machine, answer.proposal, len(answer.failures)) == (None, None, 6)
 
 
-async def test_what_is_wrong_with_the_settings_ends_the_probe_at_once() -> None:
+async def test_a_settings_error_stops_the_probe_immediately() -> None:
     machine = Machine(10_000, lacks="none")
     with pytest.raises(CannotMeasure, match="no such library"):
         await propose(question(), machine.measure)
@@ -175,7 +175,7 @@ async def test_a_single_level_gets_its_line_from_half_the_rank() -> None:
     assert answer.proposal.line == MemoryFit(base_bytes=1100, bytes_per_rank=10, deviation=0.0)
 
 
-async def test_rank_1_alone_has_a_flat_line() -> None:
+async def test_a_single_level_of_rank_1_has_a_flat_fit() -> None:
     answer = await propose(question(levels=(1,), batch_size=1), Machine(10_000, largest_rank=1).measure)
     assert answer.proposal is not None
     assert answer.proposal.line == MemoryFit(base_bytes=1110, bytes_per_rank=0, deviation=0.0)

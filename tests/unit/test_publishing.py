@@ -1,4 +1,4 @@
-"""Merging, publishing, sweeping and exporting, in a whole coordinator without a network."""
+"""Aggregating, publishing, sweeping and exporting, in a complete coordinator without a network."""
 
 import asyncio
 import os
@@ -27,7 +27,7 @@ from raflora.coordinator.stores.uploads import ChunkReceiver
 
 
 class SlowBlobs(FileBlobs):
-    """Can be held up between writing a blob and saying its name."""
+    """A blob store that can be paused between writing a blob and returning its digest."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
@@ -85,7 +85,7 @@ async def test_a_slice_that_is_being_written_outlives_a_sweep(tmp_path: Path) ->
         asking = asyncio.create_task(service.foundation.slices.slice_of(service.engine.state.adapter_digest, RANK))
         assert await asyncio.to_thread(blobs.is_written.wait, 30)
         sweeping = asyncio.create_task(service._publisher.sweep())
-        await asyncio.sleep(0)  # lets it come to where it waits
+        await asyncio.sleep(0)  # let the sweep run until it blocks
         blobs.may_go_on.set()
         reference = await asking
         await sweeping
@@ -100,12 +100,12 @@ async def test_what_arrives_for_a_round_that_opened_during_a_sweep_outlives_it(
     async with running(service) as ada:
         task = await ada.fetch()
         await ada.upload()
-        monkeypatch.setattr(service.foundation, "expected_uploaders", list)  # asked before the round was open
+        monkeypatch.setattr(service.foundation, "expected_uploaders", list)  # as if queried before the round opened
         await service._publisher.sweep()
         assert await ada.submit(task) is Outcome.ACCEPTED
 
 
-async def test_what_a_client_that_left_was_sending_is_swept(tmp_path: Path) -> None:
+async def test_the_partial_upload_of_a_client_that_left_is_swept(tmp_path: Path) -> None:
     config = lonely(tmp_path)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     async with running(service) as ada:
@@ -119,10 +119,10 @@ async def test_what_a_client_that_left_was_sending_is_swept(tmp_path: Path) -> N
     assert list((config.state_dir / "uploads").iterdir()) == []
 
 
-# ---------------------------------------------------------------- helpers that die, exports that fail
+# ---------------------------------------------------------------- failing subprocesses and exports
 
 
-async def test_a_helper_that_is_killed_costs_nothing_but_time(tmp_path: Path) -> None:
+async def test_a_killed_aggregation_process_does_not_change_the_result(tmp_path: Path) -> None:
     digests = []
     for processes in (0, 1):
         config = lonely(tmp_path / str(processes), aggregation__processes=processes)
@@ -137,7 +137,7 @@ async def test_a_helper_that_is_killed_costs_nothing_but_time(tmp_path: Path) ->
     assert digests[0] == digests[1]
 
 
-async def test_an_export_that_fails_ends_nothing_and_the_next_round_is_exported(tmp_path: Path) -> None:
+async def test_a_failed_export_is_not_fatal_and_the_next_round_is_exported(tmp_path: Path) -> None:
     exported: list[int] = []
     done = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -169,7 +169,7 @@ async def test_an_adapter_that_was_published_and_not_exported_is_exported_at_the
     assert [(p.round, digest_of(encode(p.adapter))) for p in exported] == [(1, digest)]
 
 
-# ---------------------------------------------------------------- senders and submitters
+# ---------------------------------------------------------------- uploads and submissions
 
 
 async def test_the_same_submission_twice_at_once_is_accepted_once(tmp_path: Path) -> None:
@@ -180,13 +180,13 @@ async def test_the_same_submission_twice_at_once_is_accepted_once(tmp_path: Path
         first = asyncio.create_task(ada.submit(task))
         assert await asyncio.to_thread(journal.is_held.wait, 30)
         others = [asyncio.create_task(ada.submit(task)) for _ in range(3)]
-        await asyncio.sleep(0)  # lets them ask
+        await asyncio.sleep(0)  # let the other submissions start
         journal.may_go_on.set()
         assert await first is Outcome.ACCEPTED
         assert await asyncio.gather(*others) == [Outcome.DUPLICATE] * 3
 
 
-async def test_a_submitter_that_hangs_up_does_not_let_the_next_one_in_early(tmp_path: Path) -> None:
+async def test_a_retry_waits_for_the_canceled_submission_to_be_recorded(tmp_path: Path) -> None:
     config, journal = lonely(tmp_path), HeldJournal("UpdateAccepted")
     async with running(CoordinatorService(config, journal, blobs_of(config))) as ada:
         task = await ada.fetch()
@@ -195,12 +195,12 @@ async def test_a_submitter_that_hangs_up_does_not_let_the_next_one_in_early(tmp_
         assert await asyncio.to_thread(journal.is_held.wait, 30)
         first.cancel()
         again = asyncio.create_task(ada.submit(task))
-        await asyncio.sleep(0)  # lets it ask
+        await asyncio.sleep(0)  # let the retry start
         journal.may_go_on.set()
         assert await again is Outcome.DUPLICATE
 
 
-async def test_a_sender_that_falls_silent_gives_its_place_away_and_goes_on_later(
+async def test_an_idle_upload_releases_its_slot_and_can_be_resumed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def silent() -> AsyncIterator[bytes]:
@@ -213,7 +213,7 @@ async def test_a_sender_that_falls_silent_gives_its_place_away_and_goes_on_later
         await ada.fetch()
         intake, reference = ada.service.intake, BlobReference(DIGEST, len(CONTENT))
         await intake.begin_upload("ada", KEY, ada.lease_token, reference)
-        with pytest.raises(TooBusy, match=r"'ada': an upload that .* gives its place to others"):
+        with pytest.raises(TooBusy, match=r"'ada': the upload was idle .* its slot was released"):
             await intake.receive("ada", KEY, DIGEST, 0, silent())
         monkeypatch.undo()
         assert await intake.begin_upload("ada", KEY, ada.lease_token, reference) == 100
@@ -228,7 +228,7 @@ def has_room(intake: Intake, client_id: str) -> bool:
         return False
 
 
-async def test_a_sender_that_is_gone_keeps_its_place_until_nothing_of_it_is_written_any_more(
+async def test_a_canceled_upload_keeps_its_slot_until_its_writes_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_held, may_go_on = threading.Event(), threading.Event()
@@ -258,7 +258,7 @@ async def test_a_sender_that_is_gone_keeps_its_place_until_nothing_of_it_is_writ
         intake.close()
 
 
-async def test_a_sender_of_many_small_chunks_is_timed_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_upload_of_many_small_chunks_also_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raflora.coordinator.incoming.intake, "STREAM_SECONDS", 0.0)
     config = lonely(tmp_path)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
@@ -267,7 +267,7 @@ async def test_a_sender_of_many_small_chunks_is_timed_too(tmp_path: Path, monkey
             await ada.upload(*(bytes([byte]) for byte in CONTENT))
 
 
-async def test_bytes_are_taken_only_under_the_lease_that_holds_and_only_of_what_was_announced_under_it(
+async def test_an_upload_must_be_announced_under_the_current_lease(
     tmp_path: Path,
 ) -> None:
     config = lonely(tmp_path)
@@ -278,7 +278,7 @@ async def test_bytes_are_taken_only_under_the_lease_that_holds_and_only_of_what_
             await intake.receive("ada", KEY, DIGEST, 0, stream(CONTENT))
         await intake.begin_upload("ada", KEY, older.lease_token, reference)
         await ada.fetch()  # another process of the same name
-        with pytest.raises(LeaseSuperseded, match=f"'ada': lease {older.lease_token} was followed by"):
+        with pytest.raises(LeaseSuperseded, match=f"'ada': lease {older.lease_token} was superseded by"):
             await intake.receive("ada", KEY, DIGEST, 0, stream(CONTENT))
         assert await ada.upload() == len(CONTENT)
 
@@ -291,7 +291,7 @@ async def test_an_empty_chunk_is_refused(tmp_path: Path) -> None:
             await ada.upload(CONTENT[:100], b"", CONTENT[100:])
 
 
-async def test_a_broken_disk_ends_the_coordinator_even_if_nobody_waits_for_the_answer(tmp_path: Path) -> None:
+async def test_a_disk_failure_stops_the_coordinator_even_if_the_caller_was_canceled(tmp_path: Path) -> None:
     begun, may_go_on = threading.Event(), threading.Event()
 
     def fail() -> None:

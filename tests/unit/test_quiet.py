@@ -1,4 +1,4 @@
-"""Libraries that talk are quiet, before their import if need be: looked at where it happens, in a fresh process."""
+"""Noisy libraries are silenced, before their import if necessary. Each test runs in a fresh process."""
 
 import http.server
 import subprocess
@@ -34,7 +34,7 @@ logging.getLogger("worker").info("an event of ours")
 @pytest.mark.search
 @pytest.mark.parametrize("module", ["benchmarks.worker_step", "raflora.simulation.check_adapter"])
 def test_bitsandbytes_is_quiet_before_it_is_imported(module: str) -> None:
-    """Both import torch and transformers themselves, and the worker's trainer after those."""
+    """Both modules import torch and transformers directly, before they import the worker's trainer."""
     pytest.importorskip("bitsandbytes")
     code = _WATCH.format(module=module)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=250)
@@ -43,7 +43,7 @@ def test_bitsandbytes_is_quiet_before_it_is_imported(module: str) -> None:
     assert "bitsandbytes" not in done.stderr
 
 
-def test_requests_to_the_hub_are_no_events_of_a_worker() -> None:
+def test_requests_to_the_hub_are_not_logged() -> None:
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler) as hub:
         threading.Thread(target=hub.serve_forever, daemon=True).start()
         command = [sys.executable, "-c", _ASK_THE_HUB, f"http://127.0.0.1:{hub.server_port}/"]

@@ -1,4 +1,4 @@
-"""raflora-factors against its equation, and where it is another method."""
+"""raflora-factors, checked against its equation and against the case in which it equals FFA-LoRA."""
 
 import numpy as np
 from aggregation_cases import (

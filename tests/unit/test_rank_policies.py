@@ -1,4 +1,4 @@
-"""Which rank a client is granted and why: every policy, its bounds, and what no policy ever does."""
+"""Rank policies: the rank that each one grants, its stated reason, and the invariants that all share."""
 
 import json
 from dataclasses import replace
@@ -109,12 +109,12 @@ def test_where_nothing_fits_the_smallest_level_is_granted_and_said_to_be_too_lar
     )
 
 
-def test_who_was_not_measured_gets_the_smallest_level_and_is_told_what_to_run() -> None:
+def test_an_unmeasured_client_gets_the_smallest_level_and_advice_to_probe() -> None:
     assert granted(measured=None) == Grant(8, "hardware: not measured; the smallest level 8; run `raflora probe` there")
     assert granted(memory_bytes=0).reason.startswith("hardware: its memory is not known; the smallest level 8;")
 
 
-def test_who_declares_less_than_the_smallest_level_gets_what_it_declares() -> None:
+def test_a_client_that_declares_less_than_the_smallest_level_gets_its_declared_rank() -> None:
     assert granted(max_rank=4) == Grant(4, "hardware: the smallest level is 8, but never above what it declares (4)")
 
 
@@ -159,7 +159,7 @@ def test_more_memory_never_lowers_a_rank(profile: Profile, more: int, levels: li
 
 
 @given(profile=PROFILES, levels=st.permutations(LEVELS))
-def test_the_order_of_the_levels_says_nothing_about_memory(profile: Profile, levels: list[int]) -> None:
+def test_the_order_of_the_levels_does_not_matter(profile: Profile, levels: list[int]) -> None:
     shuffled = replace(HARDWARE, rank_levels=tuple(levels))
     assert grant_rank(shuffled, ADA, profile, 0) == grant_rank(HARDWARE, ADA, profile, 0)
 
@@ -187,7 +187,7 @@ def test_a_larger_device_changes_the_rank_of_the_next_round_and_leaves_the_open_
     )  # fmt: skip
 
 
-def test_an_operators_rank_stays_whatever_the_client_brings_and_says_so() -> None:
+def test_a_rank_set_by_the_operator_is_kept_unless_the_client_declares_less() -> None:
     state = after(SetRank(CEM, 5), start=started())
     assert state.clients[CEM].rank_reason == "set by the operator"
     state = after(joins(CEM, max_rank=7, num_examples=99), start=state)
@@ -209,14 +209,16 @@ def test_the_levels_that_hardware_can_grant_are_levels_of_the_federation() -> No
     assert after(joins(ADA, max_rank=3), start=founded()).rank_levels == (3,)
 
 
-def test_the_status_names_who_has_not_been_measured() -> None:
+def test_the_status_names_unmeasured_clients() -> None:
     state = after(probed(ADA, 4 * GIB, measured=SMALL), probed(BOB, 4 * GIB, measured=None), start=hardware())
     (warning,) = [w for w in warnings_of(state, MethodOptions("raflora")) if w.startswith("not measured")]
-    assert warning.startswith("not measured: bob; ranks.policy hardware gives the smallest level until `raflora probe`")
+    assert warning.startswith(
+        "not measured: bob; ranks.policy hardware assigns the smallest level until the site runs `raflora probe`"
+    )
     assert not [w for w in warnings_of(after(joins(ADA), start=founded()), MethodOptions("raflora")) if "measured" in w]
 
 
-# ---------------------------------------------------------------- measurements that no device has
+# ---------------------------------------------------------------- impossible measurements
 
 
 @pytest.mark.parametrize(
@@ -230,13 +232,13 @@ def test_the_status_names_who_has_not_been_measured() -> None:
         ({"quantization": "x" * 500}, "measured quantization 'xxxxx"),
     ],
 )
-def test_a_measurement_that_no_device_has_is_refused(changes: dict[str, object], sentence: str) -> None:
+def test_an_impossible_measurement_is_rejected(changes: dict[str, object], sentence: str) -> None:
     with pytest.raises(InvalidRequest, match=sentence) as refused:
         after(probed(ADA, 4 * GIB, measured=replace(MEASURED, **changes)), start=hardware())  # type: ignore[arg-type]
     assert len(str(refused.value)) < 300
 
 
-def test_a_memory_that_no_device_has_is_refused() -> None:
+def test_an_impossible_memory_size_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="'ada': memory_bytes 18446744073709551615; 0 to"):
         after(probed(ADA, (1 << 64) - 1), start=hardware())
 

@@ -1,4 +1,4 @@
-"""How often a caller may make the coordinator write."""
+"""The rate limit on changes that a caller makes the coordinator record, and worker sessions."""
 
 import pytest
 from structlog.testing import capture_logs
@@ -15,7 +15,7 @@ def spend(pace: RateLimiter, count: int, now: float = 0.0, round: int = 0) -> No
         pace.spend("eve", now, round)
 
 
-def test_a_burst_passes_and_then_one_in_a_while() -> None:
+def test_a_burst_is_allowed_and_then_one_change_per_interval() -> None:
     pace = RateLimiter()
     spend(pace, BURST)
     with pytest.raises(QuotaExceeded, match="try again in 10 s"):
@@ -34,15 +34,15 @@ def test_a_long_silence_saves_up_no_more_than_the_burst() -> None:
         pace.check("eve", 1e9)
 
 
-def test_a_published_round_gives_everything_back() -> None:
+def test_a_published_round_resets_the_limit() -> None:
     pace = RateLimiter()
-    for round in range(1000):  # a thousand rounds in one moment, with as much as a round can need
+    for round in range(1000):  # a thousand rounds at the same instant, each using the full burst
         spend(pace, BURST, 0.0, round)
     with pytest.raises(QuotaExceeded):
         pace.check("eve", 0.0, 999)
 
 
-def test_what_was_asked_in_one_moment_is_paid_back() -> None:
+def test_a_concurrent_overdraft_must_be_repaid() -> None:
     pace = RateLimiter(burst=1, seconds_per_record=1.0)
     for _ in range(3):
         pace.spend("eve", 0.0)  # all three were checked before the first was counted
@@ -51,7 +51,7 @@ def test_what_was_asked_in_one_moment_is_paid_back() -> None:
     pace.check("eve", 3.0)
 
 
-def test_it_remembers_a_bounded_number_of_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_tracked_callers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_CALLERS", 2)
     pace = RateLimiter(burst=1)
     for who in ("ada", "bob", "cem"):
@@ -68,11 +68,11 @@ def test_a_lease_belongs_to_the_session_that_was_given_it() -> None:
     assert sessions.lease_of("ada", "first") == 5
     assert (sessions.lease_of("ada", ""), sessions.lease_of("ada", "second"), sessions.lease_of("bob", "")) == (0, 0, 0)
     sessions.hear("ada", "second", 1.0)
-    sessions.note_lease("ada", "first", 6)  # an answer to the older one that was still on its way
+    sessions.note_lease("ada", "first", 6)  # a delayed response to the older session
     assert (sessions.lease_of("ada", "first"), sessions.lease_of("ada", "second")) == (0, 0)
 
 
-def test_two_processes_that_quarrel_all_day_make_one_line_a_minute() -> None:
+def test_a_persistent_session_conflict_is_logged_once_a_minute() -> None:
     sessions = Sessions()
     sessions.hear("ada", "older", 0.0)
     sessions.hear("ada", "newer", 0.0)

@@ -1,4 +1,4 @@
-"""Records as chat exports, services and data sets have them, through a real tokenizer: what of them is learnt."""
+"""Tokenizing records from chat exports, services and datasets with a real tokenizer: which tokens get labels."""
 
 import json
 from pathlib import Path
@@ -44,22 +44,22 @@ def tokens(folder: Path, template: str = CHAT_TEMPLATE) -> Tokens:
 
 
 def beginning_by_itself(folder: Path) -> Tokens:
-    """With a tokenizer that puts <s> before every text, as Llama's do."""
+    """Return `Tokens` with a tokenizer that prepends <s> to every text, as Llama's does."""
     made = tokens(folder)
     made.tokenizer.add_bos_token = True
-    assert made.tokenizer("five")["input_ids"][0] == made.tokenizer.bos_token_id, "or nothing is shown"
+    assert made.tokenizer("five")["input_ids"][0] == made.tokenizer.bos_token_id, "the tests need an automatic BOS"
     return made
 
 
 def learnt(made: Tokens, **record: Any) -> tuple[str, str]:
-    """The whole example and what is learnt of it."""
+    """Return the decoded example and its labeled part."""
     row, config = Row("line 7", Path(), record), DataConfig(train="train.jsonl")
     ids, labels = made.of_record(read_record(row, config, format_of(row, config)), row.where)
     return made.tokenizer.decode(ids), made.tokenizer.decode([label for label in labels if label != -100])
 
 
 @pytest.mark.parametrize("template", [CHAT_TEMPLATE, MARKED, qwen3_chat_template], ids=["plain", "marked", "Qwen 3's"])
-def test_an_answer_with_weight_0_is_read_but_not_learnt(folder: Path, template: str) -> None:
+def test_an_answer_with_weight_0_is_in_the_input_but_not_in_the_labels(folder: Path, template: str) -> None:
     made = tokens(folder, template)
     whole, said = learnt(made, messages=[ASK, WRONG | {"weight": 0}, DOUBT, TELL | {"weight": 1}])
     assert "six" in whole
@@ -81,7 +81,7 @@ def test_an_answer_with_weight_0_is_read_but_not_learnt(folder: Path, template: 
         (f"{BOS}<|user|>2 + 3?{EOS}<|assistant|>five{EOS}", f"{BOS}<|user|>2 + 3?{EOS}<|assistant|>five{EOS}"),
     ],
 )
-def test_a_text_that_has_its_own_beginning_and_end_gets_no_second(folder: Path, text: str, whole: str) -> None:
+def test_bos_and_eos_are_not_duplicated(folder: Path, text: str, whole: str) -> None:
     made = beginning_by_itself(folder)
     assert learnt(made, text=text)[0] == whole
     assert learnt(tokens(folder), text=text)[0] == (whole if text.startswith(BOS) else whole.removeprefix(BOS))
@@ -98,7 +98,7 @@ def test_the_end_of_a_turn_ends_a_text_too(folder: Path) -> None:
     )
 
 
-def test_markers_in_the_turns_are_the_templates_alone(folder: Path) -> None:
+def test_special_tokens_inside_messages_are_stripped(folder: Path) -> None:
     written = [{**turn, "content": f"{turn['content']}{EOS}\n"} for turn in CHAT]
     written[0]["content"] = BOS + written[0]["content"]
     made = tokens(folder)
@@ -117,7 +117,7 @@ def test_a_prompt_that_was_rendered_before_is_not_rendered_twice(folder: Path, t
     assert whole(rendered, f"five{EOS}") == whole("2 + 3?", "five")
 
 
-def test_what_the_template_writes_of_a_turn_is_learnt(folder: Path) -> None:
+def test_tool_calls_and_reasoning_that_the_template_renders_are_labeled(folder: Path) -> None:
     made = tokens(folder, qwen3_chat_template)
     said = learnt(made, messages=[ASK, CALL, {"role": "tool", "content": "5"}, TELL | {"thinking": "two and three"}])[1]
     assert '{"name": "add", "arguments": {"to": 2}}' in said
@@ -133,12 +133,14 @@ def test_what_the_template_writes_of_a_turn_is_learnt(folder: Path) -> None:
         ({"messages": [ASK, TELL], "tools": [TOOL]}, "the conversation has tools"),
     ],
 )
-def test_what_the_template_passes_over_is_refused_by_name(folder: Path, record: dict[str, Any], complaint: str) -> None:
-    with pytest.raises(DataError, match=f"line 7: {complaint}, which this model's chat template does not write"):
+def test_fields_that_the_template_ignores_are_rejected_by_name(
+    folder: Path, record: dict[str, Any], complaint: str
+) -> None:
+    with pytest.raises(DataError, match=f"line 7: {complaint}, which this model's chat template does not render"):
         learnt(tokens(folder), **record)
 
 
-def test_an_answer_to_compare_with_is_what_the_model_is_taught_to_write(folder: Path) -> None:
+def test_the_reference_answer_is_the_training_target(folder: Path) -> None:
     config = DataConfig(train="train.jsonl")
 
     def expected(made: Tokens, **record: Any) -> str:

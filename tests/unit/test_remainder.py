@@ -1,4 +1,4 @@
-"""The remainder: what a client gets above its rank, coarse, and held to its exact form."""
+"""The remainder: the quantized directions above a client's rank, and the validation of their file format."""
 
 import numpy as np
 import pytest
@@ -36,7 +36,7 @@ def file_of(adapter: Adapter, rank: int) -> bytes:
 
 
 def lost(coarse: np.ndarray, exact: np.ndarray) -> float:
-    """The share of the energy."""
+    """Return the fraction of the energy that quantization loses."""
     return float(((coarse - exact) ** 2).sum() / (exact**2).sum())
 
 
@@ -53,7 +53,7 @@ def test_the_directions_above_a_rank_come_back_nearly_as_they_were(scale: float)
         assert lost(found[name].lora_B, exact.lora_B[:, 3:]) < 0.1
 
 
-def test_every_rank_s_remainder_is_a_part_of_the_same_numbers() -> None:
+def test_the_remainders_of_all_ranks_share_the_same_values() -> None:
     coarse = quantize_adapter(adapter_of())
     whole = decode_remainder(b"".join(coarse.remainder(1)), layout_of(1), "ada")
     part = decode_remainder(b"".join(coarse.remainder(5)), layout_of(5), "ada")
@@ -62,14 +62,14 @@ def test_every_rank_s_remainder_is_a_part_of_the_same_numbers() -> None:
         assert np.array_equal(factors.lora_B, whole[name].lora_B[:, 4:])
 
 
-def test_a_number_takes_less_than_three_bits_and_the_length_is_known_before() -> None:
+def test_a_value_takes_less_than_three_bits_and_the_size_is_known_in_advance() -> None:
     spec = AdapterSpec((ModuleShape("q", 3072, 3072),))
     content = file_of(adapter_of(spec), 2)
     assert len(content) == layout_of(2, spec).size_bytes
     assert 8 * len(content) < 2.75 * count_parameters(spec, GLOBAL_RANK - 2)
 
 
-def test_what_is_nothing_stays_nothing_and_one_outlier_blurs_its_neighbours_alone() -> None:
+def test_zeros_stay_zero_and_an_outlier_affects_only_its_neighbors() -> None:
     start = adapter_of()
     lora_A = start.modules["q"].lora_A.copy()
     lora_B = np.zeros_like(start.modules["q"].lora_B)
@@ -78,7 +78,7 @@ def test_what_is_nothing_stays_nothing_and_one_outlier_blurs_its_neighbours_alon
         file_of(Adapter({**start.modules, "q": Factors(lora_A, lora_B)}, start.tensors), 4), layout_of(4), "ada"
     )["q"].lora_B
     assert np.count_nonzero(found) == 1
-    assert found[700, 2] == pytest.approx(400, rel=0.01), "the farthest is cut to the last step"
+    assert found[700, 2] == pytest.approx(400, rel=0.01), "the outlier is clipped to the largest quantization level"
 
 
 def test_the_same_adapter_gives_the_same_bytes() -> None:
@@ -87,24 +87,24 @@ def test_the_same_adapter_gives_the_same_bytes() -> None:
     assert digest_of(file_of(adapter_of(), 4)) != digest_of(file_of(adapter_of(seed=1), 4))
 
 
-def test_another_file_is_refused_by_what_differs() -> None:
+def test_an_invalid_file_is_rejected_with_the_reason() -> None:
     content = file_of(adapter_of(), 4)
     header = len(layout_of(4).header)
     with pytest.raises(AdapterMismatch, match=r"ada: q.lora_A is \('U8', \[4, 130\]\), expected \('U8', \[6, 130\]\)"):
         decode_remainder(content, layout_of(2), "ada")
-    with pytest.raises(WrongSize, match="the remainder of the ranks 5 to 8 has"):
+    with pytest.raises(WrongSize, match="the remainder of ranks 5 to 8 has"):
         decode_remainder(content[:-1], layout_of(4), "ada")
     with pytest.raises(AdapterMismatch, match="truncated or damaged"):
         decode_remainder(content[:20], layout_of(4), "ada")
     for scale, error in ((b"\x80\x7f", NotFinite), (b"\xc0\x7f", NotFinite), (b"\x00\x7f", OutOfBounds)):
         with pytest.raises(error, match=r"ada: q.lora_A holds a scale"):
             decode_remainder(content[:header] + scale + content[header + 2 :], layout_of(4), "ada")
-    with pytest.raises(AdapterMismatch, match="stands for no numbers"):
+    with pytest.raises(AdapterMismatch, match="a byte that is not a valid code"):
         decode_remainder(content[: header + 2] + b"\xff" + content[header + 3 :], layout_of(4), "ada")
 
 
 @given(place=st.integers(0, 10_000), flip=st.integers(1, 255), cut=st.integers(0, 10_000))
-def test_damage_is_an_error_of_ours_or_finite_numbers(place: int, flip: int, cut: int) -> None:
+def test_a_damaged_file_raises_a_raflora_error_or_decodes_to_finite_values(place: int, flip: int, cut: int) -> None:
     spec = AdapterSpec((ModuleShape("q", 12, 9),))
     content = bytearray(file_of(adapter_of(spec), 4))
     content[place % len(content)] ^= flip

@@ -1,4 +1,4 @@
-"""What tells whether a finished training can be sent after a restart."""
+"""The data stamp, which determines whether a finished update can still be sent after a restart."""
 
 import os
 from pathlib import Path
@@ -11,8 +11,8 @@ from raflora.worker.result_cache import compute_data_stamp
 AS_BEFORE = "26ecfabbaccbc9ceecc247c714d54b331a195e41faffc96a2439b3fd77d564db"  # by an earlier release
 
 
-def test_an_upgrade_has_nothing_trained_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under a privacy budget that would be paid for twice. A new setting belongs into `_YOUNGER`."""
+def test_an_upgrade_does_not_force_retraining(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retraining would spend the privacy budget twice. Add new settings to `_NEWER_SETTINGS`."""
     monkeypatch.chdir(tmp_path)
     Path("records.jsonl").write_text("{}\n")
     os.utime("records.jsonl", ns=(1, 1))

@@ -1,4 +1,4 @@
-"""What evaluations come to: means by hand, which adapter is the best, and when hope is given up."""
+"""Evaluation scores: weighted means, selection of the best adapter, and early stopping."""
 
 from math import inf, isnan, nan
 from typing import Any
@@ -40,9 +40,9 @@ MIXED = record(
 )
 
 
-def test_clients_that_train_are_one_mean_by_examples_and_evaluators_another() -> None:
+def test_training_clients_and_evaluators_have_separate_example_weighted_means() -> None:
     scores = scores_of(MIXED)
-    # accuracy: (10 * 0.5 + 30 * 0.7 + 40 * 0.9) / 80; loss: bob told none, so (10 * 2 + 40 * 1) / 50
+    # accuracy: (10 * 0.5 + 30 * 0.7 + 40 * 0.9) / 80; loss: bob reported none, so (10 * 2 + 40 * 1) / 50
     assert scores.federated == Score(3, 80, {"accuracy": pytest.approx(0.775), "eval_loss": pytest.approx(1.2)})
     assert scores.central == Score(2, 4_000, {"accuracy": pytest.approx(0.35), "rouge": pytest.approx(0.1)})
 
@@ -54,7 +54,7 @@ def test_every_rank_has_a_score_of_its_own_without_the_evaluators() -> None:
     )
 
 
-def test_where_nobody_evaluated_there_is_nothing() -> None:
+def test_scores_are_empty_without_evaluations() -> None:
     nothing = Score(0, 0, {})
     scores = scores_of(record())
     assert (scores.federated, scores.by_rank, scores.central) == (nothing, (), nothing)
@@ -62,7 +62,7 @@ def test_where_nobody_evaluated_there_is_nothing() -> None:
 
 
 @pytest.mark.parametrize("bad", [nan, inf, -inf])
-def test_what_is_no_number_counts_for_nothing(bad: float) -> None:
+def test_non_finite_values_are_ignored(bad: float) -> None:
     found = record(("ada", 2, Evaluation(10, {"accuracy": bad})), ("bob", 2, Evaluation(10, {"accuracy": 0.5})))
     assert scores_of(found).federated.metrics == {"accuracy": 0.5}
     assert isnan(counted_value(told(1, bad), ACCURACY))
@@ -74,7 +74,7 @@ def test_the_order_of_the_names_decides_nothing() -> None:
 
 
 class Watched(dict[str, float]):
-    """Metrics that count how often they are read from end to end."""
+    """Metrics that count how often they are iterated."""
 
     reads = 0
 
@@ -83,23 +83,23 @@ class Watched(dict[str, float]):
         return super().items()
 
     def __getitem__(self, name: str) -> float:
-        raise AssertionError(f"{name} is looked up by itself: every name in every client's metrics")
+        raise AssertionError(f"{name} is looked up individually, which costs one lookup per name and client")
 
     def get(self, name: str, default: float = nan) -> float:  # type: ignore[override]
-        assert name == "accuracy", "a name that does not count is looked up"
+        assert name == "accuracy", "a metric other than the selection metric is looked up"
         return super().get(name, default)
 
 
-def test_names_of_each_client_s_own_make_no_more_work_than_common_ones() -> None:
+def test_client_specific_metric_names_cause_no_extra_work() -> None:
     metrics = [Watched({"accuracy": 0.5} | {f"own_{i}_{n}": 1.0 for n in range(63)}) for i in range(30)]
     many = record(*((f"c{i}", 1 + i, Evaluation(10, told)) for i, told in enumerate(metrics)))
     assert counted_value(many, ACCURACY) == 0.5
-    assert {told.reads for told in metrics} == {0}, "only the metric that counts is looked at"
+    assert {told.reads for told in metrics} == {0}, "only the selection metric is read"
     scores_of(many)
-    assert {told.reads for told in metrics} == {3}, "for the names, for the whole and for the rank"
+    assert {told.reads for told in metrics} == {3}, "once each for the names, the total and the rank"
 
 
-def test_a_round_reports_the_names_that_most_told_and_of_equals_the_first() -> None:
+def test_a_round_reports_the_most_common_metric_names_with_ties_in_alphabetical_order() -> None:
     common = {"zeal": 0.5, **{f"m{i:02}": 1.0 for i in range(40)}}
     found = record(
         ("ada", 2, Evaluation(10, {**common, **{f"b{i:02}": 1.0 for i in range(23)}})),
@@ -112,7 +112,7 @@ def test_a_round_reports_the_names_that_most_told_and_of_equals_the_first() -> N
     assert list(scores.federated.metrics) == expected
     assert {name for _, score in scores.by_rank for name in score.metrics} == set(expected)
     assert scores.central.metrics == {"rouge": 0.25}
-    assert counted_value(found, StoppingRules("b22")) == 1.0, "what counts needs no room in a report"
+    assert counted_value(found, StoppingRules("b22")) == 1.0, "the selection metric need not be in the report"
 
 
 # ---------------------------------------------------------------- the best
@@ -135,8 +135,8 @@ def best_of(stopping: StoppingRules, number: int, value: float, since: int) -> B
     [
         (ACCURACY, (0.5,), 1, 0),
         (ACCURACY, (0.5, 0.75, 0.25), 2, 1),
-        (ACCURACY, (0.5, 0.5, 0.5), 1, 2),  # of equals the first
-        (ACCURACY, (0.5, nan, 0.25), 1, 1),  # what nobody told is no evaluation
+        (ACCURACY, (0.5, 0.5, 0.5), 1, 2),  # the first one wins a tie
+        (ACCURACY, (0.5, nan, 0.25), 1, 1),  # an unreported value does not count as an evaluation
         (ACCURACY, (nan, nan, 0.25), 3, 0),
         (ACCURACY, (-1.0, 0.0), 2, 0),
         (LOSS, (2.0, 1.0, 1.5), 2, 1),
@@ -158,7 +158,7 @@ def scored(number: int, accuracy: float, loss: float) -> RoundRecord:
 @pytest.mark.parametrize(
     ("rounds", "number", "since"),
     [
-        (((0.5, 1.0), (0.5, 0.75)), 2, 1),  # no improvement of what counts: patience goes on counting
+        (((0.5, 1.0), (0.5, 0.75)), 2, 1),  # the selection metric did not improve, so patience keeps counting
         (((0.5, 1.0), (0.5, 1.0)), 1, 1),
         (((0.5, 1.0), (0.5, 1.25), (0.5, 0.5)), 3, 2),
         (((0.5, 1.0), (0.5 + 1e-16, 2.0)), 1, 1),  # the same answers, summed in another order
@@ -177,12 +177,12 @@ def test_where_the_metric_ties_the_lower_loss_is_better(
     assert (best.round, best.evaluations_since) == (number, since)
 
 
-def test_by_the_rules_of_an_older_journal_the_earlier_stays() -> None:
+def test_the_rules_of_an_older_journal_keep_the_earlier_round_on_a_tie() -> None:
     before = best_after(None, scored(1, 0.5, 1.0), ACCURACY)
     assert best_after(before, scored(2, 0.5, 0.75), ACCURACY, [scored(1, 0.5, 1.0)]) == best_of(ACCURACY, 1, 0.5, 1)
 
 
-def test_a_value_rests_on_the_examples_of_those_who_told_it() -> None:
+def test_only_clients_that_reported_the_metric_count_toward_its_examples() -> None:
     assert [counted_examples(MIXED, rule) for rule in (ACCURACY, LOSS, CENTRAL, StoppingRules("rouge"))] == [
         80,
         50,
@@ -191,7 +191,7 @@ def test_a_value_rests_on_the_examples_of_those_who_told_it() -> None:
     ]
 
 
-def test_nothing_is_the_best_as_long_as_nothing_counts() -> None:
+def test_there_is_no_best_round_without_a_counted_evaluation() -> None:
     assert course(ACCURACY, nan, nan) is None
     assert best_after(None, told(1, 0.5), StoppingRules()) is None
     assert best_after(None, told(1, 0.5), CENTRAL) is None
@@ -206,24 +206,24 @@ def test_nothing_is_the_best_as_long_as_nothing_counts() -> None:
         StoppingRules("accuracy", is_central=True),
     ],
 )
-def test_when_something_else_counts_the_next_counted_evaluation_is_the_first(now: StoppingRules) -> None:
+def test_changing_the_selection_metric_resets_the_best_round(now: StoppingRules) -> None:
     before = course(ACCURACY, 0.75, 0.5)
     worse = record(("eve", 8, Evaluation(10, {now.metric: 0.1}, is_central=now.is_central)), number=3)
     assert before is not None
     assert best_after(before, worse, now) == best_of(now, 3, 0.1, 0)
-    assert best_after(before, record(number=3), now) == before  # what was the best stays until then
+    assert best_after(before, record(number=3), now) == before  # the previous best stays until then
 
 
-def test_other_patience_or_another_least_difference_is_no_other_question() -> None:
+def test_changing_patience_or_min_delta_keeps_the_best_round() -> None:
     before = course(ACCURACY, 0.75, 0.5)
     after = best_after(before, told(3, 0.8), StoppingRules("accuracy", min_delta=0.1, patience=9))
     assert after == best_of(ACCURACY, 1, 0.75, 2)
 
 
-# ---------------------------------------------------------------- the end
+# ---------------------------------------------------------------- early stopping
 
 
-def test_patience_runs_out_after_so_many_counted_evaluations() -> None:
+def test_patience_runs_out_after_the_configured_number_of_evaluations() -> None:
     assert reason_to_stop(None, ACCURACY) == ""
     assert reason_to_stop(course(ACCURACY, 0.87, 0.5, 0.5), ACCURACY) == ""
     assert reason_to_stop(course(ACCURACY, 0.87, 0.5, 0.5, 0.5), ACCURACY) == (
@@ -235,11 +235,11 @@ def test_patience_runs_out_after_so_many_counted_evaluations() -> None:
     )
 
 
-def test_without_patience_it_never_ends_early() -> None:
+def test_there_is_no_early_stopping_without_patience() -> None:
     assert reason_to_stop(course(LOSS, 1.0, *[2.0] * 99), LOSS) == ""
 
 
-def test_patience_with_another_metric_starts_anew() -> None:
+def test_patience_restarts_when_the_metric_changes() -> None:
     assert reason_to_stop(course(ACCURACY, 0.8, 0.1, 0.1, 0.1), StoppingRules("f1", patience=1)) == ""
 
 

@@ -1,4 +1,4 @@
-"""Masked sums: exact with and without losses, closed where too few sent, and silent about every single site."""
+"""Secure aggregation: exact despite dropouts, never unmasked for too few sites, and private for each site."""
 
 import secrets
 from collections.abc import Collection
@@ -48,7 +48,7 @@ MESSAGES = (
 few = settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
-# --- Secrets in parts
+# --- Shamir secret sharing
 
 
 @few
@@ -66,7 +66,7 @@ def test_the_modulus_is_a_prime() -> None:
     odd = PRIME - 1
     while odd % 2 == 0:
         odd //= 2
-    for _ in range(40):  # Miller and Rabin
+    for _ in range(40):  # Miller-Rabin test
         value = pow(secrets.randbelow(PRIME - 3) + 2, odd, PRIME)
         power = odd
         while value not in (1, PRIME - 1) and power < PRIME // 2:
@@ -74,7 +74,7 @@ def test_the_modulus_is_a_prime() -> None:
         assert value == PRIME - 1 or power == odd
 
 
-# --- Numbers
+# --- Quantization
 
 
 @few
@@ -92,14 +92,14 @@ def test_a_sum_of_words_is_the_sum_of_the_changes(members: int, seed: int) -> No
     assert np.abs(from_words(words, limit=LIMIT, members=members) - expected).max() <= members / 2 * step * 1.001
 
 
-def test_everybody_at_the_limit_does_not_wrap_around() -> None:
+def test_the_sum_does_not_overflow_with_all_members_at_the_limit() -> None:
     rows = [to_words(np.full(3, -1.0), 1 / 7, limit=LIMIT, members=7) for _ in range(7)]
     total = sum(rows, np.zeros(3, np.uint16))
     np.testing.assert_allclose(from_words(total, limit=LIMIT, members=7), -LIMIT, rtol=1e-3)
     assert limit_of(1e-3, 10) == 0.02
 
 
-# --- A whole sum
+# --- End-to-end sums
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_everybody_at_the_limit_does_not_wrap_around() -> None:
     [((), ()), ((2,), ()), ((2, 7), ()), ((0, 5, 9), ()), ((1,), (0, 4))],
     ids=["everybody", "one lost", "two lost", "three lost", "one lost and two late"],
 )
-def test_the_sum_is_that_of_the_plain_words_to_the_bit(
+def test_the_unmasked_sum_is_bit_identical_to_the_plain_sum(
     tmp_path: Path, lost: tuple[int, ...], silent: tuple[int, ...]
 ) -> None:
     sites = sites_of(RANKS)
@@ -124,7 +124,7 @@ def test_the_sum_is_that_of_the_plain_words_to_the_bit(
 
 
 def plain_mean(roster: Roster, trained: dict[str, KeptTraining], arrived: Collection[str]) -> dict[str, np.ndarray]:
-    """The same sum without a single pad."""
+    """Compute the same sum without masks."""
     changes = {tensor.name: np.zeros((1, int(np.prod(tensor.shape)))) for tensor in SPEC.tensors}
     for module in SPEC.modules:
         changes[name_of_lora_A(module.name)] = np.zeros((GLOBAL_RANK, module.in_features))
@@ -147,7 +147,7 @@ def plain_mean(roster: Roster, trained: dict[str, KeptTraining], arrived: Collec
     return changes
 
 
-def test_a_masked_round_is_the_open_round_but_for_its_rounding(tmp_path: Path) -> None:
+def test_secure_aggregation_matches_plain_aggregation_up_to_rounding(tmp_path: Path) -> None:
     sites = sites_of(RANKS)
     roster, kept = roster_of(sites)
     previous, trained = trained_at(tmp_path, SPEC, sites, GLOBAL_RANK)
@@ -174,7 +174,7 @@ def test_a_masked_round_is_the_open_round_but_for_its_rounding(tmp_path: Path) -
     assert [p.contributors for p in merged.report.partitions] == [10, 7, 4]
 
 
-def test_a_partition_of_two_organisations_stays_closed_and_keeps_its_directions(tmp_path: Path) -> None:
+def test_a_partition_of_two_organizations_stays_masked_and_keeps_its_directions(tmp_path: Path) -> None:
     sites = sites_of((2, 2, 2, 4, 4))
     roster, kept = roster_of(sites)
     _, trained = trained_at(tmp_path, SPEC, sites, GLOBAL_RANK)
@@ -183,11 +183,11 @@ def test_a_partition_of_two_organisations_stays_closed_and_keeps_its_directions(
     assert changes["a.lora_A"][:2].all()
     assert not changes["a.lora_A"][2:].any()
     assert not changes["a.lora_B"][:, 2:].any()
-    for opening in inputs.openings.values():  # nobody has handed out what would open it
+    for opening in inputs.openings.values():  # no member revealed the shares that would unmask it
         assert {len(shares) for shares in opening.shares.values()} == {1}
 
 
-def test_two_workers_of_one_organisation_hide_nobody() -> None:
+def test_two_workers_of_one_organization_count_as_one() -> None:
     sites = [Site("a", 4), Site("b.1", 4, organisation="b"), Site("b.2", 4, organisation="b"), Site("c", 2)]
     roster, _ = roster_of(sites)
     assert roster.opens(0, ["a", "b.1", "b.2", "c"])
@@ -199,24 +199,24 @@ def test_a_large_site_counts_for_half_of_a_sum_at_most() -> None:
     roster, _ = roster_of([Site("a", 4, 10_000), Site("b", 4, 100), Site("c", 4, 300), Site("d", 4, 100)])
     assert roster.weights(0) == pytest.approx({"a": 0.5, "b": 0.1, "c": 0.3, "d": 0.1})
     assert roster.opens(0, ["a", "b", "c", "d"])
-    assert not roster.opens(0, ["a", "b", "d"])  # of this sum it would be 71 %
+    assert not roster.opens(0, ["a", "b", "d"])  # site a would have 71 % of the weight
 
 
-def test_too_few_organisations_open_nothing(tmp_path: Path) -> None:
+def test_nothing_is_unmasked_with_too_few_organizations(tmp_path: Path) -> None:
     sites = [Site("a.1", 4, organisation="a"), Site("a.2", 4, organisation="a"), Site("b", 4)]
     roster, kept = roster_of(sites)
     _, trained = trained_at(tmp_path, SPEC, sites, GLOBAL_RANK)
     inputs, _ = summed(tmp_path, roster, kept, trained)
-    with pytest.raises(InvalidRequest, match="3 organisations or more"):
+    with pytest.raises(InvalidRequest, match="at least 3 organizations"):
         mean_change(inputs, SPEC, GLOBAL_RANK)
 
 
-# --- What a coordinator that keeps everything can see
+# --- What an honest-but-curious coordinator can see
 
 
 @few
 @given(ranks=st.lists(st.sampled_from([2, 4, 8]), min_size=4, max_size=9), data=st.data())
-def test_of_nobody_both_secrets_are_handed_out(tmp_path: Path, ranks: list[int], data: st.DataObject) -> None:
+def test_no_member_has_both_secrets_revealed(tmp_path: Path, ranks: list[int], data: st.DataObject) -> None:
     sites = sites_of(ranks)
     roster, kept = roster_of(sites)
     names = [site.client_id for site in sites]
@@ -235,7 +235,7 @@ def test_of_nobody_both_secrets_are_handed_out(tmp_path: Path, ranks: list[int],
 
 
 def parts_of(sharing: dict[str, Secrets], roster: Roster, sender: str, receiver: str) -> list[bytes]:
-    """What a member has sealed for another, as the other reads it: the mask key's share first."""
+    """Return the decrypted shares that `sender` sealed for `receiver`, the mask key's share first."""
     message = read_shares(sharing[sender].shares, roster, roster.member(sender))
     purpose = b"from " + sender.encode() + b" " + roster.digest
     key = crypto.derive_shared_key(sharing[receiver].channel_key, roster.member(sender).channel_key, purpose)
@@ -243,8 +243,8 @@ def parts_of(sharing: dict[str, Secrets], roster: Roster, sender: str, receiver:
     return [content[at : at + 33] for at in range(0, len(content), 33)]
 
 
-def test_a_vector_says_nothing_of_its_site(tmp_path: Path) -> None:
-    """Of an update of zeros and one of constants the vectors are uniform alike, and have nothing in common."""
+def test_a_masked_vector_reveals_nothing_about_its_update(tmp_path: Path) -> None:
+    """The masked vectors of a zero update and a constant update are both uniform, and are unrelated."""
     spec = AdapterSpec((ModuleShape("a", 500, 500),))
     sites = sites_of((8, 8, 8))
     vectors = {}
@@ -260,11 +260,11 @@ def test_a_vector_says_nothing_of_its_site(tmp_path: Path) -> None:
     for found in (*vectors.values(), vectors[0.0] ^ vectors[LIMIT], vectors[0.0] - vectors[LIMIT]):
         counts = np.bincount(found, minlength=256)
         expected = len(found) / 256
-        assert ((counts - expected) ** 2 / expected).sum() < 400  # chi-squared of 255 degrees: once in 1e8
+        assert ((counts - expected) ** 2 / expected).sum() < 400  # chi-squared, 255 degrees of freedom: p = 1e-8
     assert len(vectors[0.0]) == vector_bytes(spec, 8)
 
 
-# --- What no member does
+# --- Requests that a member refuses
 
 
 def test_a_second_list_is_never_answered(tmp_path: Path) -> None:
@@ -277,13 +277,13 @@ def test_a_second_list_is_never_answered(tmp_path: Path) -> None:
     sealed = {m.client_id: read_shares(after[m.client_id].shares, roster, m).sealed["site-00"] for m in roster.members}
     again, opening = reveal_shares(one, roster, sealed, everybody)
     assert (again, opening) == (one, inputs.openings["site-00"])
-    with pytest.raises(PolicyRefused, match="another list of who has arrived than before"):
+    with pytest.raises(PolicyRefused, match="the list of members whose vectors arrived has changed"):
         reveal_shares(one, roster, sealed, everybody[:-1])
-    with pytest.raises(PolicyRefused, match="another list of who shares"):
+    with pytest.raises(PolicyRefused, match="the list of members that sent shares has changed"):
         agree_on_sharers(one, roster, everybody[:-1])
-    with pytest.raises(PolicyRefused, match="another roster"):
+    with pytest.raises(PolicyRefused, match="the roster has changed"):
         share(one, without(roster, "site-09"))
-    with pytest.raises(PolicyRefused, match="another roster"):
+    with pytest.raises(PolicyRefused, match="the roster has changed"):
         reveal_shares(one, without(roster, "site-09"), sealed, everybody)
 
 
@@ -294,18 +294,18 @@ def test_a_list_that_is_too_short_or_foreign_is_refused() -> None:
     for listed in (names[:6], names[1:], [*names, "eve"]):
         with pytest.raises(PolicyRefused, match="a list of"):
             agree_on_sharers(ready, roster, listed)
-    with pytest.raises(PolicyRefused, match="before this site has shared"):
+    with pytest.raises(PolicyRefused, match="before this site shared its secrets"):
         agree_on_sharers(kept["site-00"], roster, names)
     for wrong in (
         without(roster, "site-00"),
         replace(roster, attempt=Attempt("1" * 64, 3, 1)),
         roster_of(sites_of(RANKS))[0],
     ):
-        with pytest.raises(PolicyRefused, match="not as it offered itself"):
+        with pytest.raises(PolicyRefused, match="does not match this site's offer"):
             share(kept["site-00"], wrong)
 
 
-# --- What others send
+# --- Invalid messages from other members
 
 
 def test_a_false_share_is_noticed(tmp_path: Path) -> None:
@@ -318,11 +318,11 @@ def test_a_false_share_is_noticed(tmp_path: Path) -> None:
         for about in ("site-02", "site-03"):
             shares = {**inputs.openings[liar].shares, about: (b"\1" * 33,) * len(inputs.openings[liar].shares[about])}
             openings = {**inputs.openings, liar: RevealedShares(shares)}
-            with pytest.raises(CorruptTransfer, match=f"the shares of {about}'s secret"):
+            with pytest.raises(CorruptTransfer, match=f"the revealed shares of {about}'s secret"):
                 mean_change(MaskedInputs(roster, inputs.seed_digests, inputs.vectors, openings), SPEC, GLOBAL_RANK)
 
 
-def test_messages_that_do_not_fit_are_refused() -> None:
+def test_malformed_messages_are_rejected() -> None:
     roster, kept = roster_of(sites_of((2, 2, 4)))
     member, names = roster.members[0], [m.client_id for m in roster.members]
     good = read_shares(share(kept["site-00"], roster).shares, roster, member)
@@ -351,7 +351,7 @@ def test_messages_that_do_not_fit_are_refused() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.data())
-def test_whatever_a_message_says_it_is_read_or_refused(data: st.DataObject) -> None:
+def test_any_message_is_either_parsed_or_rejected(data: st.DataObject) -> None:
     good = data.draw(st.sampled_from(MESSAGES))
     cut = data.draw(st.integers(0, len(good)))
     odd = data.draw(
@@ -368,8 +368,8 @@ def test_whatever_a_message_says_it_is_read_or_refused(data: st.DataObject) -> N
             read()
 
 
-def test_a_key_with_which_nothing_is_secret_is_refused() -> None:
-    with pytest.raises(InvalidRequest, match="none that a secret can be agreed on"):
+def test_a_degenerate_public_key_is_rejected() -> None:
+    with pytest.raises(InvalidRequest, match="not valid for key agreement"):
         crypto.derive_shared_key(crypto.new_key(), bytes(32), b"mask")
 
 

@@ -1,4 +1,4 @@
-"""Settings: which source wins, and what a mistake is answered with."""
+"""Loading settings: the precedence of sources, and error messages."""
 
 from pathlib import Path
 
@@ -32,7 +32,7 @@ def load(file: Path | None, *overrides: str, **environ: str) -> Toy:
     return load_settings(Toy, file, overrides=overrides, environ=environ)
 
 
-def test_the_file_fills_in_what_it_says_and_defaults_the_rest(file: Path) -> None:
+def test_keys_missing_from_the_file_get_their_defaults(file: Path) -> None:
     assert load(file) == Toy(name="from file", rounds=Rounds(quorum=3, deadline_seconds=60.0))
 
 
@@ -79,9 +79,7 @@ def test_set_reads_toml_values_and_takes_the_rest_as_text(file: Path, override: 
         ('name = "a"\nname = "b"', "not valid TOML"),
     ],
 )
-def test_a_mistake_in_the_file_is_answered_with_file_key_and_expectation(
-    tmp_path: Path, content: str, message: str
-) -> None:
+def test_an_error_in_the_file_names_the_file_key_and_expectation(tmp_path: Path, content: str, message: str) -> None:
     file = tmp_path / "federation.toml"
     file.write_text(content)
     with pytest.raises(ConfigError, match=f"^{file}: {message}"):
@@ -100,12 +98,12 @@ def test_a_mistake_in_the_file_is_answered_with_file_key_and_expectation(
         ("=3", "--set : "),
     ],
 )
-def test_a_mistake_in_set_is_answered_with_set(file: Path, override: str, message: str) -> None:
+def test_an_error_in_an_override_names_the_set_flag(file: Path, override: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(file, override)
 
 
-def test_a_mistake_in_the_environment_is_answered_with_the_variable(file: Path) -> None:
+def test_an_error_in_the_environment_names_the_variable(file: Path) -> None:
     with pytest.raises(ConfigError, match=r"environment variable RAFLORA__ROUNDS__QUORUM: rounds\.quorum: .*'two'"):
         load(file, RAFLORA__ROUNDS__QUORUM="two")
 
@@ -128,7 +126,7 @@ def test_a_file_that_windows_saved_is_read(file: Path, encoding: str) -> None:
     assert load(file) == before
 
 
-def test_a_folder_and_a_picture_are_no_settings_files(tmp_path: Path) -> None:
+def test_a_folder_or_an_image_is_rejected_as_a_settings_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load(tmp_path)
     (tmp_path / "photo.toml").write_bytes(b"\x89PNG\xff\xfe")
@@ -139,12 +137,12 @@ def test_a_folder_and_a_picture_are_no_settings_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("size = “big”", 'type a plain " in'),
-        ("size\u00a0= 3", "type a blank in"),
-        ('size = "big”', 'type a plain " in'),
+        ("size = “big”", 'replace it with a plain "'),
+        ("size\u00a0= 3", "replace it with a regular space"),
+        ('size = "big”', 'replace it with a plain "'),
     ],
 )
-def test_what_a_word_processor_wrote_is_named(tmp_path: Path, line: str, advice: str) -> None:
+def test_typographic_characters_get_a_hint(tmp_path: Path, line: str, advice: str) -> None:
     (tmp_path / "a.toml").write_text(f"# settings\n{line}\n", encoding="utf-8")
     with pytest.raises(ConfigError, match=f"at line 2, column .*{advice}"):
         load(tmp_path / "a.toml")
@@ -177,7 +175,7 @@ def test_a_mistake_across_two_keys_names_them_and_does_not_print_the_whole_file(
     assert str(caught.value) == f"{path}: least 3 is above most 2"
 
 
-def test_what_we_start_is_told_none_of_our_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_processes_inherit_no_raflora_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFLORA__COORDINATOR__JOIN_TOKEN", "secret")
     monkeypatch.setenv("RAFLORA__STORE__JOURNAL", "postgresql://user:secret@db/raflora")
     monkeypatch.setenv("RAFLORA_IDENTITY", "/secret")
