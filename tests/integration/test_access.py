@@ -1,4 +1,4 @@
-"""Who may call what, over the wire: every RPC of every service with every right and every wrong identity."""
+"""Authorization over gRPC: every RPC of every service, called with every valid and invalid identity."""
 
 import asyncio
 import time
@@ -36,7 +36,7 @@ SERVICES: tuple[ServiceDescriptor, ...] = tuple(
 METHODS: tuple[MethodDescriptor, ...] = tuple(method for service in SERVICES for method in service.methods)
 
 WORKER, OBSERVER, OPERATOR, JOIN = "worker", "observer", "operator", "join"
-# The table once more, by hand: that of the product must say the same.
+# An independent, hand-written copy of the access table. The coordinator's table must agree with it.
 MAY_CALL: Mapping[str, set[str]] = {
     "raflora.v1.FederationService": {WORKER},
     "raflora.v1.StatusService": {OBSERVER, OPERATOR},
@@ -47,7 +47,7 @@ MAY_CALL: Mapping[str, set[str]] = {
     "grpc.reflection.v1alpha.ServerReflection": {OBSERVER, OPERATOR},
 }
 IDENTITY_REASONS = {"not_authenticated", "not_allowed", "revoked", "bad_join_token"}
-# TLS itself refuses these, before anybody reads a byte of a request.
+# TLS rejects these identities before the coordinator reads any request.
 REFUSED_BY_TLS = (
     "no certificate",
     "another authority",
@@ -72,7 +72,7 @@ REFUSED_BY_US = {
 
 
 class House:
-    """A coordinator with certificates, and a channel for everybody."""
+    """A coordinator with mutual TLS, and one channel per test identity."""
 
     def __init__(self, address: str, config: CoordinatorConfig, channels: Mapping[str, grpc.aio.Channel]) -> None:
         self.address = address
@@ -81,12 +81,12 @@ class House:
 
     @property
     def journal(self) -> list[Entry]:
-        """Everything that ever changed."""
+        """The journal entries, which record every state change."""
         return entries_of(self.config)
 
 
-def papers_in(identities: Identities) -> dict[str, Pem]:
-    """Everybody, by what they are called in the tests."""
+def certificates_in(identities: Identities) -> dict[str, Pem]:
+    """Return the credentials of every test identity, by its label."""
     ada, day = Subject(Role.WORKER, "ada", "ada"), 86_400.0
     revoked_worker, revoked_operator = identities.worker("gone"), identities.person("mallory", Role.OPERATOR)
     revoked_token = identities.joining("going")
@@ -122,7 +122,7 @@ def papers_in(identities: Identities) -> dict[str, Pem]:
 
 
 def signed_for(identities: Identities, known: Pem, uri: str) -> Pem:
-    """The key of somebody who was let in, under another role: only a careless authority would sign that."""
+    """Certify an enrolled key for another role, as only a careless CA would."""
     assert known.key is not None
     certificate = certificate_with((uri,), private_key(known.key), identities.authority)
     return Pem(known.authority, certificate, known.key)
@@ -135,7 +135,8 @@ async def house(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[House
     config = config_of(folder / "federation", server__identity=identities.settings())
     async with serving(config) as address, AsyncExitStack() as stack:
         channels = {
-            who: await stack.enter_async_context(channel_as(address, pem)) for who, pem in papers_in(identities).items()
+            who: await stack.enter_async_context(channel_as(address, pem))
+            for who, pem in certificates_in(identities).items()
         }
         yield House(address, config, channels)
 
@@ -143,7 +144,7 @@ async def house(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[House
 async def outcome_of(
     channel: grpc.aio.Channel, method: MethodDescriptor, request: Any = None, metadata: Mapping[str, str] | None = None
 ) -> tuple[grpc.StatusCode, str]:
-    """The status and the reason of one call; of a stream, up to its first message."""
+    """Return the status code and reason of one call. A stream is read up to its first message."""
     message = GetMessageClass(method.input_type)() if request is None else request
     kinds = {
         (False, False): channel.unary_unary,
@@ -166,7 +167,7 @@ async def outcome_of(
     except grpc.aio.AioRpcError as error:
         trailing = dict(error.trailing_metadata() or ())
         return error.code(), str(trailing.get(REASON_KEY, ""))
-    except asyncio.CancelledError:  # so gRPC says that a connection for a stream of requests never came about
+    except asyncio.CancelledError:  # how gRPC reports a failed connection for a client-streaming call
         return await call.code(), ""
     return grpc.StatusCode.OK, ""
 
@@ -185,7 +186,7 @@ every_method = pytest.mark.parametrize("method", METHODS, ids=name_of)
 # ---------------------------------------------------------------- every RPC, every identity
 
 
-async def test_the_walk_misses_no_service(house: House, tmp_path: Path) -> None:
+async def test_these_tests_cover_every_service(house: House, tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
 
     def services(address: str, pem: Pem) -> set[str]:
@@ -200,12 +201,12 @@ async def test_the_walk_misses_no_service(house: House, tmp_path: Path) -> None:
 
 
 @every_method
-async def test_the_right_roles_are_let_in(house: House, method: MethodDescriptor) -> None:
+async def test_authorized_roles_are_admitted(house: House, method: MethodDescriptor) -> None:
     for role in allowed(method):
         code, reason = await outcome_of(house.channels[role], method)
         assert reason not in IDENTITY_REASONS, role
         assert code not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}, role
-        if name_of(method) != "Health.List":  # described by gRPC's own library, and left out there
+        if name_of(method) != "Health.List":  # gRPC's library declares this method but does not implement it
             assert code is not grpc.StatusCode.UNIMPLEMENTED, role
 
 
@@ -220,14 +221,14 @@ async def test_every_other_role_is_refused_and_changes_nothing(house: House, met
 
 @every_method
 @pytest.mark.parametrize("who", REFUSED_BY_TLS)
-async def test_who_has_no_good_certificate_gets_no_connection(house: House, method: MethodDescriptor, who: str) -> None:
+async def test_an_invalid_certificate_gets_no_connection(house: House, method: MethodDescriptor, who: str) -> None:
     code, _ = await outcome_of(house.channels[who], method)
     assert code is (grpc.StatusCode.CANCELLED if method.client_streaming else grpc.StatusCode.UNAVAILABLE)
     assert house.channels[who].get_state() is not grpc.ChannelConnectivity.READY
 
 
 @every_method
-async def test_who_was_not_let_in_or_shut_out_is_refused_by_name(house: House, method: MethodDescriptor) -> None:
+async def test_an_unenrolled_or_revoked_caller_is_refused_with_a_reason(house: House, method: MethodDescriptor) -> None:
     before = house.journal
     for who, reason in REFUSED_BY_US.items():
         code, found = await outcome_of(house.channels[who], method)
@@ -240,21 +241,21 @@ async def test_who_was_not_let_in_or_shut_out_is_refused_by_name(house: House, m
 @pytest.mark.parametrize(
     "method", [m for m in METHODS if m.full_name.startswith("raflora.v1.FederationService.")], ids=name_of
 )
-async def test_a_worker_speaks_for_itself_alone(house: House, method: MethodDescriptor) -> None:
+async def test_a_worker_cannot_act_for_another_client(house: House, method: MethodDescriptor) -> None:
     before = house.journal
     request = GetMessageClass(method.input_type)()
     upload = {"raflora-client-id": "bob", "raflora-enrol-key": "k", "raflora-digest": "d" * 64, "raflora-offset": "0"}
     if "client_id" in method.input_type.fields_by_name:
         request.client_id = "bob"  # type: ignore[attr-defined]
     elif not method.client_streaming:
-        assert method.name == "Handshake"  # says what the federation is, to any worker
+        assert method.name == "Handshake"  # describes the federation to any worker
         return
     outcome = await outcome_of(house.channels[WORKER], method, request, upload if method.client_streaming else None)
     assert outcome == (grpc.StatusCode.PERMISSION_DENIED, "not_allowed")
     assert house.journal == before
 
 
-async def test_a_coordinator_without_an_authority_serves_no_identity_service(tmp_path: Path) -> None:
+async def test_a_coordinator_without_a_ca_serves_no_identity_service(tmp_path: Path) -> None:
     enrol = next(m for m in METHODS if m.name == "Enrol")
     async with serving(config_of(tmp_path)) as address, grpc.aio.insecure_channel(address) as channel:
         assert (await outcome_of(channel, enrol))[0] is grpc.StatusCode.UNIMPLEMENTED

@@ -1,4 +1,4 @@
-"""A backup of a living coordinator is a moment that can be gone on from, and workers of the lost time do no harm."""
+"""A federation resumes from a backup of a running coordinator, and work issued after the backup does no harm."""
 
 import asyncio
 import json
@@ -53,13 +53,13 @@ def at(config: CoordinatorConfig, state_dir: Path) -> CoordinatorConfig:
 
 
 async def adapter_of(config: CoordinatorConfig) -> str:
-    """The last adapter of a federation that is played to its end."""
+    """Run a federation to completion and return the digest of its final adapter."""
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
         return (await observer.finished()).adapter_digest
 
 
-async def test_a_federation_goes_on_from_a_backup_of_a_living_coordinator(tmp_path: Path) -> None:
+async def test_a_federation_resumes_from_a_backup_of_a_running_coordinator(tmp_path: Path) -> None:
     expected = await adapter_of(config_of(tmp_path / "undisturbed"))
     config = config_of(tmp_path)
     async with serving(config) as address, clients_of(address, RANKS) as (ada, bob, cem):
@@ -67,7 +67,7 @@ async def test_a_federation_goes_on_from_a_backup_of_a_living_coordinator(tmp_pa
         task = await bob.fetch_task()
         content = await bob.train(task)
         made = await asyncio.to_thread(back_up, source_of(config), tmp_path / "backup")
-        # The time that will be lost: a round is finished, the next one is under way.
+        # The restore loses this progress: one round finishes and the next one starts.
         await bob.upload(task, content)
         assert await bob.submit(task, content) is Outcome.ACCEPTED
         await cem.do(await cem.fetch_task())
@@ -79,14 +79,14 @@ async def test_a_federation_goes_on_from_a_backup_of_a_living_coordinator(tmp_pa
     async with serving(restored) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         _, bob, _ = clients
         with pytest.raises(Exception, match="round 2"):
-            await bob.submit(lost, content)  # of a round that has not been yet
+            await bob.submit(lost, content)  # the restored coordinator has not opened this round yet
         await asyncio.gather(*(client.work() for client in clients))
         assert (await observer.finished()).adapter_digest == expected
     taken = [event_of(entry) for entry in entries_of(restored)][made.sequence :]
     assert isinstance(taken[0], LeasesSkipped)
 
 
-async def test_a_lease_of_the_lost_time_is_never_given_again_nor_taken(tmp_path: Path) -> None:
+async def test_a_lease_issued_after_the_backup_is_neither_reissued_nor_accepted(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     async with serving(config) as address, clients_of(address, RANKS) as (ada, _, _):
         await asyncio.to_thread(back_up, source_of(config), tmp_path / "backup")
@@ -96,7 +96,7 @@ async def test_a_lease_of_the_lost_time_is_never_given_again_nor_taken(tmp_path:
     restore(tmp_path / "backup", restored.state_dir)
     async with serving(restored) as address:
         ada = NumpyClient(address, "ada", 2)
-        with pytest.raises(LeaseSuperseded, match="lease 1 is over; drop this task"):
+        with pytest.raises(LeaseSuperseded, match="lease 1 has ended; drop this task"):
             await ada.upload(lost, content)
         task = await ada.fetch_task()
         assert task.lease_token > SKIPPED_LEASES > lost.lease_token
@@ -106,8 +106,8 @@ async def test_a_lease_of_the_lost_time_is_never_given_again_nor_taken(tmp_path:
         await ada.rpc.close()
 
 
-async def test_workers_that_outlive_their_coordinator_go_on_with_the_restored_one(tmp_path: Path) -> None:
-    """Real processes: the port stays the same, nobody tells the clients anything."""
+async def test_workers_that_outlive_their_coordinator_continue_with_the_restored_one(tmp_path: Path) -> None:
+    """The coordinator is a real process that restarts on the same port. The clients are not notified."""
     expected = await adapter_of(config_of(tmp_path / "undisturbed", rounds__num_rounds=4))
     settings = settings_of(tmp_path, rounds__num_rounds=4)
     process = CoordinatorProcess(tmp_path, settings)
@@ -134,7 +134,7 @@ async def test_workers_that_outlive_their_coordinator_go_on_with_the_restored_on
         process.close()
 
 
-# ---------------------------------------------------------------- what a backup is made of
+# ---------------------------------------------------------------- backup contents
 
 
 @pytest.fixture
@@ -147,9 +147,9 @@ async def made(tmp_path: Path) -> Path:
     return tmp_path / "backup"
 
 
-async def test_every_changed_or_missing_file_is_found_by_name(made: Path, tmp_path: Path) -> None:
+async def test_every_changed_or_missing_file_is_reported_by_name(made: Path, tmp_path: Path) -> None:
     names = [*read_backup(made).files, MANIFEST_FILE]
-    assert len(names) >= 6  # journal, head, manifest, adapter, update, slice, the list itself
+    assert len(names) >= 6  # journal, head, manifest, adapter, update, slice, backup manifest
     for name in names:
         whole = (made / name).read_bytes()
         (made / name).write_bytes(whole[:-2] + bytes([whole[-2] ^ 1]) + whole[-1:])
@@ -163,7 +163,7 @@ async def test_every_changed_or_missing_file_is_found_by_name(made: Path, tmp_pa
     restore(made, tmp_path / "restored")
 
 
-async def test_nobody_else_may_read_a_backup_or_what_is_restored(made: Path, tmp_path: Path) -> None:
+async def test_only_the_owner_can_read_a_backup_or_a_restored_folder(made: Path, tmp_path: Path) -> None:
     restore(made, tmp_path / "restored")
     for folder in (made, tmp_path / "restored"):
         assert folder.stat().st_mode & 0o777 == 0o700
@@ -171,27 +171,25 @@ async def test_nobody_else_may_read_a_backup_or_what_is_restored(made: Path, tmp
         assert {path.stat().st_mode & 0o777 for path in journals} == {0o600}
 
 
-async def test_nothing_is_ever_restored_or_backed_up_over_something(made: Path, tmp_path: Path) -> None:
+async def test_restore_and_backup_never_overwrite(made: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
     before = sorted(state.rglob("*"))
-    with pytest.raises(ConfigError, match="nothing is ever restored over it"):
+    with pytest.raises(ConfigError, match="a restore never overwrites anything"):
         restore(made, state)
-    with pytest.raises(ConfigError, match="exists already"):
+    with pytest.raises(ConfigError, match="already exists"):
         back_up(BackupSource("digits", state, state / JOURNAL_FILE), made)
     assert sorted(state.rglob("*")) == before
     assert not [path for path in tmp_path.iterdir() if ".restoring-" in path.name]  # noqa: ASYNC240
 
 
-async def test_a_backup_that_was_not_finished_is_no_backup(made: Path, tmp_path: Path) -> None:
+async def test_an_incomplete_backup_is_refused(made: Path, tmp_path: Path) -> None:
     (made / MANIFEST_FILE).unlink()
-    with pytest.raises(ConfigError, match="not a finished backup"):
+    with pytest.raises(ConfigError, match="not a complete backup"):
         restore(made, tmp_path / "restored")
 
 
-async def test_a_restored_journal_that_lacks_its_end_is_refused_even_if_the_list_was_made_for_it(
-    made: Path, tmp_path: Path
-) -> None:
-    """Someone puts an older journal into the backup and makes the list anew: the chain's head still tells."""
+async def test_a_truncated_journal_is_refused_even_if_the_backup_manifest_matches(made: Path, tmp_path: Path) -> None:
+    """The head of the hash chain reveals an older journal, even after the backup manifest is regenerated."""
     backup = read_backup(made)
     older = tmp_path / "older.sqlite"
     shutil.copy(made / JOURNAL_FILE, older)
@@ -206,7 +204,7 @@ async def test_a_restored_journal_that_lacks_its_end_is_refused_even_if_the_list
     assert not (tmp_path / "restored").exists()
 
 
-async def test_a_blob_that_is_swept_meanwhile_makes_the_backup_begin_again(
+async def test_a_backup_starts_over_if_a_blob_is_swept_during_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1)
@@ -240,10 +238,10 @@ async def test_a_damaged_state_is_not_backed_up(tmp_path: Path) -> None:
     assert not (tmp_path / "backup").exists()
 
 
-# ---------------------------------------------------------------- the verbs
+# ---------------------------------------------------------------- the commands
 
 
-async def test_the_verbs_carry_state_and_authority_away_and_back(
+async def test_the_commands_back_up_and_restore_the_state_and_the_ca(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = settings_of(tmp_path, rounds__num_rounds=1)
@@ -261,9 +259,11 @@ async def test_the_verbs_carry_state_and_authority_away_and_back(
     assert main(["backup", str(config), str(tmp_path / "without"), "--without-authority"]) == ExitCode.OK
     assert "federation digits after round 1" in capsys.readouterr().out
     assert not (tmp_path / "without" / "authority").exists()
-    config.write_text(config.read_text().replace(str(authority), "authority"))  # seen from another folder
+    config.write_text(
+        config.read_text().replace(str(authority), "authority")
+    )  # a relative path, resolved in another folder
     assert main(["backup", str(config), str(tmp_path / "half")]) == ExitCode.USAGE
-    assert f"start this one in {tmp_path}" in capsys.readouterr().err
+    assert f"run this command in {tmp_path}" in capsys.readouterr().err
 
     back = ["restore", str(tmp_path / "backup"), str(tmp_path / "restored"), "--authority", str(tmp_path / "again")]
     assert main(back) == ExitCode.OK
@@ -271,7 +271,7 @@ async def test_the_verbs_carry_state_and_authority_away_and_back(
     assert (tmp_path / "again" / "ca-key.pem").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "again" / "sites" / "ada.json").is_file()
     assert main(back) == ExitCode.USAGE
-    assert "something is there already" in capsys.readouterr().err
+    assert "exists and is not empty" in capsys.readouterr().err
     restored = at(CoordinatorConfig.model_validate(settings), tmp_path / "restored")
     async with serving(restored) as address, observing(address) as observer:
         assert (await observer.see()).adapter_digest == expected
@@ -280,11 +280,11 @@ async def test_the_verbs_carry_state_and_authority_away_and_back(
 @pytest.mark.parametrize(
     ("make", "sentence"),
     [
-        (lambda folder: folder, "no coordinator's state folder"),
+        (lambda folder: folder, "not a coordinator's state folder"),
         (lambda folder: folder / "nothing", "nothing"),
     ],
 )
-def test_what_is_no_state_is_no_backup(
+def test_a_path_that_is_not_a_state_folder_is_not_backed_up(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], make: Callable[[Path], Path], sentence: str
 ) -> None:
     assert main(["backup", str(make(tmp_path)), str(tmp_path / "backup")]) == ExitCode.USAGE

@@ -1,4 +1,4 @@
-"""A backup and what is restored from it on the disk: durable before it is told, and nothing of a failure stays."""
+"""Backups and restores are durable before they report success, and a failure leaves nothing behind."""
 
 import os
 from dataclasses import replace
@@ -18,7 +18,7 @@ RANKS = {"ada": 2, "bob": 4}
 
 @pytest.fixture
 async def config(tmp_path: Path) -> CoordinatorConfig:
-    """Of a federation in the middle of its second round; its coordinator has ended."""
+    """The settings of a federation whose coordinator stopped in the middle of the second round."""
     config = config_of(tmp_path, rounds__min_clients=2)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         for client in (*clients, clients[0]):
@@ -32,7 +32,7 @@ def source_of(config: CoordinatorConfig) -> BackupSource:
 
 
 class Tape:
-    """Which files and folders were synced, and what was renamed, in order."""
+    """Records fsync and rename calls in order."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls: list[tuple[str, str]] = []
@@ -50,7 +50,7 @@ class Tape:
         monkeypatch.setattr(os, "replace", spy_replace)
 
     def synced_before(self, renamed: Path) -> set[str]:
-        """What was synced before the last of all, this name, was given."""
+        """Return the paths that were synced before the rename to `renamed`."""
         return {path for call, path in self.calls[: self.calls.index(("replace", str(renamed)))] if call == "fsync"}
 
     def synced_after(self, renamed: Path) -> set[str]:
@@ -58,12 +58,12 @@ class Tape:
 
 
 def everything_in(folder: Path) -> set[str]:
-    """Its files and folders and itself, by their place in it; what SQLite syncs itself is left out."""
+    """Return the relative paths of the folder and its contents, except the journal and the backup manifest."""
     paths = [folder, *folder.rglob("*")]
     return {str(path.relative_to(folder)) for path in paths if path.name not in {JOURNAL_FILE, MANIFEST_FILE}}
 
 
-async def test_a_further_attempt_copies_only_what_the_one_before_has_not(
+async def test_a_retry_copies_only_the_missing_blobs(
     config: CoordinatorConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blobs = FileBlobs(config.state_dir / "blobs")
@@ -73,7 +73,7 @@ async def test_a_further_attempt_copies_only_what_the_one_before_has_not(
     def copy(source: Path, target: Path) -> None:
         copied.append(target.name)
         real(source, target)
-        if target.name == stale:  # the last one; the moment after does not need it
+        if target.name == stale:  # the last blob; the next snapshot does not need it
             monkeypatch.setattr(backup_module, "_older_adapters", wanted)
             raise backup_module._Swept
 
@@ -91,7 +91,7 @@ async def test_a_further_attempt_copies_only_what_the_one_before_has_not(
     )
 
 
-async def test_a_backup_is_durable_before_its_last_file_says_so(
+async def test_a_backup_is_durable_before_its_manifest_is_written(
     config: CoordinatorConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backup = tmp_path / "backup"
@@ -104,7 +104,7 @@ async def test_a_backup_is_durable_before_its_last_file_says_so(
     assert {str(backup), str(tmp_path)} <= tape.synced_after(backup / MANIFEST_FILE)
 
 
-async def test_what_is_restored_is_durable_before_it_has_its_place(
+async def test_a_restored_folder_is_durable_before_it_is_renamed_into_place(
     config: CoordinatorConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = tmp_path / "backup"
@@ -114,11 +114,13 @@ async def test_what_is_restored_is_durable_before_it_has_its_place(
     restore(made, state)
     monkeypatch.undo()
     half_made = tmp_path / f"restored.restoring-{os.getpid()}"
-    renamed = {path for call, path in tape.calls if call == "replace"}  # synced under the name of a part
+    renamed = {path for call, path in tape.calls if call == "replace"}  # synced under a temporary name
     assert {str(half_made / name) for name in everything_in(state)} - renamed <= tape.synced_before(state)
     folders = {half_made / path.relative_to(state) for path in [state, *state.rglob("*")] if path.is_dir()}
     at = tape.calls.index(("replace", str(state)))
-    assert set(tape.calls[at - len(folders) : at]) == {("fsync", str(folder)) for folder in folders}  # with all in them
+    assert set(tape.calls[at - len(folders) : at]) == {
+        ("fsync", str(folder)) for folder in folders
+    }  # and their entries
     assert str(tmp_path) in tape.synced_after(state)
 
 
@@ -131,7 +133,7 @@ async def test_a_restore_that_fails_leaves_nothing_behind_and_the_same_command_w
     back_up(replace(source_of(config), authority=authority), tmp_path / "backup")
     real = backup_module._put_in_place
 
-    for failing in (places[1], places[0]):  # the authority's place first, as they come
+    for failing in (places[1], places[0]):  # in restore order: the CA folder first
 
         def put(made: Path, target: Path, failing: Path = failing) -> None:
             if target == failing:
@@ -148,7 +150,7 @@ async def test_a_restore_that_fails_leaves_nothing_behind_and_the_same_command_w
     assert (places[1] / "ca-key.pem").read_bytes() == b"secret"
 
 
-async def test_a_backup_that_lacks_a_needed_blob_is_refused_even_if_its_list_is_whole(
+async def test_a_backup_that_lacks_a_needed_blob_is_refused_even_if_its_manifest_is_consistent(
     config: CoordinatorConfig, tmp_path: Path
 ) -> None:
     made = tmp_path / "backup"
@@ -157,6 +159,6 @@ async def test_a_backup_that_lacks_a_needed_blob_is_refused_even_if_its_list_is_
     for blob in [name for name in backup.files if name.startswith("blobs/")]:
         files = {name: described for name, described in backup.files.items() if name != blob}
         (made / MANIFEST_FILE).write_bytes(backup_module._manifest(replace(backup, files=files)))
-        with pytest.raises(CorruptStore, match="the backup lacks what its journal needs"):
+        with pytest.raises(CorruptStore, match="the backup lacks a blob that its journal needs"):
             restore(made, tmp_path / "restored")
         assert not (tmp_path / "restored").exists()

@@ -1,6 +1,7 @@
-"""Everything that can be wrong: its own reason and code, a message that says what and whose, and no effect at all.
+"""Every invalid request gets its own reason and status code and a message that names the fault, and has no effect.
 
-In every story ada does well and bob (rank 2 of at most 8) or a newcomer does not; the round ends for whoever is left.
+In every case ada behaves correctly, while bob (rank 2 of at most 8) or a new client does not. The round finishes with
+the remaining clients.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -60,7 +61,7 @@ OTHER = digest_of(b"another base model")
 
 @dataclass
 class Site:
-    """Where a row happens: bob has fetched his task and made his update."""
+    """The starting point of a test case: bob has fetched a task and trained an update."""
 
     observer: Observer
     bob: NumpyClient
@@ -119,7 +120,7 @@ class Site:
         return answer.outcome
 
     async def send(self, content: bytes, **changes: Any) -> None:
-        """Announces, streams and submits."""
+        """Announce, stream and submit an update."""
         await self.begin(content)
         await self.stream(digest_of(content), content)
         await self.submit(content, **changes)
@@ -133,11 +134,11 @@ class Row:
     name: str
     act: Act
     error: type[RafloraError]
-    says: Sequence[str]  # found, expected, whose
+    says: Sequence[str]  # message fragments: the actual value, the expected value, the client
 
 
 def spec_message(**shapes: tuple[int, int]) -> pb.AdapterSpec:
-    """The federation's spec, with these shapes instead or besides."""
+    """Return the federation's spec with these shapes replaced or added."""
     modules = {m.name: (m.out_features, m.in_features) for m in SPEC.modules} | {
         name.replace("_", "."): shape for name, shape in shapes.items()
     }
@@ -226,10 +227,10 @@ JOIN_ROWS = [
     Row("an empty spec", lambda s: s.join(spec=pb.AdapterSpec()), InvalidRequest, ["no adapted module"]),
     Row("an old protocol", lambda s: s.join(protocol=0), ProtocolTooOld, ["0 to 0", "1 to 1", "upgrade the worker"]),
     Row("a newer protocol", lambda s: s.join(protocol=9), ProtocolTooOld, ["9 to 9", "upgrade the coordinator"]),
-    Row("somebody else's name", lambda s: s.join(client_id="bob"), IdentityConflict, ["'bob'", "name of its own"]),
+    Row("somebody else's name", lambda s: s.join(client_id="bob"), IdentityConflict, ["'bob'", "a unique name"]),
     Row("no name", lambda s: s.join(client_id=""), InvalidRequest, ["1 to 100 letters, digits"]),
     Row("a name of two lines", lambda s: s.join(client_id="a\nb"), InvalidRequest, ["letters, digits"]),
-    Row("no key", lambda s: s.join(enrol_key=""), InvalidRequest, ["'eve'", "enrolment key"]),
+    Row("no key", lambda s: s.join(enrol_key=""), InvalidRequest, ["'eve'", "enrollment key"]),
     Row("rank 0", lambda s: s.join(max_rank=0), InvalidRequest, ["'eve'", "max_rank 0", "at least 1"]),
     Row("no examples", lambda s: s.join(num_examples=0), InvalidRequest, ["'eve'", "num_examples 0"]),
     Row("a speed that is no number", lambda s: s.join(examples_per_second=float("nan")), InvalidRequest,
@@ -282,7 +283,7 @@ SUBMIT_ROWS = [
     Row("too many metrics", lambda s: s.send(s.update, metrics={str(i): 0.0 for i in range(65)}), InvalidRequest,
         ["65 metrics", "at most 64"]),
     Row("a second, different update", submit_another_one, UpdateConflict,
-        ["'bob', round 1", "was accepted before", digest_of(of_rank(BOB_RANK))[:12]]),
+        ["'bob', round 1", "was already accepted", digest_of(of_rank(BOB_RANK))[:12]]),
     Row("an evicted client", be_evicted_and_submit, Evicted, ["'bob'", "sends noise"]),
 ]  # fmt: skip
 OTHER_ROWS = [
@@ -298,14 +299,14 @@ OTHER_ROWS = [
         admin("SetClientRank", admin_pb2.SetClientRankRequest(client_id="bob", lora_rank=3)),
         WrongRank, ["'bob'", "rank 3", "1 to 2"]),
     Row("a round that is not open", admin("CloseRound", admin_pb2.CloseRoundRequest(round=4)), StaleRound,
-        ["round 4 is not open; open is round 1"]),
+        ["round 4 is not open; currently open: round 1"]),
     Row("a round without updates", admin("CloseRound", admin_pb2.CloseRoundRequest(round=1)), InvalidRequest,
         ["round 1 holds no update"]),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize("row", JOIN_ROWS + UPLOAD_ROWS + SUBMIT_ROWS + OTHER_ROWS, ids=lambda row: row.name)
-async def test_it_is_refused_by_name_and_changes_nothing(tmp_path: Path, row: Row) -> None:
+async def test_an_invalid_request_is_refused_with_its_reason_and_changes_nothing(tmp_path: Path, row: Row) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1, rounds__min_clients=2)
     async with AsyncExitStack() as stack:
         address = await stack.enter_async_context(serving(config))
@@ -330,7 +331,7 @@ async def test_it_is_refused_by_name_and_changes_nothing(tmp_path: Path, row: Ro
 
 
 async def refusal_of(site: Site, row: Row, config: Any) -> tuple[grpc.aio.AioRpcError, list[str]]:
-    """How the row's act was refused, and the kinds of the entries that it left in the journal."""
+    """Return the error of the row's action and the kinds of the journal entries that the action added."""
     before = entries_of(config)
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await row.act(site)
@@ -348,26 +349,26 @@ def assert_is(refusal: grpc.aio.AioRpcError, row: Row) -> None:
         assert trailing[COMMITTED_BYTES_KEY].isdecimal()
 
 
-def test_every_row_has_a_name_of_its_own() -> None:
+def test_every_row_has_a_unique_name() -> None:
     names = [row.name for row in JOIN_ROWS + UPLOAD_ROWS + SUBMIT_ROWS + OTHER_ROWS]
     assert len(set(names)) == len(names)
 
 
 @pytest.mark.parametrize("changes", [{"client_id": ""}, {"enrol_key": ""}, {"max_rank": 0}, {"spec": pb.AdapterSpec()}])
-async def test_a_refused_join_does_not_found_a_federation(tmp_path: Path, changes: dict[str, Any]) -> None:
+async def test_a_refused_join_does_not_initialize_a_federation(tmp_path: Path, changes: dict[str, Any]) -> None:
     config = config_of(tmp_path)
     async with serving(config) as address, observing(address) as observer:
-        site = Site(observer, *[None] * 3)  # type: ignore[arg-type] - nobody is here yet
+        site = Site(observer, *[None] * 3)  # type: ignore[arg-type] - no client has joined yet
         with pytest.raises(grpc.aio.AioRpcError):
             await site.join(**changes)
         assert (await observer.see()).phase == status_pb2.PHASE_WAITING_FOR_SPEC
     assert entries_of(config) == []
 
 
-async def test_a_global_rank_that_fits_no_layer_is_told_to_the_first_worker(tmp_path: Path) -> None:
+async def test_a_global_rank_that_fits_no_layer_is_reported_to_the_first_worker(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path, adapter__global_rank=64)) as address, observing(address) as observer:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await Site(observer, *[None] * 3).join()  # type: ignore[arg-type] - nobody is here yet
+            await Site(observer, *[None] * 3).join()  # type: ignore[arg-type] - no client has joined yet
         assert "encoder.1.dense is 11 x 20, so at most rank 11 fits" in (refused.value.details() or "")
         assert (await observer.see()).phase == status_pb2.PHASE_WAITING_FOR_SPEC
 
@@ -388,6 +389,6 @@ async def test_refused_bytes_can_be_sent_again_and_are_checked_again(tmp_path: P
         assert (await bob.rpc.poll_task(30.0)).is_finished
 
 
-def test_the_rows_update_is_what_a_good_client_sends() -> None:
+def test_the_update_used_by_the_rows_is_valid() -> None:
     decoded: Adapter = decode(of_rank(BOB_RANK), Layout(SPEC, BOB_RANK), "bob")
     assert decoded.rank == BOB_RANK

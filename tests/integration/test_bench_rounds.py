@@ -1,4 +1,4 @@
-"""The rounds that are measured are whole rounds: benchmarks/rounds and benchmarks/load/growth in small. Linux only."""
+"""Small runs of benchmarks/rounds and benchmarks/load/growth measure complete rounds. Linux only."""
 
 import sys
 from pathlib import Path
@@ -12,14 +12,12 @@ from benchmarks.rounds.timeline import timeline
 
 pytestmark = [
     pytest.mark.search,
-    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="asks /proc"),
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc"),
 ]
 
 
 @pytest.mark.parametrize("has_no_bytes", [True, False])
-def test_a_small_round_ends_with_the_next_task_and_costs_both_processes_something(
-    tmp_path: Path, has_no_bytes: bool
-) -> None:
+def test_a_small_round_ends_with_the_next_task_and_takes_measurable_time(tmp_path: Path, has_no_bytes: bool) -> None:
     with our_rounds(tmp_path / "federation", RoundKind(num_workers=2, has_no_bytes=has_no_bytes)) as ours:
         turns = [ours.turn() for _ in range(5)]
         assert not ours.workers.has_ended
@@ -28,7 +26,7 @@ def test_a_small_round_ends_with_the_next_task_and_costs_both_processes_somethin
     assert ours.workers.has_ended
 
 
-def test_an_empty_round_has_durable_results_and_no_bytes_and_the_smallest_real_one_merges() -> None:
+def test_an_empty_round_only_records_results_and_the_smallest_real_round_aggregates() -> None:
     empty, smallest = ({span.name for span in timeline(case, turns=2)} for case in ("empty", "smallest"))
     assert {"round", "result recorded", "journal commit", "task polled"} <= empty
     assert not {"slice sent", "upload received", "merge"} & empty
@@ -42,7 +40,7 @@ async def test_growth_counts_time_memory_and_bytes_of_whole_rounds(tmp_path: Pat
     assert cost.peak_mib >= cost.idle_mib > 0
 
 
-def test_a_program_that_ends_says_why(tmp_path: Path) -> None:
+def test_a_program_that_exits_reports_why(tmp_path: Path) -> None:
     command = (sys.executable, "-c", "import sys; sys.exit('no such layer')")
     with Program(command, tmp_path / "log") as program, pytest.raises(ProgramFailed, match="no such layer"):
         program.hear(seconds=30)

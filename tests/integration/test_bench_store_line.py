@@ -1,4 +1,4 @@
-"""What a round costs with PostgreSQL and an object store is measured on whole rounds, and harms no federation."""
+"""The traffic benchmark for PostgreSQL and an object store measures complete rounds and harms no federation."""
 
 import json
 import subprocess
@@ -33,7 +33,7 @@ def test_a_measurement_of_traffic_empties_no_prefix_in_use(shelf: Shelf, capsys:
 
 @needs_postgres
 @pytest.mark.search
-@pytest.mark.skipif(sys.platform != "linux", reason="asks /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_database(
     shelf: Shelf, database: str
 ) -> None:
@@ -46,7 +46,7 @@ def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_data
     measured = json.loads(done.stdout)
     rounds, update_bytes = {each["arm"]: each for each in measured["rounds"]}, measured["update_bytes"]
     assert {each["in_bytes"] // update_bytes for each in rounds.values()} == {4}
-    # Four slices go to the sites; four updates and the next adapter, which is its own slice here, to the store.
+    # Four slices go to the sites. Four updates and the next adapter, which equals its slice here, go to the store.
     sent = {arm: each["out_bytes"] // update_bytes for arm, each in rounds.items()}
     assert sent == {"disk": 4, "journal": 4, "store": 9, "direct": 1}
     assert rounds["journal"]["out_bytes"] > rounds["disk"]["out_bytes"] + 2_000

@@ -1,4 +1,4 @@
-"""Evaluators, the best adapter and the early stop over the wire, through kill -9: what is counted, kept and served."""
+"""Evaluators, the best adapter and early stopping over gRPC, including restarts after kill -9."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -35,7 +35,7 @@ STOPPED = "no improvement of accuracy for 2 evaluations; best 0.875 in round 2"
 
 @dataclass
 class ScoredClient(NumpyClient):
-    """A client whose accuracy is the round's; it may be an evaluator."""
+    """A client that reports a fixed accuracy for each round. It can be an evaluator."""
 
     evaluates_only: bool = False
     accuracies: Mapping[int, float] = field(default_factory=lambda: ACCURACIES)
@@ -55,7 +55,7 @@ class ScoredClient(NumpyClient):
 
 @asynccontextmanager
 async def crew_of(address: str, evaluator: bool = True) -> AsyncIterator[list[ScoredClient]]:
-    """Eve, who evaluates 1,000 examples at rank 8 and finds everything worse, and three who train."""
+    """Yield three training clients and the evaluator eve, who reports a lower accuracy on 1,000 examples at rank 8."""
     eve = ScoredClient(address, "eve", 8, 1_000, evaluates_only=True, accuracies=dict.fromkeys(range(1, 10), 0.25))
     crew = [eve] if evaluator else []
     crew += [ScoredClient(address, name, rank, 10 * (i + 1)) for i, (name, rank) in enumerate(RANKS.items())]
@@ -69,7 +69,7 @@ async def crew_of(address: str, evaluator: bool = True) -> AsyncIterator[list[Sc
 
 
 async def play_round(crew: Sequence[ScoredClient]) -> None:
-    """One round from its opening to the end of its evaluation."""
+    """Run one round, including its evaluation."""
     for client in crew:
         if not client.evaluates_only:
             assert await client.do(await client.fetch_task()) is Outcome.ACCEPTED
@@ -138,7 +138,7 @@ async def test_the_best_adapter_outlives_later_rounds_and_kills_and_patience_end
     assert adapters <= FileBlobs(tmp_path / "state" / "blobs").digests()
 
 
-async def test_the_scores_of_a_round_are_those_of_who_trains_of_each_rank_and_of_the_evaluators(
+async def test_a_round_reports_federated_per_rank_and_central_scores(
     tmp_path: Path,
 ) -> None:
     config = config_of(tmp_path, rounds__evaluate_every=1, evaluation__source="central")
@@ -163,7 +163,7 @@ async def test_the_scores_of_a_round_are_those_of_who_trains_of_each_rank_and_of
     assert [(c.client_id, c.lora_rank) for c in clients if c.evaluates_only] == [("eve", 8)]
 
 
-async def test_a_metric_that_nobody_tells_is_warned_of_once_and_there_is_no_best_adapter(tmp_path: Path) -> None:
+async def test_an_unreported_metric_causes_one_warning_and_no_best_adapter(tmp_path: Path) -> None:
     config = config_of(
         tmp_path, rounds__evaluate_every=1, evaluation__metric="f1", evaluation__patience=1, rounds__num_rounds=3
     )
@@ -173,16 +173,16 @@ async def test_a_metric_that_nobody_tells_is_warned_of_once_and_there_is_no_best
             await play_round(crew)
         status = await observer.finished()
         assert [w for w in status.warnings if "f1" in w] == [
-            "evaluation.metric 'f1' was not among accuracy, eval_loss: round 3 does not count for the best adapter, "
-            "nor for evaluation.patience; set evaluation.metric or evaluation.source to what is told, and start the "
-            "coordinator again (`raflora docs best-adapter`)"
+            "evaluation.metric 'f1' was not among accuracy, eval_loss: round 3 does not count for the best adapter "
+            "or for evaluation.patience; set evaluation.metric or evaluation.source to match what is reported, and "
+            "restart the coordinator (`raflora docs evaluation`)"
         ]
         assert (status.round, status.HasField("best")) == (3, False)
         assert await refusal(observer) == ("NOT_FOUND", "no_best_adapter")
 
 
 async def refusal(observer: Observer) -> tuple[str, str]:
-    """Status and reason of the answer to who asks for the best adapter."""
+    """Request the best adapter and return the status code and reason of the refusal."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await fetch(observer, best=True)
     trailing = dict(caught.value.trailing_metadata() or ())

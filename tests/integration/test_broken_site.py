@@ -1,4 +1,4 @@
-"""One of three sites sends a thousandfold update in every round: the others' federation goes on as if it were not."""
+"""One of three sites scales every update by 1,000. With clipping, the other sites' result is unaffected."""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -28,10 +28,10 @@ BROKEN, HONEST = "eve", ("ada", "bob")
 
 @dataclass
 class Site(Client):
-    """Trains a softmax regression on records of its own."""
+    """A client that trains a softmax regression on its local records."""
 
     records: range = field(default=range(0))
-    factor: float = 1.0  # by which its change is off
+    factor: float = 1.0  # multiplies the change that training made
 
     async def join(self, base_model: str = DIGEST) -> None:
         profile = RankProfile(self.rank, "cpu", 1 << 30, self.num_examples)
@@ -44,7 +44,7 @@ class Site(Client):
         return encode(self.off(begun, NumpyWork().train(local).adapter))
 
     def off(self, begun: Adapter, ended: Adapter) -> Adapter:
-        """What it sends."""
+        """Return the update to send, with its change scaled by `factor`."""
         factor = np.float32(self.factor)
         modules = {
             name: Factors(
@@ -71,7 +71,7 @@ def federation(folder: Path, sites: Collection[str], **changes: object) -> Coord
 
 
 def sites_at(address: str, sites: Collection[str]) -> list[Site]:
-    """With other records each."""
+    """Return clients with disjoint records."""
     ends = list(accumulate(SITES[name][1] for name in SITES))
     return [
         Site(address, name, rank, records, records=range(end - records, end), factor=1000.0 if name == BROKEN else 1.0)
@@ -81,7 +81,7 @@ def sites_at(address: str, sites: Collection[str]) -> list[Site]:
 
 
 async def take_part(address: str, sites: Collection[str], rounds: int = ROUNDS) -> None:
-    """In so many rounds; afterwards nobody is connected."""
+    """Train for this many rounds, then disconnect all clients."""
     clients = sites_at(address, sites)
     try:
         for client in clients:
@@ -99,7 +99,7 @@ async def rounds_of(observer: Observer) -> Sequence[status_pb2.RoundSummary]:
 
 
 async def accuracy_of(observer: Observer) -> float:
-    """Of the published adapter, on records that no site has."""
+    """Return the accuracy of the published adapter on records that no site has."""
     _, content = await observer.fetch()
     adapter = decode(content, Layout(SPEC, RANK), "the published adapter")
     return NumpyWork().evaluate(adapter, EvaluationSet("test"), scaling=1.0).accuracy
@@ -131,7 +131,7 @@ async def test_the_result_is_as_good_as_without_the_broken_site(tmp_path: Path) 
         assert [each.client_id for each in summary.contributions if each.clipped] == [BROKEN]
 
 
-async def test_without_the_setting_it_ruins_the_first_round(tmp_path: Path) -> None:
+async def test_without_max_change_the_broken_site_ruins_the_first_round(tmp_path: Path) -> None:
     config = federation(tmp_path, SITES, aggregation__max_change=None)
     async with serving(config) as address, observing(address) as observer:
         await take_part(address, SITES, rounds=1)
@@ -141,8 +141,8 @@ async def test_without_the_setting_it_ruins_the_first_round(tmp_path: Path) -> N
         assert answer.status.paused or await accuracy_of(observer) < 0.3
 
 
-async def test_a_coordinator_that_starts_again_clips_as_if_nothing_had_been(tmp_path: Path) -> None:
-    """What is usual stands in the journal."""
+async def test_a_restart_of_the_coordinator_does_not_change_clipping(tmp_path: Path) -> None:
+    """The typical update size is stored in the journal."""
     at_once, in_two = federation(tmp_path / "at-once", SITES), federation(tmp_path / "in-two", SITES)
     async with serving(at_once) as address, observing(address) as observer:
         await take_part(address, SITES)

@@ -1,6 +1,6 @@
-"""The text experiments that come with the package, on a tiny data set in the layout that docs/results.md asks for.
+"""The built-in text experiments, on a tiny dataset in the layout that docs/results.md describes.
 
-The numbers mean nothing; that each experiment runs from its data to its rows, with the real MiniLM, does.
+The scores are meaningless. The tests check that each experiment runs end to end with the real MiniLM.
 """
 
 import json
@@ -59,7 +59,7 @@ def simulate(name: str, data: Path, tmp_path: Path, arms: Sequence[str] = ("rafl
 
 
 @pytest.mark.parametrize("name", ["rank-collapse", "clinc150-domains", "transformer", "full-model"])
-def test_an_experiment_on_texts_runs_from_its_data_to_its_rows(name: str, data: Path, tmp_path: Path) -> None:
+def test_a_text_experiment_runs_end_to_end(name: str, data: Path, tmp_path: Path) -> None:
     results = simulate(name, data, tmp_path)
     (run,) = results.runs
     assert (run.status, run.rounds) == ("finished", 2)
@@ -67,7 +67,7 @@ def test_an_experiment_on_texts_runs_from_its_data_to_its_rows(name: str, data: 
     assert all(row.num_examples == 12 for row in results.accuracy)
 
 
-def test_each_site_is_told_what_it_gained(data: Path, tmp_path: Path) -> None:
+def test_the_personalization_experiment_reports_each_sites_gain(data: Path, tmp_path: Path) -> None:
     results = simulate("home", data, tmp_path, ("Dirichlet 0.5", "a topic each"))
     assert {row.key.arm: row.num_test for row in results.gains if row.client == "client-0002"}["a topic each"] == 4
     assert len(results.gains) == 6
@@ -76,8 +76,8 @@ def test_each_site_is_told_what_it_gained(data: Path, tmp_path: Path) -> None:
 
 @pytest.mark.skipif(data_folder() is None, reason="needs BANKING77: RAFLORA_DATA names the folder it is in")
 @pytest.mark.timeout(900)
-def test_rank_collapse_is_there_on_banking77_and_raflora_is_not(tmp_path: Path) -> None:
-    """Two seeds of docs/results/rank-collapse.csv; the bounds are wider than two implementations differ by."""
+def test_flexlora_collapses_on_banking77_and_raflora_does_not(tmp_path: Path) -> None:
+    """Two seeds of docs/results/rank-collapse.csv. The bounds exceed the difference between two implementations."""
     arguments = ["simulate", "rank-collapse", "--out", str(tmp_path), "--arms", "flexlora", "--arms", "raflora"]
     assert main([*arguments, "--seeds", "0", "--seeds", "1", "--format", "json"]) == 0
     results = read_results(tmp_path)

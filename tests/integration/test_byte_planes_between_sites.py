@@ -1,4 +1,4 @@
-"""Bytes travel as byte planes where both sides say so, plainly where one does not know them, and mean the same."""
+"""Transfers use byte planes if both sides support them and plain bytes otherwise. The content is the same."""
 
 import io
 import struct
@@ -33,7 +33,7 @@ async def address(tmp_path: Path) -> AsyncIterator[str]:
 
 
 async def with_planes(client: NumpyClient, address: str) -> None:
-    """The same client with the other setting."""
+    """Reconnect the client with the byte-plane encoding."""
     await client.rpc.close()
     where = CoordinatorAddress(address=address, encoding="byte-planes")
     client.rpc = CoordinatorClient(where, Credentials(client.client_id, client.enrol_key, "0"))
@@ -48,27 +48,27 @@ async def downloaded(stub: Any, task: Task, offset: int, *encodings: "pb.Content
 
 
 async def sent(stub: Any, digest: str, offset: int, *chunks: pb.UploadAdapterRequest) -> int:
-    """What is durable after an upload of these very messages."""
+    """Upload exactly these messages and return the number of committed bytes."""
     who = {"client-id": "ada", "enrol-key": "key-of-ada", "digest": digest, "offset": str(offset)}
     metadata = [(f"raflora-{key}", value) for key, value in who.items()]
     answer = await stub.UploadAdapter(iter(chunks), metadata=metadata, timeout=30)
     return int(answer.committed_bytes)
 
 
-async def test_a_round_in_which_one_site_has_a_slow_link(address: str) -> None:
+async def test_a_round_finishes_when_only_one_site_uses_byte_planes(address: str) -> None:
     async with clients_of(address, RANKS) as (ada, bob):
         await with_planes(ada, address)
         for client in (ada, bob):
             assert await client.do(await client.fetch_task()) is Outcome.ACCEPTED
         async with observing(address) as observer:
             status = await observer.see()
-            # Counted is what went over the wire, in both directions.
+            # The counters measure the encoded bytes, in both directions.
             assert 0 < status.bytes_received < len(ada.sent[1]) + len(bob.sent[1])
             assert 0 < status.bytes_sent < len(ada.received[1]) + len(bob.received[1])
             assert (await observer.finished()).round == 1
 
 
-async def test_a_slice_comes_as_planes_from_any_offset_to_who_asks_and_plainly_to_others(address: str) -> None:
+async def test_a_slice_is_sent_as_planes_from_any_offset_only_on_request(address: str) -> None:
     async with clients_of(address, RANKS) as (ada, _), observing(address) as observer:
         task = await ada.fetch_task()
         content = await ada.download(task)
@@ -78,11 +78,11 @@ async def test_a_slice_comes_as_planes_from_any_offset_to_who_asks_and_plainly_t
             assert len(response.planes) < len(content) - offset
             assert decode(response.planes) == content[offset:]
         assert [r.data for r in await downloaded(observer.federation, task, 0)] == [content]
-        # An odd offset cuts a number in two, so these bytes come as they are.
+        # An odd offset splits a value, so these bytes are sent unencoded.
         assert [r.data for r in await downloaded(observer.federation, task, 1, PLANES)] == [content[1:]]
 
 
-async def test_an_upload_in_planes_counts_plain_bytes_and_goes_on_at_their_offset(address: str) -> None:
+async def test_an_upload_in_planes_counts_plain_bytes_and_resumes_at_their_offset(address: str) -> None:
     async with clients_of(address, RANKS) as (ada, _), observing(address) as observer:
         task = await ada.fetch_task()
         content = await ada.train(task)
@@ -99,7 +99,7 @@ async def test_an_upload_in_planes_counts_plain_bytes_and_goes_on_at_their_offse
         assert await ada.submit(task, content) is Outcome.ACCEPTED
 
 
-async def test_a_bomb_is_refused_by_name_and_what_came_before_stays(address: str) -> None:
+async def test_a_decompression_bomb_is_refused_and_earlier_bytes_are_kept(address: str) -> None:
     async with clients_of(address, RANKS) as (ada, _), observing(address) as observer:
         task = await ada.fetch_task()
         content = await ada.train(task)
@@ -108,7 +108,7 @@ async def test_a_bomb_is_refused_by_name_and_what_came_before_stays(address: str
         bomb = struct.pack("<BI", 2, 1 << 30)
         plain, bad = pb.UploadAdapterRequest(data=content[:10]), pb.UploadAdapterRequest(planes=bomb)
         with pytest.raises(
-            grpc.aio.AioRpcError, match="client 'ada': a chunk in byte planes: 1073741824 bytes"
+            grpc.aio.AioRpcError, match="client 'ada': invalid byte planes in a chunk: 1073741824 bytes"
         ) as refused:
             await sent(observer.federation, blob.digest, 0, plain, bad)
         assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -117,10 +117,10 @@ async def test_a_bomb_is_refused_by_name_and_what_came_before_stays(address: str
         assert await ada.submit(task, content) is Outcome.ACCEPTED
 
 
-async def test_an_older_coordinator_gets_and_gives_plain_bytes() -> None:
+async def test_transfers_with_an_older_coordinator_use_plain_bytes() -> None:
     content = bytes(4000)
     blob = Blob(digest_of(content), len(content))
-    coordinator = ScriptedCoordinator(Script(blobs={blob.digest: content}))  # says nothing of encodings
+    coordinator = ScriptedCoordinator(Script(blobs={blob.digest: content}))  # advertises no encodings
     await coordinator.start()
     where = CoordinatorAddress(address=f"127.0.0.1:{coordinator.port}", encoding="byte-planes")
     client = CoordinatorClient(where, Credentials("ada", "key", "0"))
@@ -134,7 +134,7 @@ async def test_an_older_coordinator_gets_and_gives_plain_bytes() -> None:
     assert coordinator.received_bytes == len(content)
 
 
-async def test_an_older_worker_speaks_protobuf_of_its_own(address: str) -> None:
+async def test_an_older_worker_can_upload_with_the_stock_protobuf_stub(address: str) -> None:
     async with clients_of(address, RANKS) as (ada, _), grpc.aio.insecure_channel(address) as channel:
         stub = federation_pb2_grpc.FederationServiceStub(channel)
         task = await ada.fetch_task()

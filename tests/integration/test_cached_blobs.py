@@ -1,4 +1,4 @@
-"""Blobs in an object store, without a coordinator: what is deleted there, and by whom."""
+"""Storing and deleting blobs in an object store, without a coordinator."""
 
 import pickle
 import threading
@@ -23,14 +23,14 @@ URL = f"s3://{BUCKET}/digits"
 
 @pytest.fixture
 def shelf(monkeypatch: pytest.MonkeyPatch) -> Iterator[Shelf]:
-    monkeypatch.setattr(bucket, "_RETRIES", 0)  # obstore's own, which pause
+    monkeypatch.setattr(bucket, "_RETRIES", 0)  # disable obstore's built-in retries, which sleep
     for module in (bucket, delivery):
         monkeypatch.setattr(module, "CHUNK_BYTES", 1000)  # several for each blob
     with object_store() as shelf:
         yield shelf
 
 
-def test_a_refused_delete_holds_no_upload_up_and_is_tried_again_later(
+def test_a_refused_delete_blocks_no_upload_and_is_retried_later(
     tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bucket, "REST_SECONDS", 60.0)
@@ -44,9 +44,7 @@ def test_a_refused_delete_holds_no_upload_up_and_is_tried_again_later(
         assert blobs.is_behind is (pause == 0.0)
 
 
-def test_a_store_that_answers_while_it_rests_is_asked_again_at_once(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_response_during_the_backoff_ends_the_backoff(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "REST_SECONDS", 60.0)
     store, is_asked, answers = Bucket(URL), threading.Event(), threading.Event()
     store.create("slow", b"an answer")
@@ -93,9 +91,7 @@ def test_a_helper_process_reads_the_same_blobs(tmp_path: Path, shelf: Shelf) -> 
     assert elsewhere.verify(digest).read_bytes() == b"an adapter" * 1000
 
 
-def test_a_coordinator_that_is_not_the_first_any_more_deletes_nothing_of_its_successor(
-    tmp_path: Path, shelf: Shelf
-) -> None:
+def test_a_former_leader_deletes_no_blob_of_its_successor(tmp_path: Path, shelf: Shelf) -> None:
     old, new = (CachedBlobs(tmp_path / name, Bucket(URL), Owner("digits", "database"), "") for name in "ab")
     digest = old.put(b"an update that both were sent")
     new.settle([])
@@ -105,7 +101,7 @@ def test_a_coordinator_that_is_not_the_first_any_more_deletes_nothing_of_its_suc
     assert new.verify(digest)
 
 
-def test_what_a_site_has_put_there_and_a_sweep_has_deleted_is_stored_once_more(tmp_path: Path, shelf: Shelf) -> None:
+def test_a_blob_that_a_site_uploaded_and_a_sweep_deleted_is_stored_again(tmp_path: Path, shelf: Shelf) -> None:
     blobs, content = CachedBlobs(tmp_path / "blobs", Bucket(URL), Owner("digits", "here"), ""), b"an update"
     delivery, update = blobs.expect_delivery(digest_of(content), len(content)), tmp_path / "update"
     update.write_bytes(content)
@@ -118,7 +114,7 @@ def test_what_a_site_has_put_there_and_a_sweep_has_deleted_is_stored_once_more(t
     assert cached.whole_copies(Bucket(URL).objects()[delivery.digest])
 
 
-def test_a_dropped_delivery_is_deleted_when_nothing_more_of_it_can_come(tmp_path: Path, shelf: Shelf) -> None:
+def test_a_dropped_delivery_is_deleted_once_its_urls_have_expired(tmp_path: Path, shelf: Shelf) -> None:
     blobs = CachedBlobs(tmp_path / "blobs", Bucket(URL), Owner("digits", "here"), "")
     delivery = blobs.expect_delivery("0" * 64, 1500)
     delivery.addresses(0)
@@ -133,8 +129,8 @@ def test_a_dropped_delivery_is_deleted_when_nothing_more_of_it_can_come(tmp_path
     assert not blobs.is_behind
 
 
-def test_a_piece_is_read_no_further_than_it_was_announced(tmp_path: Path, shelf: Shelf) -> None:
+def test_a_piece_is_read_only_up_to_its_announced_size(tmp_path: Path, shelf: Shelf) -> None:
     delivery = CachedBlobs(tmp_path / "blobs", Bucket(URL), Owner("digits", "here"), "").expect_delivery("0" * 64, 4000)
-    Bucket(URL).create(delivery.names[1], b"?" * 5000)  # in a store that does not mind the signed length
+    Bucket(URL).create(delivery.names[1], b"?" * 5000)  # as in a store that ignores the signed length
     assert delivery.read(0) == b""
     assert len(delivery.read(1000)) == 1000

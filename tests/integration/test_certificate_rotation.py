@@ -1,4 +1,4 @@
-"""A coordinator that runs shows its next certificate to the next connection: nobody restarts it."""
+"""A running coordinator presents its new certificate to new connections, without a restart."""
 
 import asyncio
 import socket
@@ -19,7 +19,7 @@ SHORT_DAYS = 0.03  # 2,592 s; with the 600 s by which they are backdated a third
 
 
 def serial_shown_by(address: str) -> int:
-    """The serial number of the certificate that a new connection is shown. Blocking."""
+    """Return the serial number of the certificate presented to a new connection. Blocking."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
@@ -30,9 +30,9 @@ def serial_shown_by(address: str) -> int:
     return x509.load_der_x509_certificate(shown).serial_number
 
 
-async def test_a_certificate_that_the_coordinator_issues_to_itself_is_followed_by_the_next(tmp_path: Path) -> None:
+async def test_a_coordinator_renews_the_certificate_that_it_issued_to_itself(tmp_path: Path) -> None:
     clock = WallClock()
-    clock.at -= 2000.0  # so that both certificates are good today
+    clock.at -= 2000.0  # so that both certificates are valid now
     async with a_house(tmp_path, clock, certificate_days=SHORT_DAYS) as house:
         first = await asyncio.to_thread(serial_shown_by, house.address)
         assert await asyncio.to_thread(serial_shown_by, house.address) == first
@@ -43,16 +43,16 @@ async def test_a_certificate_that_the_coordinator_issues_to_itself_is_followed_b
         await house.shake_hands(house.identities.worker("clinic-a"))
 
 
-async def test_certificate_files_that_are_replaced_are_shown_and_open_connections_stay(tmp_path: Path) -> None:
+async def test_replaced_certificate_files_are_used_and_open_connections_survive(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
-    files = {"ca_file": str(identities.folder / "ca.pem"), **write_papers(tmp_path, identities)}
+    files = {"ca_file": str(identities.folder / "ca.pem"), **write_certificate(tmp_path, identities)}
     observer = identities.unregistered(Subject(Role.OBSERVER, "eve", "eve"))
     async with serving(config_of(tmp_path / "federation", server__tls=files)) as address:
         first = await asyncio.to_thread(serial_shown_by, address)
         async with channel_as(address, observer) as channel:
             stub = status_pb2_grpc.StatusServiceStub(channel)
             await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=SECONDS)
-            write_papers(tmp_path, identities)
+            write_certificate(tmp_path, identities)
             second = await asyncio.to_thread(serial_shown_by, address)
             assert second != first
             await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=SECONDS)
@@ -61,8 +61,8 @@ async def test_certificate_files_that_are_replaced_are_shown_and_open_connection
             await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=SECONDS)
 
 
-def write_papers(folder: Path, identities: Identities) -> dict[str, str]:
-    """A coordinator's certificate and key, new ones each time."""
+def write_certificate(folder: Path, identities: Identities) -> dict[str, str]:
+    """Write a new coordinator certificate and key."""
     key, subject = new_key(), Subject(Role.COORDINATOR, "coordinator", "coordinator")
     certificate = identities.authority.issue(subject, private_key(key).public_key(), DAY_SECONDS, ("127.0.0.1",))
     (folder / "cert.pem").write_bytes(certificate)

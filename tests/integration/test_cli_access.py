@@ -1,4 +1,4 @@
-"""The verbs that let people and workers in. They print what a script can use, and overwrite nothing."""
+"""The commands that admit users and workers. Their output is scriptable, and they overwrite nothing."""
 
 import json
 import subprocess
@@ -39,13 +39,13 @@ def run(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> tuple[int
 @pytest.mark.parametrize(
     ("called", "name"), [("chest x-ray", "chest-x-ray"), ("federation", "fl.example.org"), ("Ä", "federation")]
 )
-def test_a_federation_without_a_name_is_called_as_its_folder(tmp_path: Path, called: str, name: str) -> None:
+def test_a_federation_is_named_after_its_folder_by_default(tmp_path: Path, called: str, name: str) -> None:
     folder = tmp_path / called
     assert main(["init", str(folder), "--name", "fl.example.org"]) == 0
     assert load_settings(CoordinatorConfig, folder / "federation.toml", environ={}).name == name
 
 
-def test_init_prints_its_three_lines_and_no_more_where_nobody_looks(tmp_path: Path) -> None:
+def test_init_prints_only_its_three_lines_without_a_terminal(tmp_path: Path) -> None:
     (tmp_path / "vit").mkdir()
     (tmp_path / "vit/config.json").write_text('{"model_type": "vit"}')
     command = [sys.executable, "-m", "raflora.cli.main", "init", "fed", "--model", "vit", "--labels", "no,yes"]
@@ -54,7 +54,7 @@ def test_init_prints_its_three_lines_and_no_more_where_nobody_looks(tmp_path: Pa
     assert done.stderr == ""
 
 
-def test_settings_that_are_written_again_name_the_federation_that_is_there(folder: Path) -> None:
+def test_regenerated_settings_keep_the_name_of_the_existing_federation(folder: Path) -> None:
     config = load_settings(CoordinatorConfig, folder / "federation.toml", environ={})
     config.state_dir.mkdir()
     claim_state_folder(config.state_dir, Owner("federation", ""), FileBlobs(config.state_dir / "blobs"))
@@ -63,7 +63,7 @@ def test_settings_that_are_written_again_name_the_federation_that_is_there(folde
     assert load_settings(CoordinatorConfig, folder / "federation.toml", environ={}).name == "federation"
 
 
-def test_init_makes_settings_that_work_as_they_stand(folder: Path) -> None:
+def test_init_writes_settings_that_work_unchanged(folder: Path) -> None:
     config = load_settings(CoordinatorConfig, folder / "federation.toml", environ={})
     assert config.name == "intents"
     assert config.server.identity is not None
@@ -72,7 +72,7 @@ def test_init_makes_settings_that_work_as_they_stand(folder: Path) -> None:
     assert tomllib.loads((folder / "federation.toml").read_text())["server"]["listen"] == "0.0.0.0:7070"
 
 
-def test_init_writes_a_federation_that_masks_updates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_writes_a_federation_with_secure_aggregation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "init", tmp_path / "fed", "--masked")[0] == 0
     config = load_settings(CoordinatorConfig, tmp_path / "fed" / "federation.toml", environ={})
     check_settings(config)
@@ -103,15 +103,15 @@ def test_init_overwrites_nothing(folder: Path, capsys: pytest.CaptureFixture[str
     key = (folder / "authority/ca.key").read_bytes()
     status, out, err = run(capsys, "init", folder)
     assert (status, out) == (2, "")
-    assert "nothing is overwritten" in err
+    assert "already exists and will not be overwritten" in err
     assert run(capsys, "init", folder, "--if-missing") == (0, "", "")
     assert (folder / "authority/ca.key").read_bytes() == key
 
 
-def test_init_goes_on_where_a_crash_ended_it(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_resumes_after_a_crash(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     authority = {path.name: path.read_bytes() for path in (folder / "authority").iterdir() if path.is_file()}
     (folder / "federation.toml").unlink()
-    (folder / "operator").rename(folder / "operator.part")  # its last step is the one that gives it its name
+    (folder / "operator").rename(folder / "operator.part")  # renaming the folder is the last step
     assert run(capsys, "init", folder)[0] == 2
     assert run(capsys, "init", folder, "--if-missing")[0] == 0
     assert not (folder / "operator.part").exists()
@@ -123,7 +123,7 @@ def test_init_goes_on_where_a_crash_ended_it(folder: Path, capsys: pytest.Captur
     assert (folder / "federation.toml").exists()
 
 
-def test_init_makes_no_second_operator_for_one_that_was_taken_away(
+def test_init_does_not_recreate_an_operator_identity_that_was_moved(
     folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "operator").rename(tmp_path / "safe")
@@ -134,7 +134,7 @@ def test_init_makes_no_second_operator_for_one_that_was_taken_away(
     assert Registry(folder / "authority").person("operator") == before
 
 
-def test_private_things_are_private(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keys_and_tokens_are_readable_only_by_their_owner(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run(capsys, "site", "add", "clinic-a", "--folder", folder, "--out", folder / "token")
     run(capsys, "access", "add", "eve", folder / "eve", "--role", "observer", "--folder", folder)
     private = [folder / part for part in ("authority", "operator", "eve")]
@@ -147,12 +147,12 @@ def test_site_add_prints_the_token_and_nothing_else(folder: Path, capsys: pytest
     token = parse_join_token(out)
     assert (status, token.site, token.address) == (0, "clinic-a", "fl.example.org:7070")
     assert out.count("\n") == 1
-    assert "good for 1 worker of clinic-a until" in err
+    assert "valid for 1 worker of clinic-a until" in err
     subject = read_certificate(token.certificate.encode()).subject
     assert (subject.role, subject.name) == (Role.JOIN, "clinic-a")
 
 
-def test_people_learn_every_name_of_the_coordinator_and_sites_the_best(
+def test_users_get_every_coordinator_name_and_sites_get_the_first(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(capsys, "init", tmp_path / "fed", "--name", "a.example.org", "--name", "b.example.org")[0] == 0
@@ -176,14 +176,14 @@ def test_a_site_is_listed_and_revoked_and_added_again(folder: Path, capsys: pyte
     assert run(capsys, *add)[0] == 0
     assert run(capsys, *add)[0] == 2
     assert run(capsys, *add, "--again")[0] == 0
-    assert run(capsys, "site", "revoke", "clinic-a", "--folder", folder)[1].startswith("site clinic-a is shut out")
+    assert run(capsys, "site", "revoke", "clinic-a", "--folder", folder)[1].startswith("site clinic-a is revoked")
     assert "revoked" in run(capsys, "site", "list", "--folder", folder)[1]
     assert run(capsys, *add)[0] == 0
     listed = json.loads(run(capsys, "site", "list", "--folder", folder, "--format", "json")[1])
     assert [(site["site"], site["is_revoked"]) for site in listed["sites"]] == [("clinic-a", False)]
 
 
-def test_a_script_may_ask_for_a_site_every_time_it_runs(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_site_add_with_if_missing_is_idempotent(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     token = folder / "token"
     add = ("site", "add", "demo", "--workers", "9", "--folder", folder, "--out", token, "--if-missing")
     assert run(capsys, *add)[:2] == (0, f"{token}\n")
@@ -195,14 +195,14 @@ def test_a_script_may_ask_for_a_site_every_time_it_runs(folder: Path, capsys: py
     assert parse_join_token(token.read_text()).site == "demo"
 
 
-def test_people_get_folders_and_lose_their_access(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_user_identity_is_added_and_revoked(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     add = ("access", "add", "eve", folder / "eve", "--role", "observer", "--folder", folder)
     assert run(capsys, *add)[:2] == (0, f"{folder / 'eve'}\n")
     before = (folder / "eve/certificate.pem").read_bytes()
     assert run(capsys, *add)[0] == 2
     assert (folder / "eve/certificate.pem").read_bytes() == before
     assert run(capsys, *add, "--again")[0] == 0
-    assert run(capsys, "access", "revoke", "eve", "--folder", folder)[1] == "observer eve is shut out\n"
+    assert run(capsys, "access", "revoke", "eve", "--folder", folder)[1] == "observer eve is revoked\n"
     listed = json.loads(run(capsys, "access", "list", "--folder", folder, "--format", "json")[1])["people"]
     assert [(p["name"], p["role"], p["is_revoked"]) for p in listed] == [
         ("eve", "observer", True),
@@ -222,7 +222,7 @@ def test_people_get_folders_and_lose_their_access(folder: Path, capsys: pytest.C
         ("site", "add", "a", "--workers", "0"),
     ],
 )
-def test_what_cannot_be_is_said_in_a_line(
+def test_invalid_arguments_exit_with_code_2_and_a_message(
     folder: Path, arguments: tuple[str, ...], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(folder)
@@ -232,10 +232,10 @@ def test_what_cannot_be_is_said_in_a_line(
     assert not (folder / "out").exists()
 
 
-# ---------------------------------------------------------------- keys that lie where an identity shall be made
+# ---------------------------------------------------------------- existing keys in the output folder
 
 
-def test_a_key_that_somebody_put_there_gets_no_certificate(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_planted_key_gets_no_certificate(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = folder / "eve"
     out.mkdir(mode=0o700)
     planted = new_key()
@@ -243,7 +243,7 @@ def test_a_key_that_somebody_put_there_gets_no_certificate(folder: Path, capsys:
     (out / "key.pem").chmod(0o600)
     add = ("access", "add", "eve", out, "--role", "observer", "--folder", folder)
     status, _, err = run(capsys, *add)
-    assert (status, "key.pem is there, and is not the key that eve was given" in err.replace("\n", " ")) == (2, True)
+    assert (status, "key.pem exists but is not the key issued to eve" in err.replace("\n", " ")) == (2, True)
     assert json.loads(run(capsys, "access", "list", "--folder", folder, "--format", "json")[1])["people"] == [
         person
         for person in json.loads(run(capsys, "access", "list", "--folder", folder, "--format", "json")[1])["people"]

@@ -1,4 +1,4 @@
-"""`raflora evaluate`: a tiny model with a PEFT folder through the real lm-eval, on tasks of a folder."""
+"""`raflora evaluate`: the real lm-eval runs local tasks on a tiny model with a PEFT adapter."""
 
 import importlib.util
 import json
@@ -54,7 +54,7 @@ generation_kwargs: {until: ["\\n"], max_gen_toks: 4, do_sample: false}
 metric_list:
   - {metric: exact_match, aggregation: mean, higher_is_better: true}
 """
-# Several commands in one process of their own: lm-eval and torch are loaded once.
+# Runs several commands in one subprocess, so that lm-eval and torch are imported once.
 _DRIVER = """
 import contextlib, io, json, sys
 from raflora.cli.results.origin import RECORD_FILE, write_origin
@@ -111,7 +111,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
 
 
 def other_weights(base: Path, into: Path) -> None:
-    """A model of the same shape, which PEFT would put the adapter on without a word."""
+    """Write a model with the same shapes but other weights, on which PEFT would silently load the adapter."""
     shutil.copytree(base, into)
     weights = load_file(into / "model.safetensors")
     save_file({name: torch.flip(one, [0]) for name, one in weights.items()}, into / "model.safetensors")
@@ -155,7 +155,7 @@ def run(site: Site, *commands: list[str]) -> list[tuple[int, str, str]]:
 
 
 def likelihood_of(site: Site, adapter: Adapter, count: int) -> float:
-    """What the worker's own model finds of the same answers, in the mean."""
+    """Return the mean log-likelihood of the same answers under the worker's model."""
     write_adapter(site.model, adapter, scaling=SCALING)
     tokenizer = tokenizer_in(site.folder / "base")
     given = []
@@ -183,7 +183,7 @@ def test_the_scores_are_those_of_the_base_model_with_the_adapter(
     expected = likelihood_of(site, site.adapter, 4)
     assert likelihood["value"] == pytest.approx(expected, rel=1e-3)
     without = likelihood_of(site, initial_adapter(site.model.spec, 4, seed=1), 4)
-    assert abs(without - expected) > 0.1, "without the adapter it would be another figure"
+    assert abs(without - expected) > 0.1, "the adapter must change the score"
     assert (generation["metric"], generation["filter"], generation["num_fewshot"]) == ("exact_match", "none", 0)
     assert 0.0 <= generation["value"] <= 1.0
     assert (report["limit"], report["base_model"]) == (4, str(site.folder / "base"))
@@ -194,7 +194,7 @@ def test_another_model_of_the_same_shape_is_refused(site: Site, told: dict[str, 
     code, out, err = told["other"]
     assert (code, out) == (2, "")
     assert f"--model {site.folder / 'other'}: its weights have the digest" in err
-    assert f"was trained on {site.model.base_model_digest}; name that very model" in err
+    assert f"was trained on {site.model.base_model_digest}; specify exactly that model" in err
 
 
 def test_a_merged_model_needs_no_base(site: Site, told: dict[str, tuple[int, str, str]]) -> None:
@@ -205,7 +205,7 @@ def test_a_merged_model_needs_no_base(site: Site, told: dict[str, tuple[int, str
     assert report["scores"][0]["value"] == pytest.approx(likelihood_of(site, site.adapter, 6), rel=1e-3)
 
 
-def test_people_get_a_table_and_the_records_base_model(site: Site, told: dict[str, tuple[int, str, str]]) -> None:
+def test_the_default_is_a_table_for_the_recorded_base_model(site: Site, told: dict[str, tuple[int, str, str]]) -> None:
     code, out, err = told["table"]
     assert code == 0, err
     line = next(line for line in out.splitlines() if "tiny_likelihood" in line)
@@ -214,7 +214,7 @@ def test_people_get_a_table_and_the_records_base_model(site: Site, told: dict[st
     assert (few_shot, examples) == ("0", "6")
 
 
-def test_a_device_that_is_not_there_is_refused(told: dict[str, tuple[int, str, str]]) -> None:
+def test_a_missing_device_is_refused(told: dict[str, tuple[int, str, str]]) -> None:
     code, _, err = told["device"]
     assert code == 2
     assert "--device cuda:7: torch sees 0 GPU(s) here" in err
@@ -227,7 +227,7 @@ def test_an_evaluation_on_the_cpu_leaves_a_gpu_alone(site: Site, monkeypatch: py
 
 
 @pytest.mark.skipif(importlib.util.find_spec("bitsandbytes") is None, reason="needs the extra quantized")
-def test_a_quantised_model_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_quantized_model_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda: False)
     folder, bits = tiny_llama(tmp_path / "base"), BitsAndBytesConfig(load_in_4bit=True)  # type: ignore[no-untyped-call]
     AutoModelForCausalLM.from_pretrained(folder, quantization_config=bits, device_map="cpu").save_pretrained(folder)
@@ -235,19 +235,21 @@ def test_a_quantised_model_keeps_its_precision(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.search  # lm-eval reads the descriptions of all its tasks
-def test_a_mistyped_task_names_what_is_close(site: Site) -> None:
+def test_a_mistyped_task_lists_similar_names(site: Site) -> None:
     ((code, out, err),) = run(site, site.command(tasks="tiny_likelihod"))
     assert (code, out) == (2, "")
-    assert "--tasks tiny_likelihod: lm-eval knows no such task; close to it: tiny_likelihood" in err
+    assert "--tasks tiny_likelihod: unknown lm-eval task; similar names: tiny_likelihood" in err
 
 
 def test_a_task_that_needs_a_download_says_so_offline(told: dict[str, tuple[int, str, str]]) -> None:
     code, _, err = told["download"]
     assert code == 1
-    assert "--tasks far_away: with --offline its data set must be on this machine: run once without it" in err
+    assert "--tasks far_away: with --offline its dataset must be on this machine: run once without --offline" in err
 
 
-def test_a_folder_that_is_no_adapter_says_what_is_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_folder_that_is_not_an_adapter_names_the_missing_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "adapter_config.json").write_text("{}")
     command = ["evaluate", str(tmp_path), "--model", "base", "--tasks", "gsm8k"]
     assert main(command) == 2
@@ -257,13 +259,17 @@ def test_a_folder_that_is_no_adapter_says_what_is_missing(tmp_path: Path, capsys
 @pytest.mark.parametrize(
     ("changes", "flags", "sentence"),
     [
-        ({"base_model": "/far/away"}, (), "was trained on '/far/away', which is neither a folder here nor a hub id"),
-        ({"task": "image-classification"}, (), "its task is 'image-classification', and lm-eval evaluates language"),
-        (None, (), f"has no {RECORD_FILE} that names the base model; give --model BASE"),
-        ({"merged": True}, ("--model", "base"), "leave --model and --revision out"),
+        ({"base_model": "/far/away"}, (), "was trained on '/far/away', which is not a local folder or a Hub ID"),
+        (
+            {"task": "image-classification"},
+            (),
+            "its task is 'image-classification', but lm-eval only evaluates language",
+        ),
+        (None, (), f"has no {RECORD_FILE} that names the base model; pass --model BASE"),
+        ({"merged": True}, ("--model", "base"), "omit --model and --revision"),
     ],
 )
-def test_a_record_that_does_not_lead_to_a_base_model_is_told(
+def test_a_record_without_a_usable_base_model_is_reported(
     changes: dict[str, Any] | None,
     flags: tuple[str, ...],
     sentence: str,
@@ -296,8 +302,8 @@ def test_a_missing_extra_is_one_sentence(
 @pytest.mark.parametrize(
     ("more", "sentence"),
     [
-        (["--tasks", ","], "--tasks: name at least one task of lm-eval, such as gsm8k"),
-        (["--tasks", "gsm8k", "--include-path", "nowhere"], "--include-path nowhere: is no folder"),
+        (["--tasks", ","], "--tasks: specify at least one lm-eval task, such as gsm8k"),
+        (["--tasks", "gsm8k", "--include-path", "nowhere"], "--include-path nowhere: is not a folder"),
         (["--tasks", "gsm8k", "--limit", "0"], "--limit"),
     ],
 )

@@ -30,7 +30,7 @@ def export(folder: Path, address: str, *flags: str) -> int:
 
 
 def offsets(canned: Canned) -> list[int]:
-    """Of the calls that asked for a named slice."""
+    """Return the offsets of the requests that named a digest."""
     asked = [r for r in canned.asked if isinstance(r, status_pb2.FetchAdapterRequest)]
     return [r.offset for r in asked if r.digest]
 
@@ -64,15 +64,18 @@ def test_the_folder_holds_the_published_adapter_under_pefts_names(
     assert [path.name for path in folder.parent.iterdir()] == ["adapter"]  # no part file is left
 
 
-def test_the_best_adapter_is_asked_for(canned: Canned, tmp_path: Path) -> None:
+def test_best_requests_the_best_adapter(canned: Canned, tmp_path: Path) -> None:
     canned.status.best.CopyFrom(status_pb2.BestAdapter(round=3, metric="accuracy", value=0.5, source="federated"))
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address, "--best") == 0
     assert {r.best for r in canned.asked if isinstance(r, status_pb2.FetchAdapterRequest)} == {True}
-    assert "The best so far is this adapter's: accuracy 50.0 %" in (tmp_path / "adapter" / "README.md").read_text()
+    assert (
+        "The best result so far is from this adapter: accuracy 50.0 %"
+        in (tmp_path / "adapter" / "README.md").read_text()
+    )
 
 
-def test_a_script_gets_an_object(canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_describes_the_export(canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "adapter"
     with serving(canned) as address:
         assert export(folder, address, "--rank", "4", "--format", "json") == 0
@@ -86,7 +89,7 @@ def test_a_script_gets_an_object(canned: Canned, tmp_path: Path, capsys: pytest.
     assert (told["serve"], told["uploaded_to"]) == ([], None)
 
 
-def test_a_script_gets_the_command_that_serves(
+def test_json_output_includes_the_vllm_command(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     canned.header.task = "causal-lm"
@@ -102,16 +105,16 @@ def test_a_script_gets_the_command_that_serves(
         assert export(tmp_path / "chat", address, "--worker", str(worker)) == 0
     capsys.readouterr()
     assert main(["export", str(tmp_path / "again"), "--from", str(tmp_path / "chat"), "--for", "vllm"]) == 0
-    assert "/v1/chat/completions" in capsys.readouterr().out, "the folder remembers it"
+    assert "/v1/chat/completions" in capsys.readouterr().out, "the folder records the chat format"
     assert (told["rank"], told["written_rank"]) == (4, 8)
     assert told["serve"][0].startswith("vllm serve tiny-vit --enable-lora --max-lora-rank 8")
     unknown, layers, request = told["warnings"]
-    assert "'tiny-vit', which is neither a folder here nor a USER/NAME of the hub; name it with --model" in unknown
-    assert "query, value are adapted" in layers
+    assert "'tiny-vit' is neither a local folder nor a Hub ID (USER/NAME); pass --model" in unknown
+    assert "the adapter targets query, value" in layers
     assert "with --worker WORKER.TOML" in request
 
 
-def test_the_name_that_is_given_for_the_base_stands_everywhere(
+def test_the_given_base_model_name_is_used_in_every_file(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder, again = tmp_path / "adapter", tmp_path / "again"
@@ -127,7 +130,7 @@ def test_the_name_that_is_given_for_the_base_stands_everywhere(
         assert "tiny-vit" not in card
 
 
-def test_a_folder_of_the_base_stands_in_the_printed_lines_alone(
+def test_a_local_base_model_path_appears_only_in_the_printed_code(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     base, folder = tmp_path / "models" / "vit", tmp_path / "adapter"
@@ -140,7 +143,7 @@ def test_a_folder_of_the_base_stands_in_the_printed_lines_alone(
         assert str(tmp_path) not in (folder / name).read_text()
 
 
-def test_a_folder_of_the_base_does_not_take_the_place_of_its_name_on_the_hub(
+def test_a_local_base_model_path_does_not_replace_the_hub_id(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     base, folder, again = tmp_path / "base", tmp_path / "adapter", tmp_path / "again"
@@ -158,26 +161,26 @@ def test_a_coordinator_that_knows_no_best_adapter_is_noticed(
 ) -> None:
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address, "--best") == 1
-    assert "knows of no best adapter and sent its newest; leave --best out" in capsys.readouterr().err
+    assert "has no best adapter and sent the latest one; omit --best" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (("--best", "--from", "x"), "--best asks the coordinator, and --from asks none"),
+        (("--best", "--from", "x"), "--best needs a coordinator, so it cannot be combined with --from"),
         (("--merged",), "--merged needs --model BASE"),
         (("--merged", "--model", "x", "--pad-to", "8"), "--pad-to is for adapters"),
-        (("--dtype", "float16"), "they go with --merged"),
-        (("--offline",), "they go with --merged"),
-        (("--for", "vllm", "--pad-to", "9"), "vLLM takes the ranks 8, 16, 32"),
-        (("--private",), "--private is for --push-to"),
+        (("--dtype", "float16"), "and require --merged"),
+        (("--offline",), "and require --merged"),
+        (("--for", "vllm", "--pad-to", "9"), "vLLM supports the ranks 8, 16, 32"),
+        (("--private",), "--private requires --push-to"),
         (("--push-to", "no-user"), "expected USER/REPOSITORY"),
         (("--push-to", "../x"), "expected USER/REPOSITORY"),
         (("--for", "tgi"), "vllm"),
     ],
 )
-def test_flags_that_cannot_be_meant_are_refused_before_anybody_is_asked(
+def test_invalid_flags_are_refused_before_any_request(
     canned: Canned, flags: tuple[str, ...], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with serving(canned) as address:
@@ -190,10 +193,10 @@ def test_flags_that_cannot_be_meant_are_refused_before_anybody_is_asked(
     ("flags", "said"),
     [
         (("--for", "vllm"), "task is 'image-classification'"),
-        (("--pad-to", "2"), "the adapter has rank 4; cut it with --rank 2"),
+        (("--pad-to", "2"), "the adapter has rank 4; to truncate it, use --rank 2"),
     ],
 )
-def test_a_form_that_the_adapter_cannot_have_leaves_nothing(
+def test_an_impossible_export_format_leaves_no_files(
     canned: Canned, flags: tuple[str, ...], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with serving(canned) as address:
@@ -208,12 +211,12 @@ def test_features_are_not_merged_and_the_lines_say_how_to_load_them(
     canned.header.task = "feature-classification"
     with serving(canned) as address:
         assert export(tmp_path / "merged", address, "--merged", "--model", "x") == 1
-        assert "a type that plain transformers does not know" in capsys.readouterr().err
+        assert "transformers cannot load the model type" in capsys.readouterr().err
         assert export(tmp_path / "adapter", address) == 0
     assert "from raflora.worker.trainer.tasks.features import FeatureClassifier" in capsys.readouterr().out
 
 
-def test_the_rank_is_asked_of_the_coordinator(canned: Canned, tmp_path: Path) -> None:
+def test_the_rank_is_sent_to_the_coordinator(canned: Canned, tmp_path: Path) -> None:
     canned.publish(rank=2)
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address, "--rank", "2") == 0
@@ -226,7 +229,7 @@ def test_a_folder_that_holds_files_is_left_alone(
     (tmp_path / "mine.txt").write_text("mine")
     with serving(canned) as address:
         assert export(tmp_path, address) == 2
-        assert "holds files already; name another folder or pass --overwrite" in capsys.readouterr().err
+        assert "is not empty; choose another folder or pass --overwrite" in capsys.readouterr().err
         assert canned.asked == []
         assert export(tmp_path, address, "--overwrite") == 0
     assert (tmp_path / "mine.txt").read_text() == "mine"
@@ -234,21 +237,21 @@ def test_a_folder_that_holds_files_is_left_alone(
     assert (tmp_path / WEIGHTS_FILE).exists()
 
 
-def test_a_file_is_no_folder(canned: Canned, tmp_path: Path) -> None:
+def test_a_file_is_refused_as_the_output_folder(canned: Canned, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     with serving(canned) as address:
         assert export(file, address, "--overwrite") == 2
 
 
-def test_a_download_that_breaks_off_goes_on_at_its_offset(canned: Canned, tmp_path: Path) -> None:
+def test_an_interrupted_download_resumes_at_its_offset(canned: Canned, tmp_path: Path) -> None:
     canned.break_off_after = 500
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address) == 0
     assert offsets(canned) == [0, 500]
 
 
-def test_the_next_run_goes_on_where_the_last_one_stopped(
+def test_the_next_run_resumes_where_the_last_one_stopped(
     canned: Canned, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(download, "RETRY_SECONDS", ())  # give up at the first failure
@@ -270,18 +273,18 @@ def test_damaged_bytes_are_noticed_and_no_folder_is_made(
     assert not (tmp_path / "adapter").exists()
 
 
-def test_a_header_that_is_not_true_is_noticed(
+def test_a_header_that_does_not_match_the_adapter_is_detected(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     canned.header.lora_rank = 3
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address) == 1
-    assert "something else than its header says" in capsys.readouterr().err
+    assert "does not match its header" in capsys.readouterr().err
     assert not (tmp_path / "adapter").exists()
 
 
 @pytest.mark.parametrize("digest", ["../../evil", "A" * 64, ""])
-def test_a_digest_that_is_no_digest_never_becomes_a_file_name(canned: Canned, digest: str, tmp_path: Path) -> None:
+def test_an_invalid_digest_never_becomes_a_file_name(canned: Canned, digest: str, tmp_path: Path) -> None:
     canned.header.digest = digest
     with serving(canned) as address:
         assert export(tmp_path / "adapter", address) == 3
@@ -291,10 +294,10 @@ def test_a_digest_that_is_no_digest_never_becomes_a_file_name(canned: Canned, di
 def test_nothing_published_yet_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Canned(error=NothingPublished("round 1 is still open"))) as address:
         assert export(tmp_path / "adapter", address) == 3
-    # gRPC may complain before it: its other event loop, of the server in this process, has just closed.
+    # gRPC may log before this line, because the event loop of the in-process server has just closed.
     assert capsys.readouterr().err.splitlines()[-1].startswith("round 1 is still open; `raflora status`")
 
 
-def test_a_rank_that_there_is_not_is_refused(tmp_path: Path) -> None:
+def test_an_unavailable_rank_is_refused(tmp_path: Path) -> None:
     with serving(Canned(error=WrongRank("rank 64: the global adapter has the ranks 1 to 32"))) as address:
         assert export(tmp_path / "adapter", address, "--rank", "64") == 3

@@ -1,4 +1,4 @@
-"""How a person shows who they are: a folder, named by a flag or a variable; what is said to whoever may not look."""
+"""Selecting an identity folder with a flag or an environment variable, and the errors for unauthorized callers."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -39,7 +39,7 @@ async def raflora(*arguments: str) -> int:
     return await asyncio.to_thread(main, list(arguments))
 
 
-async def test_the_variable_is_all_that_a_person_needs(
+async def test_the_environment_variable_is_enough_to_connect(
     identities: Identities,
     address: str,
     tmp_path: Path,
@@ -54,7 +54,7 @@ async def test_the_variable_is_all_that_a_person_needs(
     assert "observer eve may not call Pause" in capsys.readouterr().err
 
 
-async def test_the_flag_is_stronger_than_the_variable_and_an_address_than_the_folders(
+async def test_the_flag_overrides_the_variable_and_an_explicit_address_overrides_the_folder(
     identities: Identities, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = folder_of(tmp_path / "eve", identities.person("eve", Role.OPERATOR), "127.0.0.1:1")
@@ -74,36 +74,36 @@ async def test_of_several_addresses_in_the_folder_one_that_serves_is_enough(
     assert "nothing listens on this port" in capsys.readouterr().out
 
 
-async def test_a_workers_identity_may_not_look_and_is_told_what_may(
+async def test_a_worker_identity_cannot_query_the_status_and_the_error_names_the_roles_that_can(
     identities: Identities, address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder_of(tmp_path / "state" / "identity", identities.worker("clinic-a"), address)
     assert await raflora("status", "--identity", str(tmp_path / "state")) == 3
     assert capsys.readouterr().err.endswith(
-        "worker clinic-a may not call GetStatus: that takes observer or operator; `raflora access add` makes an "
-        "identity that may: show it with --identity FOLDER\n"
+        "worker clinic-a may not call GetStatus: it is allowed for observer or operator; create an authorized "
+        "identity with `raflora access add` and pass --identity FOLDER\n"
     )
 
 
 @pytest.mark.parametrize("contradiction", [["--insecure"], ["--ca-file", "ca.pem"], ["--key-file", "key.pem"]])
-async def test_an_identity_and_another_way_contradict_each_other(
+async def test_identity_conflicts_with_the_other_tls_flags(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], contradiction: list[str]
 ) -> None:
     assert await raflora("status", "--identity", str(tmp_path), *contradiction) == 2
-    assert "--identity has the certificates of TLS in it" in capsys.readouterr().err
+    assert "--identity already includes the TLS certificates" in capsys.readouterr().err
 
 
-async def test_a_folder_that_is_no_identity_says_what_it_lacks(
+async def test_a_folder_that_is_not_an_identity_lists_the_missing_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert await raflora("status", "--identity", str(tmp_path)) == 2
     assert "it lacks ca.pem, certificate.pem, key.pem" in capsys.readouterr().err
 
 
-async def test_in_the_clear_to_a_coordinator_with_tls_is_explained(
+async def test_connecting_without_tls_to_a_coordinator_with_tls_is_explained(
     address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert await raflora("status", "--coordinator", address) == 4
     said = capsys.readouterr().err
-    assert "it speaks TLS, but this side speaks in the clear" in said
-    assert "is the coordinator running there?" not in said  # somebody has just answered
+    assert "it uses TLS, but this side does not" in said
+    assert "is the coordinator running there?" not in said  # the coordinator has just responded

@@ -1,4 +1,4 @@
-"""`raflora plan`: a census and a settings file in, figures out; what it says of a model against the model itself."""
+"""`raflora plan`: estimates from a census and a settings file, checked against real models."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -47,7 +47,7 @@ def write_spec(folder: Path, **changes: Any) -> Path:
 
 
 def write_federation(folder: Path, spec: Path | None, **changes: Any) -> Path:
-    """A federation.toml of the paper's setting."""
+    """Write a federation.toml with the paper's setup."""
     settings: dict[str, dict[str, Any]] = {
         "model": {"base_model": "meta-llama/Llama-3.2-3B", "task": "causal-lm"},
         "adapter": {"target_modules": ["q_proj", "v_proj"], "global_rank": 64},
@@ -71,7 +71,7 @@ def federation(tmp_path: Path) -> Path:
 
 
 def planned(capsys: pytest.CaptureFixture[str], *command: str | Path) -> Mapping[str, Any]:
-    """The plan as a script sees it."""
+    """Return the plan's JSON output."""
     code = main(["plan", *map(str, command), "--format", "json"])
     shown = capsys.readouterr()
     assert (code, shown.err) == (0, "")
@@ -80,7 +80,7 @@ def planned(capsys: pytest.CaptureFixture[str], *command: str | Path) -> Mapping
 
 
 def refused(capsys: pytest.CaptureFixture[str], *command: str | Path) -> str:
-    """The one line that a wrong command line is answered with."""
+    """Return the error message for an invalid command line."""
     assert main(["plan", *map(str, command)]) == 2
     shown = capsys.readouterr()
     assert shown.out == ""
@@ -88,7 +88,7 @@ def refused(capsys: pytest.CaptureFixture[str], *command: str | Path) -> str:
     return shown.err
 
 
-def test_the_paper_s_setting_from_its_shapes_alone(federation: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_papers_setup_is_planned_from_shapes_only(federation: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned(capsys, federation, "--sites", "8x5,16x3,32x2,48x1,64x1")
     assert [level["lora_rank"] for level in found["levels"]] == list(RANKS)
     assert [len(level["sites"]) for level in found["levels"]] == [5, 3, 2, 1, 1]
@@ -102,10 +102,10 @@ def test_the_paper_s_setting_from_its_shapes_alone(federation: Path, capsys: pyt
     assert total["exact"]["down_bytes"] == 51 * total["exact"]["down_bytes_round"]
     assert (total["time"]["seconds"], total["time"]["basis"]) == (None, "estimated")
     assert [p["sites"] for p in found["partitions"]] == [12, 7, 4, 2, 1]
-    assert found["warnings"][0].startswith("ranks 49-64: one site alone trains them")
+    assert found["warnings"][0].startswith("ranks 49-64: trained by only one site")
 
 
-def test_every_row_says_how_sure_it_is_and_fits_80_columns(
+def test_every_row_is_marked_exact_or_estimated_and_fits_80_columns(
     federation: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def narrow(screen: Any) -> None:
@@ -116,7 +116,7 @@ def test_every_row_says_how_sure_it_is_and_fits_80_columns(
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= 80
     rows = {" ".join(line.split()) for line in lines}
-    assert "upload a round 8.8 MiB 17.5 MiB 35.0 MiB 52.5 MiB 70.0 MiB exact" in rows
+    assert "upload per round 8.8 MiB 17.5 MiB 35.0 MiB 52.5 MiB 70.0 MiB exact" in rows
     by_word = {word: [line for line in lines if line.rstrip().endswith(word)] for word in ("exact", "estimated")}
     assert any(line.startswith("LoRA parameters") for line in by_word["exact"])
     assert any(line.startswith("activations") for line in by_word["estimated"])
@@ -126,7 +126,7 @@ def test_every_row_says_how_sure_it_is_and_fits_80_columns(
 def test_probes_are_granted_ranks_by_the_policy_and_say_how_long_a_round_takes(
     federation: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    # 90 % of 24 GiB is 21.6 GiB, all levels fit; of 12 GiB 10.8 GiB is left, so rank 16.
+    # All levels fit in 90 % of 24 GiB (21.6 GiB). Rank 16 is the largest that fits in 90 % of 12 GiB (10.8 GiB).
     probes = [
         write_probe(tmp_path, "hospital", 24 * GIB, 17 * GIB),
         write_probe(tmp_path, "clinic", 12 * GIB, 10_900 << 20),
@@ -143,13 +143,13 @@ def test_probes_are_granted_ranks_by_the_policy_and_say_how_long_a_round_takes(
     )
     low, high = (level["measured"] for level in found["levels"])
     assert (low["memory_bytes"], high["memory_bytes"]) == ((10_900 + 16 * 6) << 20, (17 * 1024 + 64 * 6) << 20)
-    # 100 steps of 8; at rank 16 the next larger rank that was measured took a second a step.
+    # 100 steps of 8 examples. Rank 16 uses the next larger measured rank, which took one second per step.
     assert (low["training_seconds"], high["training_seconds"]) == (100.0, 100.0)
     assert found["totals"]["time"]["seconds_round"] > 100.0
     assert found["partitions"][-1]["share"] == 0.75
 
 
-def test_who_was_not_probed_is_as_fast_as_who_was_and_a_usual_folder_is_no_name(
+def test_unprobed_sites_get_the_probed_speed_and_a_default_folder_is_not_a_site_name(
     federation: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "clinic").mkdir()
@@ -161,7 +161,7 @@ def test_who_was_not_probed_is_as_fast_as_who_was_and_a_usual_folder_is_no_name(
     assert found["levels"][-1]["measured"]["training_seconds"] == 4000 / 8
 
 
-def test_a_budget_makes_training_longer_unless_the_probe_had_one(
+def test_a_privacy_budget_lengthens_training_unless_the_probe_had_one(
     federation: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for site, is_private, seconds in (("open", False, 130.0), ("private", True, 100.0)):
@@ -204,7 +204,7 @@ def test_the_policy_of_the_settings_decides(
 def test_without_a_census_it_says_what_it_assumes(federation: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned(capsys, federation)
     assert [site["lora_rank"] for site in found["sites"]] == list(RANKS)
-    assert found["assumed"]["notes"][0].startswith("No census was given: 5 sites are assumed")
+    assert found["assumed"]["notes"][0].startswith("No sites were given, so 5 are assumed")
 
 
 def test_a_spec_of_an_older_version_gives_bytes_and_says_what_it_lacks(
@@ -215,45 +215,48 @@ def test_a_spec_of_an_older_version_gives_bytes_and_says_what_it_lacks(
     assert level["exact"]["slice_bytes"] == Layout(SPEC, 8).size_bytes
     assert (level["exact"]["base_bytes"], level["estimated"]["memory_bytes"]) == (None, None)
     assert main(["plan", str(federation), "--sites", "8x5"]) == 0
-    assert "The base model's size is not known" in capsys.readouterr().out
+    assert "The base model's size is unknown" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("command", "sentence"),
     [
-        (["--sites", "8x5;16x3"], "--sites: '8x5;16x3'; RANKxCOUNT is expected"),
-        (["--sites", "0x5"], "--sites: '0x5'; RANKxCOUNT is expected"),
-        (["--sites", "8x200000"], "at most 100000 sites can be planned for"),
-        (["--site", "clinic"], "--site: 'clinic'; NAME=RANK or NAME=RANK:EXAMPLES is expected"),
-        (["--site", "clinic=8:0"], "--site: 'clinic=8:0'; NAME=RANK"),
-        (["--site", "a=8", "--site", "a=16"], "--site: a name stands twice"),
-        (["--site", "site-1=8", "--sites", "8x2"], "the census has two sites of one name"),
-        (["--probe", "nowhere/probe.json"], "nowhere/probe.json; give what `raflora probe` left at a site"),
+        (["--sites", "8x5;16x3"], "--sites: '8x5;16x3'; expected comma-separated RANKxCOUNT"),
+        (["--sites", "0x5"], "--sites: '0x5'; expected comma-separated RANKxCOUNT"),
+        (["--sites", "8x200000"], "a plan supports at most 100000 sites"),
+        (["--site", "clinic"], "--site: 'clinic'; expected NAME=RANK or NAME=RANK:EXAMPLES"),
+        (["--site", "clinic=8:0"], "--site: 'clinic=8:0'; expected NAME=RANK"),
+        (["--site", "a=8", "--site", "a=16"], "--site: a name appears twice"),
+        (["--site", "site-1=8", "--sites", "8x2"], "two sites have the same name"),
+        (
+            ["--probe", "nowhere/probe.json"],
+            "nowhere/probe.json does not exist; pass a file written by `raflora probe`",
+        ),
     ],
 )
-def test_what_is_wrong_with_a_census_is_said(
+def test_an_invalid_census_is_reported(
     federation: Path, command: Sequence[str], sentence: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert sentence in refused(capsys, federation, *command)
 
 
-def test_what_is_wrong_with_a_file_is_said(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert "give --model FOLDER_OR_ID" in refused(capsys, write_federation(tmp_path, None), "--sites", "8x5")
+def test_an_invalid_file_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert "pass --model FOLDER_OR_ID" in refused(capsys, write_federation(tmp_path, None), "--sites", "8x5")
     broken = write_federation(tmp_path, write_spec(tmp_path, base={"layers": "many"}))
-    assert "base.layers is 'many'; a whole number is expected" in refused(capsys, broken)
+    assert "base.layers is 'many'; expected a non-negative integer" in refused(capsys, broken)
     broken = write_federation(tmp_path, write_spec(tmp_path, base=[1]))
-    assert "base is no object; write it anew with `raflora spec`" in refused(capsys, broken)
+    assert "base is not an object; regenerate the file with `raflora spec`" in refused(capsys, broken)
     federation = write_federation(tmp_path, write_spec(tmp_path))
     newer = write_probe(tmp_path, "newer", 24 * GIB, GIB, schema_version=2)
     assert "schema_version 2, expected 1" in refused(capsys, federation, "--probe", newer)
     full = write_probe(tmp_path, "full", 24 * GIB, GIB, proposal=None)
-    assert "found nothing that fits" in refused(capsys, federation, "--probe", full)
-    assert "same site's name" in refused(capsys, federation, "--probe", full, full)
+    assert "found no rank that fits" in refused(capsys, federation, "--probe", full)
+    assert "same site name" in refused(capsys, federation, "--probe", full, full)
     wide = write_federation(tmp_path, tmp_path / "spec.json", adapter__global_rank=2048)
     assert "adapter.global_rank" in refused(capsys, wide)
 
 
-def test_a_name_from_a_file_steers_no_terminal(tmp_path: Path) -> None:
+def test_a_name_from_a_file_cannot_inject_terminal_escapes(tmp_path: Path) -> None:
     console = Console(width=80, record=True, markup=False)
     site = PlannedSite("\x1b[31mred", 8, "a\nb", profile=None)  # type: ignore[arg-type]
     console.print(plan_tables._sites_table([site]))
@@ -326,7 +329,7 @@ def test_the_shapes_of_a_configuration_are_those_of_the_loaded_model(folders: Ma
 
 @pytest.mark.torch
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_what_is_predicted_of_factors_gradients_and_adam_is_what_torch_holds(folders: Mapping[str, Path]) -> None:
+def test_the_predicted_factor_gradient_and_adam_sizes_match_torch(folders: Mapping[str, Path]) -> None:
     import torch  # noqa: PLC0415
 
     from raflora.cli.planning.footprint import BaseFacts, StepSetting, footprint_of  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""`raflora simulate` and `raflora compare` from the command line to the page, with a real model."""
+"""`raflora simulate` and `raflora compare` from the command line to the HTML report, with a real model."""
 
 import json
 import signal
@@ -60,18 +60,18 @@ def settings(tmp_path: Path) -> Path:
 
 
 @pytest.mark.search
-def test_an_experiment_from_its_file_to_its_page(
+def test_an_experiment_runs_from_its_file_to_its_report(
     settings: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "results"
     arguments = ["simulate", str(settings), "--out", str(out), "--cache", str(tmp_path / "cache")]
-    # One arm cannot divide the data so: it is named, and the other's runs are all there.
+    # One arm cannot partition the data. Its runs are reported as failed, and the other arm's runs finish.
     assert main([*arguments, "--format", "json"]) == 1
     printed = capsys.readouterr()
     told = json.loads(printed.out)
     assert {failure["run"] for failure in told["failures"]} == {
         "too many clients, seed 0",
-        "too many clients, seed 100, rate 0.004 linear (tuning)",
+        "too many clients, seed 100, lr 0.004 linear (tuning)",
     }
     assert "too many clients, seed 0: failed: " in printed.err
     results = read_results(out)
@@ -81,18 +81,18 @@ def test_an_experiment_from_its_file_to_its_page(
     same, best = results.of_stage("same"), results.of_stage("best")
     assert [row.accuracy for row in same.accuracy] == [row.accuracy for row in best.accuracy]
     assert {row.split for row in same.accuracy} == {"test"}
-    # Comparing tries what failed anew, shows the rest, and ends as a failure.
+    # `compare` retries the failed runs, shows the others, and exits with an error.
     again = ["compare", str(settings), "--results", str(out), "--cache", str(tmp_path / "cache")]
     assert main(again) == 1
     assert "2 runs failed" in capsys.readouterr().out
     assert (out / "report.html").is_file()
-    # The same command again runs nothing of what is finished.
+    # Repeating the command reruns no finished run.
     before = {path: path.stat().st_mtime_ns for path in out.glob("runs/*/raflora*/finished")}
     assert main([*arguments, "--arms", "raflora"]) == 0
     assert {path: path.stat().st_mtime_ns for path in out.glob("runs/*/raflora*/finished")} == before
     shown = capsys.readouterr().out
-    assert "2 runs, 2 of them finished before" in shown
-    assert "will hold this selection alone" in shown
+    assert "2 runs, 2 of them already finished" in shown
+    assert "will contain only this selection" in shown
     # Results of other settings are not mixed with these.
     assert main([*arguments, "--set", "training.batch_size=4"]) == 2
     assert "training.batch_size was 8, now it is 4" in capsys.readouterr().err
@@ -106,9 +106,7 @@ def test_an_experiment_from_its_file_to_its_page(
     assert {path.name for path in (out / "pictures").glob("same-*.png")} >= {"same-accuracy.png", "same-norm.png"}
 
 
-def test_data_that_is_not_there_is_a_sentence(
-    settings: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_missing_data_is_reported_by_name(settings: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["simulate", str(settings), "--out", str(tmp_path / "out"), "--set", "data.train=nowhere.jsonl"]
     assert main([*arguments, "--set", 'data.labels=["a", "b"]']) == 2
     assert "nowhere.jsonl" in capsys.readouterr().err
@@ -116,7 +114,7 @@ def test_data_that_is_not_there_is_a_sentence(
 
 
 def _players_of(pid: int) -> list[int]:
-    """The processes that play runs: a server has forked them, which ends after its parent."""
+    """Return the run processes. They are children of a fork server, which exits after its parent."""
 
     def children_of(one: int) -> list[int]:
         return [int(child) for child in Path(f"/proc/{one}/task/{one}/children").read_text().split()]
@@ -125,7 +123,7 @@ def _players_of(pid: int) -> list[int]:
 
 
 @pytest.mark.search
-def test_ctrl_c_ends_at_once_and_says_how_to_go_on(settings: Path, tmp_path: Path) -> None:
+def test_ctrl_c_exits_at_once_and_says_how_to_resume(settings: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     arguments = ["simulate", str(settings), "--out", str(out), "--arms", "raflora", "--set", "rounds.num_rounds=100000"]
     code = "import sys; from raflora.cli.main import main; sys.exit(main(sys.argv[1:]))"
@@ -148,9 +146,9 @@ def test_ctrl_c_ends_at_once_and_says_how_to_go_on(settings: Path, tmp_path: Pat
         try:
             printed, complaint = process.communicate(timeout=60)
         finally:
-            process.kill()  # or a failure would leave it at work
+            process.kill()  # otherwise a failure would leave it running
     assert children
     assert not [child for child in children if Path(f"/proc/{child}").exists()]
     assert process.returncode == 130, complaint
-    assert "the same command again goes on from there" in printed
+    assert "run the same command again to resume" in printed
     assert "Traceback" not in complaint

@@ -1,4 +1,4 @@
-"""`raflora spec`: what a federation must know of a base model."""
+"""`raflora spec` describes a base model for a federation."""
 
 import json
 from pathlib import Path
@@ -9,7 +9,7 @@ from raflora.cli.main import main
 
 pytestmark = [
     pytest.mark.torch,
-    pytest.mark.filterwarnings("ignore::FutureWarning"),  # peft asks transformers by an old name
+    pytest.mark.filterwarnings("ignore::FutureWarning"),  # peft uses a deprecated transformers name
 ]
 
 

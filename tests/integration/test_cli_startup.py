@@ -1,4 +1,4 @@
-"""The command line starts fast: a verb imports only what it needs."""
+"""The command line starts fast: a command imports only what it needs."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The verbs of observers and operators against a real gRPC server that says canned things."""
+"""The observer and operator commands, against a real gRPC server with canned responses."""
 
 import json
 import os
@@ -14,10 +14,10 @@ from raflora.common.errors import NotFinite, RafloraError, StaleRound, UnknownCl
 from raflora.v1 import admin_pb2
 from raflora.worker.auth.identity import touch_alive
 
-NOBODY = "127.0.0.1:1"  # a port that nobody listens on
+NOBODY = "127.0.0.1:1"  # a closed port
 
 
-def test_status_is_a_screen(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Canned()) as address:
         assert main(["status", "--coordinator", address]) == 0
     shown = capsys.readouterr()
@@ -26,7 +26,7 @@ def test_status_is_a_screen(capsys: pytest.CaptureFixture[str]) -> None:
     assert shown.err == ""
 
 
-def test_status_as_json_is_json_with_the_names_of_the_wire_and_nothing_else(
+def test_status_as_json_prints_only_json_with_the_grpc_field_names(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with serving(Canned()) as address:
@@ -73,7 +73,9 @@ def test_clients_are_a_table_or_json(capsys: pytest.CaptureFixture[str]) -> None
     assert len(json.loads(capsys.readouterr().out)["clients"]) == 120
 
 
-@pytest.mark.parametrize(("verb", "said"), [("clients", "nobody has joined yet"), ("rounds", "no round is finished")])
+@pytest.mark.parametrize(
+    ("verb", "said"), [("clients", "no clients have joined yet"), ("rounds", "no round has finished yet")]
+)
 def test_an_empty_list_is_a_sentence(capsys: pytest.CaptureFixture[str], verb: str, said: str) -> None:
     with serving(Canned()) as address:
         assert main([verb, "--coordinator", address]) == 0
@@ -91,7 +93,9 @@ def test_an_empty_list_is_a_sentence(capsys: pytest.CaptureFixture[str], verb: s
         (["set-rank", "bob", "8"], admin_pb2.SetClientRankRequest(client_id="bob", lora_rank=8)),
     ],
 )
-def test_an_operators_verb_is_one_call(verb: list[str], request_: object, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_operator_command_makes_one_call(
+    verb: list[str], request_: object, capsys: pytest.CaptureFixture[str]
+) -> None:
     canned = Canned()
     with serving(canned) as address:
         assert main([*verb, "--coordinator", address]) == 0
@@ -112,7 +116,7 @@ def test_a_refusal_is_one_line_and_exit_code_3(error: RafloraError, capsys: pyte
     assert shown.out == ""
 
 
-def test_a_coordinator_that_is_not_there_is_one_line_and_exit_code_4(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_coordinator_is_one_line_and_exit_code_4(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "--coordinator", NOBODY]) == 4
     shown = capsys.readouterr()
     assert shown.err.startswith(f"coordinator {NOBODY} cannot be reached: connection refused; is the coordinator")
@@ -124,9 +128,9 @@ def test_a_coordinator_that_is_not_there_is_one_line_and_exit_code_4(capsys: pyt
     ("arguments", "says"),
     [
         (["status", "--wach"], "Unknown option: --wach. Did you mean --watch?"),
-        (["status", "--wach"], "`raflora status --help` shows what it takes"),
+        (["status", "--wach"], "`raflora status --help` lists the options"),
         (["stats"], 'Unknown command "stats"'),
-        (["worker", "my.toml"], "raflora worker: 'my.toml' stands there without a flag; `raflora worker --help` lists"),
+        (["worker", "my.toml"], "raflora worker: 'my.toml' is an unexpected argument; `raflora worker --help` lists"),
         (["status", "--format", "xml"], 'Invalid value "xml"'),
         (["close-round"], "raflora close-round: ROUND is required"),
         (["access", "add", "eve", "folder"], "raflora access add: --role with a value is required"),
@@ -147,7 +151,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_code_2(
     assert shown.out == ""
 
 
-def test_what_a_server_says_cannot_steer_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_server_message_cannot_inject_terminal_escapes(capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Canned(error=StaleRound("\x1b[2Jgone"))) as address:
         assert main(["pause", "--coordinator", address]) == 3
     assert "\x1b" not in capsys.readouterr().err
@@ -162,11 +166,13 @@ def test_a_coordinator_that_serves_is_healthy(capsys: pytest.CaptureFixture[str]
 def test_a_coordinator_that_does_not_serve_or_answer_is_not_healthy(capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Canned(serving=False)) as address:
         assert main(["health", "--coordinator", address]) == 1
-        assert f"coordinator {address} says NOT_SERVING" in capsys.readouterr().err
+        assert f"coordinator {address} reports NOT_SERVING" in capsys.readouterr().err
     assert main(["health", "--coordinator", NOBODY]) == 1
 
 
-def test_a_worker_is_alive_as_long_as_it_is_answered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_worker_is_alive_while_the_coordinator_responds_to_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["health", "--worker", str(tmp_path)]) == 1
     touch_alive(tmp_path, now=0)
     assert main(["health", "--worker", str(tmp_path)]) == 1
@@ -175,14 +181,14 @@ def test_a_worker_is_alive_as_long_as_it_is_answered(tmp_path: Path, capsys: pyt
     assert capsys.readouterr().out == "alive\n"
 
 
-def test_the_help_lists_every_verb_with_a_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_lists_every_command_with_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     text = capsys.readouterr().out
     for verb, sentence in [
-        ("status", "Shows where the federation stands"),
-        ("set-rank", "Grants a client another rank"),
-        ("worker", "Trains this site's data"),
-        ("config", "Prints every setting of a role"),
+        ("status", "Show the status of a federation"),
+        ("set-rank", "Change a client's rank"),
+        ("worker", "Run a worker that trains on this site's data"),
+        ("config", "Print the settings reference"),
     ]:
         (line,) = [line for line in text.splitlines() if f" {verb} " in line and sentence[:20] in line]
         assert sentence[:20] in line

@@ -1,4 +1,4 @@
-"""`raflora status --watch`: follows, survives a restart, ends."""
+"""`raflora status --watch` follows a federation, survives a coordinator restart, and exits at the end."""
 
 import json
 import os
@@ -21,7 +21,7 @@ SECONDS = 60
 
 @contextmanager
 def watching(address: str) -> Iterator["subprocess.Popen[str]"]:
-    """The command in a process of its own; its standard output is a pipe."""
+    """Run the command in a subprocess, with its standard output piped."""
     process = subprocess.Popen(
         [sys.executable, "-m", "raflora.cli.main", "status", "--watch", "--coordinator", address],
         stdout=subprocess.PIPE,
@@ -38,14 +38,14 @@ def watching(address: str) -> Iterator["subprocess.Popen[str]"]:
 
 def test_a_watcher_without_a_terminal_gets_a_line_for_each_change(capsys: pytest.CaptureFixture[str]) -> None:
     same, later = training(), training()
-    same.explanation = "1 of 2 updates, quorum 2, deadline in 41 s"  # only the clock went on
+    same.explanation = "1 of 2 updates, quorum 2, deadline in 41 s"  # only the deadline changed
     later.round = 3
     with serving(Canned(watched=[training(), same, later, finished()])) as address:
         assert main(["status", "--watch", "--coordinator", address]) == 0
     lines = [line for line in capsys.readouterr().out.splitlines() if "accuracy" not in line]
     assert [line.split("  ")[:2] for line in lines] == [
         ["round 2/20", "training"],
-        ["! bob is late"],  # a warning once, when it comes
+        ["! bob is late"],  # a warning is printed once, when it first appears
         ["round 3/20", "training"],
         ["round 20/20", "finished"],
     ]
@@ -58,7 +58,7 @@ def test_a_watcher_in_json_gets_a_line_for_each_message(capsys: pytest.CaptureFi
     assert [status["phase"] for status in found] == ["PHASE_TRAINING", "PHASE_FINISHED"]
 
 
-def test_a_coordinator_that_was_never_there_ends_the_watch(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_watch_exits_if_the_first_connection_fails(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "--watch", "--coordinator", "127.0.0.1:1"]) == 4
     assert "cannot be reached: connection refused" in capsys.readouterr().err
 
@@ -78,7 +78,7 @@ def test_a_watcher_survives_a_restart_of_the_coordinator() -> None:
     assert process.returncode == 0
 
 
-def test_a_watcher_survives_a_time_in_which_nobody_listens() -> None:
+def test_a_watcher_survives_refused_connections() -> None:
     with ExitStack() as first_life:
         address = first_life.enter_context(serving(Canned(watched=[training()])))
         with watching(address) as process:
@@ -90,7 +90,7 @@ def test_a_watcher_survives_a_time_in_which_nobody_listens() -> None:
             with serving(Canned(watched=[finished()]), port=int(address.rpartition(":")[2])):
                 rest, complaints = process.communicate(timeout=SECONDS)
     assert "round 20/20  finished" in rest
-    assert complaints == ""  # gRPC's core would write its notices over the screen
+    assert complaints == ""  # gRPC's C core must not write notices over the screen
     assert process.returncode == 0
 
 

@@ -1,4 +1,4 @@
-"""Federations over gRPC whose sites train a core beside their slices: what is sent, refused and merged."""
+"""Federations over gRPC whose sites train core matrices alongside their slices: validation and aggregation."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -30,7 +30,7 @@ UPDATES = slice_and_core_spec(SPEC, RANK)
 
 
 def federation(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """Of two clients and one round."""
+    """Return the settings for two clients and one round."""
     settings = {
         "adapter__download": "whole",
         "adapter__core": True,
@@ -54,7 +54,7 @@ async def two_clients(address: str) -> AsyncIterator[list[NumpyClient]]:
             await client.rpc.close()
 
 
-async def test_slices_and_cores_of_all_sites_are_merged(tmp_path: Path) -> None:
+async def test_slices_and_core_matrices_of_all_sites_are_aggregated(tmp_path: Path) -> None:
     config = federation(tmp_path)
     async with serving(config) as address, two_clients(address) as clients, observing(address) as observer:
         await asyncio.gather(*(client.work() for client in clients))
@@ -109,14 +109,14 @@ async def sent(client: NumpyClient, task: Task, content: bytes) -> Outcome:
 @pytest.mark.parametrize(
     ("change", "error", "message"),
     [
-        (without_cores, WrongSize, "rank 2 with a core of rank 8 for each layer in float32 is exactly"),
-        (smaller, WrongSize, "rank 2 with a core of rank 8 for each layer in float32 is exactly"),
+        (without_cores, WrongSize, "rank 2 with one core matrix of rank 8 per layer in float32 is exactly"),
+        (smaller, WrongSize, "rank 2 with one core matrix of rank 8 per layer in float32 is exactly"),
         (of_another_rank, WrongRank, "which is rank 3, but its task is of rank 2"),
         (of_another_layer, AdapterMismatch, r"missing \['encoder.0.query.core'\]"),
-        (large, NormTooLarge, "the update's norm of its cores is"),
+        (large, NormTooLarge, "the update's norm of its core matrices is"),
     ],
 )
-async def test_what_does_not_belong_to_this_round_is_refused_by_name(
+async def test_an_update_that_does_not_fit_the_round_is_refused_with_its_reason(
     change: Callable[[Adapter], Adapter], error: type[InvalidRequest], message: str, tmp_path: Path
 ) -> None:
     config = federation(tmp_path, limits={"max_partition_norm": 50.0})
@@ -140,14 +140,14 @@ async def test_a_core_that_is_not_finite_is_refused(tmp_path: Path) -> None:
             await sent(ada, task, encode(Adapter(update.modules, broken)))
 
 
-async def test_a_worker_that_does_not_know_it_is_told_to_upgrade(tmp_path: Path) -> None:
+async def test_a_worker_without_support_is_told_to_upgrade(tmp_path: Path) -> None:
     request = pb.JoinRequest(
         protocol=1, client_id="old", enrol_key="key", software_version="0.1.0", takes_remainder=True, trains_cores=True
     )
     async with serving(federation(tmp_path)) as address, observing(address) as observer:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await observer.federation.Join(request)
-    assert "the worker (0.1.0) cannot train a core beside its slice" in (refused.value.details() or "")
+    assert "the worker (0.1.0) cannot train a core matrix alongside its slice" in (refused.value.details() or "")
     assert dict(refused.value.trailing_metadata() or ())["raflora-reason"] == "protocol_unsupported"
 
 

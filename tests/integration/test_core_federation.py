@@ -1,4 +1,4 @@
-"""Federations over gRPC whose sites all train one core a layer: what they send, what is refused, what is taken away."""
+"""Federations over gRPC whose sites all train one core matrix per layer: validation, aggregation and export."""
 
 import asyncio
 import json
@@ -42,14 +42,14 @@ CORES = core_spec(SPEC, RANK)
 
 
 def federation(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """Of two clients and one round."""
+    """Return the settings for two clients and one round."""
     settings = {"aggregation__method": "core", "rounds__min_clients": 2, "rounds__num_rounds": 1, **changes}
     return config_of(folder, **settings)
 
 
 @asynccontextmanager
 async def two_clients(address: str) -> AsyncIterator[list[NumpyClient]]:
-    """Of GPUs that would have trained the ranks 2 and 8."""
+    """Yield two clients whose GPUs would otherwise train ranks 2 and 8."""
     clients = [NumpyClient(address, name, rank, trains_core=True) for name, rank in (("ada", 2), ("bob", 8))]
     try:
         for client in clients:
@@ -60,7 +60,7 @@ async def two_clients(address: str) -> AsyncIterator[list[NumpyClient]]:
             await client.rpc.close()
 
 
-async def test_every_site_trains_the_same_and_the_mean_is_published(tmp_path: Path) -> None:
+async def test_every_site_trains_the_same_core_matrices_and_the_mean_is_published(tmp_path: Path) -> None:
     config = federation(tmp_path)
     async with serving(config) as address, two_clients(address) as clients, observing(address) as observer:
         await asyncio.gather(*(client.work() for client in clients))
@@ -83,7 +83,7 @@ async def test_every_site_trains_the_same_and_the_mean_is_published(tmp_path: Pa
         np.testing.assert_allclose(strengths, np.linalg.svd(mean, compute_uv=False), rtol=1e-4, atol=1e-6)
         np.testing.assert_array_equal(cut.modules[name].lora_B, factors.lora_B[:, :3])
 
-    async with serving(config) as address, observing(address) as observer:  # the journal alone knows
+    async with serving(config) as address, observing(address) as observer:  # restored from the journal
         again, same = await observer.fetch()
         assert (again.digest, same) == (header.digest, content)
 
@@ -112,13 +112,13 @@ async def sent(client: NumpyClient, task: Task, content: bytes) -> Outcome:
 @pytest.mark.parametrize(
     ("change", "error", "message"),
     [
-        (lora, WrongSize, "a core of rank 8 for each layer, in float32, is exactly"),
-        (smaller, WrongSize, "LoRA factors and other cores are not taken"),
+        (lora, WrongSize, "one core matrix of rank 8 per layer, in float32, is exactly"),
+        (smaller, WrongSize, "LoRA factors and core matrices of other ranks are not accepted"),
         (of_another_layer, AdapterMismatch, r"missing \['encoder.0.query.core'\]"),
         (large, NormTooLarge, "the update's norm in the rank partition 0 to 8"),
     ],
 )
-async def test_what_is_no_core_of_this_round_is_refused_by_name(
+async def test_an_update_with_invalid_core_matrices_is_refused_with_its_reason(
     change: Callable[[Adapter], Adapter], error: type[InvalidRequest], message: str, tmp_path: Path
 ) -> None:
     config = federation(tmp_path, limits={"max_partition_norm": 50.0})
@@ -140,7 +140,7 @@ async def test_a_core_that_is_not_finite_is_refused(tmp_path: Path) -> None:
             await sent(ada, task, content)
 
 
-async def test_a_worker_that_knows_no_cores_is_told_to_upgrade(tmp_path: Path) -> None:
+async def test_a_worker_without_core_matrix_support_is_told_to_upgrade(tmp_path: Path) -> None:
     request = pb.JoinRequest(protocol=1, client_id="old", enrol_key="key", software_version="0.1.0")
     async with serving(federation(tmp_path)) as address, observing(address) as observer:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -150,22 +150,22 @@ async def test_a_worker_that_knows_no_cores_is_told_to_upgrade(tmp_path: Path) -
     assert dict(refused.value.trailing_metadata() or ())["raflora-reason"] == "protocol_unsupported"
 
 
-async def test_nobody_has_a_rank_to_set(tmp_path: Path) -> None:
+async def test_a_clients_rank_cannot_be_set(tmp_path: Path) -> None:
     async with serving(federation(tmp_path)) as address, two_clients(address), observing(address) as observer:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await observer.admin.SetClientRank(admin_pb2.SetClientRankRequest(client_id="ada", lora_rank=2))
-    assert "trains the same core, of rank 8" in (refused.value.details() or "")
+    assert "trains the same core matrices, of rank 8" in (refused.value.details() or "")
     assert dict(refused.value.trailing_metadata() or ())["raflora-reason"] == WrongRank.reason
 
 
-def test_rules_on_ranks_are_refused_where_nobody_has_one(tmp_path: Path) -> None:
+def test_a_rank_policy_is_refused(tmp_path: Path) -> None:
     check_settings(federation(tmp_path))
-    with pytest.raises(ConfigError, match=r"ranks.policy cycle: .* leave \[ranks\] out"):
+    with pytest.raises(ConfigError, match=r"ranks.policy cycle: .* remove \[ranks\]"):
         check_settings(federation(tmp_path, ranks={"policy": "cycle", "levels": [2, 4]}))
 
 
 async def played(folder: Path, **changes: Any) -> tuple[Adapter, status_pb2.FederationStatus]:
-    """Five sites of unlike ranks with a trainer each; the last adapter, and how the coordinator tells of it."""
+    """Run five sites of heterogeneous ranks, each with a trainer. Return the final adapter and the status."""
     config = masking(folder, **{"aggregation__method": "core", **changes})
     async with serving(config) as address, at_work(folder, address) as sites, observing(address) as observer:
         await asyncio.gather(*sites.values())
@@ -174,22 +174,22 @@ async def played(folder: Path, **changes: Any) -> tuple[Adapter, status_pb2.Fede
     return decode(content, Layout(core_spec(tiny_trainer.SPEC, 4), 4), "published"), status
 
 
-async def test_every_site_is_in_every_masked_sum(tmp_path: Path) -> None:
+async def test_secure_aggregation_includes_every_site_in_every_sum(tmp_path: Path) -> None:
     masked, status = await played(tmp_path / "masked")
     opened, _ = await played(tmp_path / "open", aggregation__masked=False)
     for name, tensor in opened.tensors.items():
         np.testing.assert_allclose(masked.tensors[name], tensor, atol=2e-3)
-    assert np.abs(masked.tensors["q_proj.core"]).min() > 0.9, "all have added one"
+    assert np.abs(masked.tensors["q_proj.core"]).min() > 0.9, "every site added 1"
     assert [(p.low, p.high, p.contributors) for p in status.last_round.partitions] == [(0, 4, len(RANKS))]
-    assert not [warning for warning in status.warnings if "nothing is learnt" in warning]
+    assert not [warning for warning in status.warnings if "nothing is learned" in warning]
 
 
-async def test_a_site_s_bound_on_ranks_is_one_on_numbers(tmp_path: Path) -> None:
+async def test_a_sites_max_rank_limits_the_number_of_parameters(tmp_path: Path) -> None:
     async with serving(masking(tmp_path, aggregation__method="core")) as address:
-        # Two cores of 4 x 4 have 32 numbers, and factors of rank 1 have 24.
+        # Two 4 x 4 core matrices have 32 parameters, and factors of rank 1 have 24.
         site = site_of(tmp_path, address, "ada").model_copy(update={"rank": 0, "policy": SitePolicy(max_rank=1)})
         site.state_dir.mkdir()
-        with pytest.raises(PolicyRefused, match="as many numbers as LoRA factors of rank 2; max_rank is 1"):
+        with pytest.raises(PolicyRefused, match="as many parameters as LoRA factors of rank 2; max_rank is 1"):
             await work(site, TRAINER)
     (refusal,) = (json.loads(line) for line in (site.state_dir / "refusals.jsonl").read_text().splitlines())
     assert refusal["reason"] == "policy_refused"

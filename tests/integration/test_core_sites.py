@@ -1,4 +1,4 @@
-"""Real workers that train cores, one of them under a privacy budget, and an evaluator; then what anybody takes away."""
+"""Real workers train core matrices, one of them with DP-SGD, with an evaluator. The exports load in PEFT."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ PIXELS = torch.linspace(-1, 1, 64).reshape(1, 1, 8, 8)
 
 
 def site(folder: Path, address: str, name: str, **settings: Any) -> WorkerConfig:
-    """A worker on the ViT in this folder, with a state folder of its own."""
+    """Return the settings of a worker that uses the ViT in this folder and has its own state folder."""
     (folder / name).mkdir()
     return WorkerConfig(
         name=name,
@@ -49,7 +49,7 @@ def site(folder: Path, address: str, name: str, **settings: Any) -> WorkerConfig
     )
 
 
-async def test_what_sites_of_unlike_gpus_have_trained_loads_in_stock_peft(tmp_path: Path) -> None:
+async def test_an_adapter_trained_on_heterogeneous_gpus_loads_in_stock_peft(tmp_path: Path) -> None:
     base = save_vit(tmp_path / "vit")
     for name, seed in (("train", 0), ("test", 1)):
         rows = side_images(40, seed=seed)
@@ -93,6 +93,6 @@ async def test_what_sites_of_unlike_gpus_have_trained_loads_in_stock_peft(tmp_pa
             for rank in (RANK, 2)
         )
         torch.testing.assert_close(whole(pixel_values=PIXELS).logits, expected, rtol=1e-4, atol=1e-5)
-        assert (expected - before).abs().max() > 1e-3, "something was learnt"
+        assert (expected - before).abs().max() > 1e-3, "something was learned"
         cut = part(pixel_values=PIXELS).logits
     assert (cut - expected).abs().max() < (before - expected).abs().max()

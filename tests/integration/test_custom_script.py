@@ -1,4 +1,4 @@
-"""Own training loops in a real federation: real coordinators, agents as processes, small torch models here."""
+"""Custom training loops in a real federation: real coordinators, agent subprocesses and small torch models."""
 
 import asyncio
 import json
@@ -55,8 +55,8 @@ def departures(folder: Path, site: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("core", [False, True])
-async def test_own_loops_of_two_ranks_train_one_model(tmp_path: Path, *, core: bool) -> None:
-    """With the whole adapter, and evaluated by their own functions."""
+async def test_custom_loops_of_two_ranks_train_one_model(tmp_path: Path, *, core: bool) -> None:
+    """The sites download the full adapter and evaluate it with their own functions."""
     model = {"adapter__download": "whole", "adapter__core": core, "aggregation__shrinkage": "sqrt-share"}
     config = custom_federation(tmp_path, rounds__evaluate_every=1, **model)
 
@@ -83,14 +83,14 @@ async def test_own_loops_of_two_ranks_train_one_model(tmp_path: Path, *, core: b
     x, _ = data(1)
     outputs = [model(x).detach() for model in models]
     assert (outputs[0] - Tiny()(x)).abs().max() > 0.5
-    # What bob cannot train it computes with all the same: both models are one, but for the coarse rest.
+    # bob also applies the ranks that it cannot train, so the models differ only by the remainder's low precision.
     assert (outputs[0] - outputs[1]).norm() < 0.25 * (outputs[0] - Tiny()(x)).norm()
     assert [one["kind"] for one in departures(tmp_path, "bob")] == ["join", *["update", "evaluation"] * 2]
 
 
-async def test_own_loops_train_a_core_and_keep_what_stock_peft_loads(tmp_path: Path) -> None:
+async def test_custom_loops_train_core_matrices_and_the_result_loads_in_stock_peft(tmp_path: Path) -> None:
     async with serving(custom_federation(tmp_path, aggregation__method="core")) as address:
-        # Neither has a rank of its own.
+        # Neither site sets a rank.
         calls = [partial(take_part, site_file(tmp_path, f"site-{n}", address, 0), n, Tiny()) for n in range(2)]
         (ada, rounds), (bob, _) = await beside(*calls)
     x, _ = data(1)
@@ -102,7 +102,7 @@ async def test_own_loops_train_a_core_and_keep_what_stock_peft_loads(tmp_path: P
 
 
 @pytest.mark.search
-async def test_what_raises_gives_the_task_back_and_the_same_site_goes_on(tmp_path: Path) -> None:
+async def test_an_exception_returns_the_task_and_the_site_can_continue(tmp_path: Path) -> None:
     async with serving(alone(tmp_path, rounds__max_failures=9)) as address, observing(address) as observer:
         file = site_file(tmp_path, "ada", address, 2)
 
@@ -124,13 +124,13 @@ async def test_what_raises_gives_the_task_back_and_the_same_site_goes_on(tmp_pat
         assert "script_failed" in assignment.last_failure
         assert "4711" not in assignment.last_failure  # the reason stays at the site
         await beside(ends_early)
-        with pytest.raises(InvalidRequest, match=r"came round without round.submit"):
+        with pytest.raises(InvalidRequest, match=r"the loop continued without round.submit"):
             await beside(submits_nothing)
         [(_, rounds)] = await beside(partial(take_part, file, 0, Tiny()))
         assert rounds == [1]
 
 
-async def test_wrong_submissions_are_told_and_change_nothing(tmp_path: Path) -> None:
+async def test_invalid_submissions_are_refused_and_change_nothing(tmp_path: Path) -> None:
     async with serving(alone(tmp_path)) as address:
 
         def tries() -> list[str]:
@@ -153,12 +153,20 @@ async def test_wrong_submissions_are_told_and_change_nothing(tmp_path: Path) -> 
             return told
 
         [told] = await beside(tries)
-    expected = ("1 to 32, as joined", "cannot be a name", "a finite number", "a share", *["submitted already"] * 2)
+    expected = (
+        "1 to 32, the value passed to join",
+        "is not a valid name",
+        "a finite number",
+        "a fraction from 0 to 1",
+        *["already submitted"] * 2,
+    )
     assert all(words in said for words, said in zip(expected, told, strict=True)), told
 
 
-async def test_a_loop_that_trains_something_else_is_told_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The classic: an optimizer from before joining, which knows no parameter of the adapter."""
+async def test_a_loop_that_does_not_train_the_adapter_gets_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A common mistake: an optimizer created before joining has none of the adapter's parameters."""
     async with serving(alone(tmp_path)) as address:
         model = Tiny()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -172,11 +180,11 @@ async def test_a_loop_that_trains_something_else_is_told_so(tmp_path: Path, capl
                     assert round.submit()
 
         await beside(trains_the_base)
-    assert "round 1 changed no number of the adapter" in caplog.text
-    assert "make it after joining" in caplog.text
+    assert "round 1 changed no parameter of the adapter" in caplog.text
+    assert "create the optimizer after joining" in caplog.text
 
 
-async def test_who_cannot_take_part_is_told_why(tmp_path: Path) -> None:
+async def test_a_site_that_cannot_join_is_told_why(tmp_path: Path) -> None:
     def join(file: Path, model: Any = None) -> None:
         take_part(file, 0, model or Tiny())
 
@@ -203,13 +211,14 @@ def _with_other_layers() -> Any:
     return torch.nn.ModuleDict({"other": torch.nn.Linear(2, 2)})
 
 
-def test_processes_that_have_not_met_are_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_without_an_initialized_process_group_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(InvalidRequest, match=r"one of 2 processes, which have not met yet; join after Accelerator"):
+    message = r"one of 2 processes, but their process group is not initialized; join after Accelerator"
+    with pytest.raises(InvalidRequest, match=message):
         raflora.join("worker.toml", Tiny(), num_examples=EXAMPLES)
 
 
-async def test_two_of_one_site_cannot_be_and_a_notebook_s_event_loop_is_no_hindrance(tmp_path: Path) -> None:
+async def test_a_site_cannot_join_twice_and_a_notebooks_event_loop_is_supported(tmp_path: Path) -> None:
     async with serving(alone(tmp_path)) as address:
         file = site_file(tmp_path, "ada", address, 2)
 
@@ -225,14 +234,14 @@ async def test_two_of_one_site_cannot_be_and_a_notebook_s_event_loop_is_no_hindr
 
 
 async def _script(*arguments: str) -> asyncio.subprocess.Process:
-    """A script as a process of its own, which is there at once: torch is loaded already."""
+    """Start the script through the fork server, which has already imported torch."""
     command = (sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(SCRIPT), *arguments)
     return await asyncio.create_subprocess_exec(
         *via_fork_server(trainer_fork_server(), command), start_new_session=True
     )
 
 
-async def test_a_killed_script_costs_a_task_and_goes_on_when_it_is_started_again(tmp_path: Path) -> None:
+async def test_a_killed_script_loses_its_task_and_continues_after_a_restart(tmp_path: Path) -> None:
     async with serving(alone(tmp_path, rounds__max_failures=9)) as address, observing(address) as observer:
         file = site_file(tmp_path, "ada", address, 2)
         os.mkfifo(tmp_path / "gate")
@@ -260,7 +269,7 @@ def test_raflora_local_starts_a_script_for_every_site(tmp_path: Path, capsys: py
         site_file(tmp_path, file.stem, "127.0.0.1:1", 4 - 2 * seed, more)
     assert main(["local", str(federation), *map(str, files), "--logs", str(tmp_path / "logs"), "--format", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["rounds"] == 2
-    for file in files:  # the script came to its end
+    for file in files:  # the script ran to completion
         assert Path(f"{file}.adapter/adapter_config.json").is_file()
 
 

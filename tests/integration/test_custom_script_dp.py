@@ -1,4 +1,4 @@
-"""A site with training code of its own that asks for differential privacy, in a real federation."""
+"""A custom training script with differential privacy, in a real federation."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ FOR_ONE_ROUND = "[policy.privacy]\nepsilon = 1\nrounds = 1"
 
 
 class Reader(TrainerCallback):
-    """What the site's ledger holds when a training begins."""
+    """Records the contents of the site's privacy ledger whenever training begins."""
 
     def __init__(self, state_dir: Path) -> None:
         self.state_dir = state_dir
@@ -36,13 +36,13 @@ class Reader(TrainerCallback):
 
 
 async def refused_task(observer: Observer) -> None:
-    """Waits until the site has given one back."""
+    """Wait until the site has refused a task."""
     async for answer in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=60):
         if any("policy_refused" in assignment.last_failure for assignment in answer.status.assignments):
             return
 
 
-async def test_a_trainer_is_written_down_before_it_begins_until_the_budget_is_used_up(tmp_path: Path) -> None:
+async def test_each_training_is_recorded_before_it_begins_until_the_privacy_budget_is_used_up(tmp_path: Path) -> None:
     trainer = trainer_of(save_bert(tmp_path / "base"), tmp_path / "out")
     reader = Reader(tmp_path / "ada")
     trainer.add_callback(reader)
@@ -72,18 +72,18 @@ async def test_a_trainer_is_written_down_before_it_begins_until_the_budget_is_us
     assert "the privacy budget is used up" in (tmp_path / "ada/refusals.jsonl").read_text()
 
 
-async def test_a_loop_of_one_s_own_is_refused_and_told_of_federate(tmp_path: Path) -> None:
+async def test_a_custom_loop_is_refused_and_pointed_to_federate(tmp_path: Path) -> None:
     async with serving(custom_federation(tmp_path, rounds__min_clients=1)) as address:
         file = site_file(tmp_path, "ada", address, 2, FOR_ONE_ROUND)
-        with pytest.raises(NotPrivate, match="give a Trainer to raflora"):
+        with pytest.raises(NotPrivate, match="pass a Trainer to raflora"):
             await beside(partial(take_part, file, 0, Tiny()))
     assert not (tmp_path / "ada/privacy.json").exists()
     assert json.loads((tmp_path / "ada/refusals.jsonl").read_text())["reason"] == "not_private"
 
 
-async def test_a_trainer_that_cannot_be_covered_spends_nothing(tmp_path: Path) -> None:
+async def test_a_trainer_that_does_not_support_dp_spends_no_privacy_budget(tmp_path: Path) -> None:
     trainer = trainer_of(save_bert(tmp_path / "base"), tmp_path / "out")
-    trainer.args.packing = True  # type: ignore[attr-defined] # as trl's have it
+    trainer.args.packing = True  # type: ignore[attr-defined] # as in trl's trainers
     async with serving(custom_federation(tmp_path, adapter=HEAD, rounds__min_clients=1)) as address:
         file = site_file(tmp_path, "ada", address, 2, FOR_ONE_ROUND)
         with pytest.raises(NotPrivate, match="set packing=False"):

@@ -1,4 +1,4 @@
-"""An adapter of the site's own where its own code trains: the same loop goes on at home, and its measure chooses."""
+"""Personalization with a custom script: the same loop fine-tunes locally, and its metric selects the adapter."""
 
 import json
 from functools import partial
@@ -30,13 +30,13 @@ AFTERWARDS = 'home = "afterwards"'
 
 
 def right_signs(model: Tiny) -> list[float]:
-    """Of each record the share of numbers that have the right sign."""
+    """Return, for each record, the fraction of outputs that have the correct sign."""
     x, y = data(99)
     with torch.no_grad():
         return [float(row) for row in ((model(x) > 0) == (y > 0)).float().mean(1)]
 
 
-async def test_a_loop_goes_on_at_home_and_its_site_is_told_what_the_federation_gained(tmp_path: Path) -> None:
+async def test_a_loop_continues_with_personalization_and_reports_the_gain(tmp_path: Path) -> None:
     config = custom_federation(tmp_path, rounds__min_clients=1, rounds__evaluate_every=1, training__local_steps=30)
     model, at_home = Tiny(), []
 
@@ -52,12 +52,12 @@ async def test_a_loop_goes_on_at_home_and_its_site_is_told_what_the_federation_g
             partial(call, on_round=lambda round, _: at_home.append(round.is_at_home)),
         )
         status = await observer.finished()
-    # Two of the federation; then alone as many and two more, and two on top of both.
+    # Two federated rounds, two local-only rounds, then two rounds of local fine-tuning on top of each adapter.
     assert (rounds, at_home) == ([1, 2, 1, 2, 1, 2, 1, 2], [False] * 2 + [True] * 6)
     assert "outcomes" not in status.last_round.evaluations[0].metrics
     gain = json.loads((tmp_path / "ada/home/gain.json").read_text())
-    assert gain["sentence"].startswith("On your 32 held-out records: alone ")
-    assert gain["together"] == pytest.approx(sum(right_signs(model)) / EXAMPLES)  # the model has the federation's again
+    assert gain["sentence"].startswith("On your 32 test records: local-only ")
+    assert gain["together"] == pytest.approx(sum(right_signs(model)) / EXAMPLES)  # the global adapter is restored
     own = PeftModel.from_pretrained(Tiny(), str(tmp_path / "ada/home")).eval()
     assert gain["home"] == pytest.approx(sum(right_signs(own)) / EXAMPLES)
     assert {one["kind"] for one in map(json.loads, (tmp_path / "ada/egress.jsonl").read_text().splitlines())} == {
@@ -67,7 +67,7 @@ async def test_a_loop_goes_on_at_home_and_its_site_is_told_what_the_federation_g
     assert adapted is not None
 
 
-async def test_a_trainer_s_own_metric_is_asked_record_by_record(tmp_path: Path) -> None:
+async def test_a_trainers_metric_is_computed_per_record(tmp_path: Path) -> None:
     base = save_bert(tmp_path / "base")
     config = custom_federation(tmp_path, adapter=HEAD, rounds__min_clients=1, training__local_steps=10)
 
@@ -85,22 +85,24 @@ async def test_a_trainer_s_own_metric_is_asked_record_by_record(tmp_path: Path) 
     assert trainer.compute_metrics is accuracy
 
 
-async def test_without_the_setting_a_loop_has_the_federation_s_rounds_and_is_told_of_it(tmp_path: Path) -> None:
+async def test_without_the_setting_a_loop_runs_only_the_federated_rounds_and_the_error_names_the_setting(
+    tmp_path: Path,
+) -> None:
     config = custom_federation(tmp_path, rounds__min_clients=1, rounds__num_rounds=1, rounds__evaluate_every=0)
     async with serving(config) as address:
         file = site_file(tmp_path, "ada", address, 2)
         [(_, rounds)] = await beside(partial(take_part, file, 0, Tiny()))
-        with pytest.raises(ConfigError, match='home = "afterwards" in its settings'):
+        with pytest.raises(ConfigError, match='set home = "afterwards" and run the script again'):
             await request_personalization(tmp_path / "ada")
         assert rounds == [1]
-        file.write_text(f"{AFTERWARDS}\n{file.read_text()}")  # as it says, while the coordinator answers
+        file.write_text(f"{AFTERWARDS}\n{file.read_text()}")  # follow the advice while the coordinator is still up
         [(_, rounds)] = await beside(partial(take_part, file, 0, Tiny()))
     assert rounds == [1, 1, 1]
     told = json.loads((tmp_path / "ada/home/gain.json").read_text())["sentence"]
-    assert "your code evaluates nothing; give raflora.join `evaluate`" in told
+    assert "your script has no evaluation; pass `evaluate` and `num_test_examples` to raflora.join" in told
 
 
-async def test_a_script_that_a_worker_started_is_started_again_by_who_asks(tmp_path: Path) -> None:
+async def test_a_personalization_request_restarts_the_script_that_the_worker_ran(tmp_path: Path) -> None:
     config = custom_federation(tmp_path, rounds__min_clients=1, rounds__num_rounds=1, rounds__evaluate_every=0)
     async with serving(config) as address:
         more = f'[trainer]\nscript = "{own_script.__file__}"\narguments = ["{tmp_path}/ada.toml", "0"]'
@@ -109,16 +111,16 @@ async def test_a_script_that_a_worker_started_is_started_again_by_who_asks(tmp_p
         await work(settings)
     assert not (tmp_path / "ada/home").exists()
     gain = await request_personalization(tmp_path / "ada")  # without a coordinator
-    assert "your code evaluates nothing" in gain.sentence
+    assert "your script has no evaluation" in gain.sentence
     PeftModel.from_pretrained(Tiny(), str(tmp_path / "ada/home"))
 
 
-def test_a_measure_that_cannot_be_compared_is_told_what_would_do() -> None:
+def test_a_metric_that_cannot_be_compared_gets_advice() -> None:
     def found(**metrics: float) -> Any:
         return custom_script_outcomes({kept: Evaluated(100, metrics) for kept in Adapter})
 
-    assert "`outcomes`, a list with such a number for each record" in found(eval_loss=1.0).untold
+    assert "`outcomes`, a list with one score from 0 to 1 per record" in found(eval_loss=1.0).untold
     outcomes = found(accuracy=0.9, eval_loss=1.0)
     assert (sum(outcomes.alone), len(outcomes.alone)) == (90, 100)
-    # Which ones are right is not known: 1.96 * sqrt(2 * 0.892 * 0.108 / 102)
+    # Per-record outcomes are unknown: 1.96 * sqrt(2 * 0.892 * 0.108 / 102)
     assert outcomes.difference(outcomes.home, than=outcomes.alone).give_or_take == pytest.approx(0.0852, abs=1e-4)

@@ -1,4 +1,4 @@
-"""`raflora demo`: real processes, real gRPC, and what becomes of them when something goes wrong."""
+"""`raflora demo` with real processes and real gRPC, including cleanup after failures."""
 
 import json
 import os
@@ -40,14 +40,14 @@ def one_site(folder: Path) -> DemoSetup:
 
 
 def processes_that_name(text: str) -> list[str]:
-    """Those with the text in their command line, or in the name of a file that they have open, as forked ones have."""
+    """Return the processes with the text in their command line or, for forked ones, in the name of an open file."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             command = (process / "cmdline").read_bytes().decode(errors="replace").split("\0")
             files = [os.path.realpath(one) for one in (process / "fd").iterdir()]
         except OSError:
-            continue  # it has just ended
+            continue  # the process has just exited
         if any(text in word for word in (*command, *files)):
             found.append(" ".join(command))
     return found
@@ -87,9 +87,7 @@ async def test_two_federations_end_with_a_folder_that_peft_loads(tmp_path: Path)
     ],
     ids=["ctrl-c", "sigterm", "impatient ctrl-c"],
 )
-def test_a_demo_that_is_told_to_end_takes_its_processes_along(
-    tmp_path: Path, kinds: list[signal.Signals], status: int
-) -> None:
+def test_a_signal_stops_the_demo_and_its_processes(tmp_path: Path, kinds: list[signal.Signals], status: int) -> None:
     command = [sys.executable, "-m", "raflora.cli.main", "demo", "--out", str(tmp_path / "demo")]
     with subprocess.Popen(
         command,
@@ -100,7 +98,7 @@ def test_a_demo_that_is_told_to_end_takes_its_processes_along(
         start_new_session=True,
     ) as process:
         assert process.stdout is not None
-        while "preparing model and data" not in (line := process.stdout.readline()):
+        while "loading the model and data" not in (line := process.stdout.readline()):
             assert line, process.communicate(timeout=SECONDS)
         assert len([each for each in processes_that_name(f"{tmp_path}/demo/") if "raflora.cli.main" in each]) == 6
         for kind in kinds:
@@ -115,10 +113,10 @@ def test_a_demo_that_is_told_to_end_takes_its_processes_along(
     ("broken", "sentence"),
     [
         ("site-a", "worker site-a ended with exit code 2"),
-        ("coordinator", "the coordinator ended with exit code 2 before it listened"),
+        ("coordinator", "the coordinator exited with code 2 before it started listening"),
     ],
 )
-async def test_a_process_that_fails_ends_the_demo_with_its_last_words(
+async def test_a_failed_process_stops_the_demo_with_the_end_of_its_log(
     tmp_path: Path, broken: str, sentence: str
 ) -> None:
     setting = one_site(tmp_path / "demo")
@@ -134,7 +132,7 @@ async def test_a_process_that_fails_ends_the_demo_with_its_last_words(
     assert not processes_that_name(str(tmp_path))
 
 
-async def test_a_check_that_takes_too_long_is_ended(tmp_path: Path) -> None:
+async def test_a_check_that_takes_too_long_is_stopped(tmp_path: Path) -> None:
     with pytest.raises(Failed, match=r"^the check took longer than 0\.5 s; the end of its log"):
         await output_of(
             "the check",
@@ -145,10 +143,10 @@ async def test_a_check_that_takes_too_long_is_ended(tmp_path: Path) -> None:
         )
 
 
-def test_a_folder_of_somebody_else_is_left_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_folder_with_unrelated_files_is_left_unchanged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "thesis.tex").write_text("years of work", encoding="utf-8")
     assert main(["demo", "--out", str(tmp_path)]) == 2
-    assert "holds files of something else" in capsys.readouterr().err
+    assert "contains files that are not from a demo" in capsys.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.tex"]
 
 
@@ -171,7 +169,7 @@ def test_two_methods_get_the_same_settings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("loaded", "agrees"), [(0.887, True), (0.887 + 1e-7, True), (0.887 + 1 / 300, False)])
-def test_one_example_named_otherwise_is_a_mismatch(loaded: float, agrees: bool) -> None:
+def test_one_different_prediction_is_a_mismatch(loaded: float, agrees: bool) -> None:
     check = ExportCheck(
         reported_accuracy=0.887, loaded_accuracy=loaded, base_accuracy=0.1, num_examples=300, load=("base", "model")
     )
@@ -187,7 +185,7 @@ def test_one_example_named_otherwise_is_a_mismatch(loaded: float, agrees: bool) 
         ({}, ""),
     ],
 )
-def test_a_round_tells_what_was_measured(metrics: dict[str, float], told: str) -> None:
+def test_a_round_shows_the_measured_metrics(metrics: dict[str, float], told: str) -> None:
     shown = StringIO()
     with screen_into(shown) as screen:
         screen.round_ended(status_pb2.RoundSummary(round=1, federated_metrics=metrics), finished())
@@ -195,7 +193,7 @@ def test_a_round_tells_what_was_measured(metrics: dict[str, float], told: str) -
     assert line == f"round 1/20 0/2 workers {told} up 0 B down 0 B 0.0 s".replace("  ", " ")
 
 
-def test_an_evaluator_is_no_worker_that_is_missing_and_its_scores_have_a_line() -> None:
+def test_an_evaluator_is_not_counted_as_a_missing_worker_and_its_scores_get_a_line() -> None:
     shown = StringIO()
     with screen_into(shown) as screen:
         screen.joined(status_pb2.ClientSummary(client_id="judge", evaluates_only=True))
@@ -220,7 +218,7 @@ def test_without_a_terminal_every_round_is_two_lines() -> None:
     assert lines == [
         "... 2 of 2 workers are still loading",
         "ada joined: rank 2, 312 examples, adapter 1.5 KiB, cpu",
-        "bob could not do its task: trainer_died: signal SIGKILL",
+        "bob failed its task: trainer_died: signal SIGKILL",
         "round 3/20 0/2 workers accuracy 50.0 % up 1.5 KiB down 3.0 MiB 13.0 s",
         "energy in ranks 1-2 ███████ 90% 3-4 █ 10%",
     ]

@@ -1,4 +1,4 @@
-"""Adapters and updates that sites exchange with the object store; on any other day they go through the coordinator."""
+"""Sites exchange adapters and updates directly with the object store, and fall back to the coordinator."""
 
 import asyncio
 import threading
@@ -55,7 +55,7 @@ def contact_in(folder: Path) -> Retrier:
 
 
 async def fetched(ada: NumpyClient, folder: Path, source: Transfers) -> Task:
-    """Her slice, through all that a worker does with it."""
+    """Fetch ada's task and download its slice with the worker's transfer code."""
     task = await ada.fetch_task()
     path = await SliceCache(folder / "slices", source, contact_in(folder)).fetch(task.adapter)
     assert digest_of(path.read_bytes()) == task.adapter.digest
@@ -67,7 +67,7 @@ def reads_of(shelf: Shelf, digest: str) -> int:
     return sum(method == "GET" and f"/{digest}/" in path for method, path in shelf.requests)
 
 
-async def test_a_slice_comes_from_the_store_with_short_lived_addresses(
+async def test_a_slice_comes_from_the_store_with_short_lived_presigned_urls(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient
 ) -> None:
     with capture_logs() as log:
@@ -78,7 +78,7 @@ async def test_a_slice_comes_from_the_store_with_short_lived_addresses(
     assert "X-Amz-Expires=300" in address
 
 
-async def test_addresses_that_have_ended_are_asked_for_again(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
+async def test_expired_presigned_urls_are_requested_again(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
     reads = iter(range(100))
     shelf.fault = lambda method, path: "refused" if method == "GET" and "/0000" in path and next(reads) == 1 else ""
     with capture_logs() as log:
@@ -102,7 +102,7 @@ async def test_the_rest_of_a_slice_comes_through_the_coordinator_if_the_store_fa
     assert "X-Amz" not in str(log)
 
 
-async def test_bytes_that_are_damaged_in_the_store_are_had_from_the_coordinator(
+async def test_bytes_that_are_damaged_in_the_store_are_fetched_from_the_coordinator(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = presigned_urls._bytes_of
@@ -111,16 +111,16 @@ async def test_bytes_that_are_damaged_in_the_store_are_had_from_the_coordinator(
     assert reads_of(shelf, task.adapter.digest)
 
 
-async def test_no_other_host_is_asked_than_the_site_allows(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
+async def test_only_the_host_that_the_site_allows_is_contacted(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
     with capture_logs() as log:
         task = await fetched(ada, tmp_path, Transfers(ada.rpc, "https://store.example.org"))
     assert not reads_of(shelf, task.adapter.digest)
     (told,) = [line for line in log if line["event"] == FELL_BACK]
-    assert "coordinator.store allows https://store.example.org" in told["why"]
+    assert "coordinator.store is https://store.example.org" in told["why"]
 
 
 async def handed_in(ada: NumpyClient, folder: Path, shelf: Shelf, fault: Fault = lambda *_: "") -> str:
-    """The digest of an accepted update that went through all that a worker does with it; `fault` is of the store."""
+    """Submit an update with the worker's transfer code and return its digest. `fault` is injected into the store."""
     task, transfers = await ada.fetch_task(), Transfers(ada.rpc, shelf.endpoint)
     path, content = folder / "update", await ada.train(task)
     path.write_bytes(content)
@@ -143,10 +143,10 @@ async def test_an_update_goes_into_the_store_once_and_is_read_once(
     pieces = puts_of(shelf, digest)
     assert len(pieces) > 4
     assert len(set(pieces)) == len(pieces) == reads_of(shelf, digest)
-    assert f"-{len(pieces):05d}" in pieces[0], "and the coordinator has stored no copy of its own"
+    assert f"-{len(pieces):05d}" in pieces[0], "the coordinator must not store a second copy"
 
 
-async def test_an_address_takes_one_piece_of_the_announced_size_once(
+async def test_a_presigned_url_accepts_one_piece_of_the_announced_size_once(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient
 ) -> None:
     task = await ada.fetch_task()
@@ -160,13 +160,13 @@ async def test_an_address_takes_one_piece_of_the_announced_size_once(
     assert "X-Amz-SignedHeaders=content-length%3Bhost%3Bif-none-match" in address
     put_piece(address, Piece(path, 0, PIECE))
     path.write_bytes(b"!" * PIECE)
-    put_piece(address, Piece(path, 0, PIECE))  # as after an answer that was lost
+    put_piece(address, Piece(path, 0, PIECE))  # a retry after a lost response
     (name,) = shelf.objects(f"digits/{blob.digest}")
     assert bytes(S3Store(BUCKET).get(f"digits/{blob.digest}/{name}").bytes()) == b"?" * PIECE
 
 
 @pytest.mark.parametrize("fault", ["gone", "full", "refused"])
-async def test_an_update_goes_on_in_the_store_after_one_failure(
+async def test_a_direct_upload_continues_after_one_failure(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, fault: str
 ) -> None:
     puts = iter(range(100))
@@ -182,7 +182,7 @@ async def test_an_update_goes_on_in_the_store_after_one_failure(
 async def test_the_rest_of_an_update_goes_through_the_coordinator_if_the_store_fails(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, fault: str
 ) -> None:
-    copies: list[str] = []  # the site's comes first; the coordinator's must be taken before anything is acknowledged
+    copies: list[str] = []  # the site's copy comes first; the coordinator must store its own before it acknowledges
 
     def broken(method: str, path: str) -> str:
         if method == "PUT":
@@ -196,7 +196,7 @@ async def test_the_rest_of_an_update_goes_through_the_coordinator_if_the_store_f
     assert "X-Amz" not in str(log)
 
 
-async def test_an_update_that_arrived_damaged_in_the_store_is_put_there_anew(
+async def test_an_update_that_arrived_damaged_in_the_store_is_uploaded_again(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real, damaged = presigned_urls._chunks_of, iter([True])
@@ -209,7 +209,7 @@ async def test_an_update_that_arrived_damaged_in_the_store_is_put_there_anew(
     assert len({path.split("/")[-2] for path in puts_of(shelf, digest)}) == 2
 
 
-async def test_an_update_of_which_a_part_came_another_way_is_whole_in_the_store(
+async def test_an_update_sent_partly_through_the_coordinator_is_complete_in_the_store(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient
 ) -> None:
     task = await ada.fetch_task()
@@ -225,7 +225,7 @@ async def test_an_update_of_which_a_part_came_another_way_is_whole_in_the_store(
     assert cached.whole_copies(stored)
 
 
-async def test_a_late_call_takes_nothing_from_a_newer_one(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
+async def test_a_stale_call_does_not_disturb_a_newer_upload(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
     task, asked, answers = await ada.fetch_task(), asyncio.Event(), threading.Event()
     content, loop = await ada.train(task), asyncio.get_running_loop()
     blob = Blob(digest_of(content), len(content))
@@ -257,10 +257,10 @@ async def test_without_keys_to_sign_with_updates_go_through_the_coordinator(
     with capture_logs() as log:
         await handed_in(ada, tmp_path, shelf)
     (told,) = [line for line in log if line["event"] == FELL_BACK]
-    assert "there are no keys for it" in told["why"]
+    assert "no credentials were found" in told["why"]
 
 
-async def test_a_site_that_saves_bytes_sends_its_updates_through_the_coordinator(
+async def test_a_site_that_uses_byte_planes_sends_its_updates_through_the_coordinator(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient
 ) -> None:
     where = CoordinatorAddress(address=ada.address, encoding="byte-planes")
@@ -270,7 +270,7 @@ async def test_a_site_that_saves_bytes_sends_its_updates_through_the_coordinator
     assert not any(method == "GET" and "/0000" in path for method, path in shelf.requests)
 
 
-async def test_an_older_coordinator_is_no_obstacle(tmp_path: Path) -> None:
+async def test_a_download_falls_back_with_an_older_coordinator(tmp_path: Path) -> None:
     async with scripted_site(tmp_path) as site:
         client = CoordinatorClient(site.config().coordinator, Credentials("ada", "key", "0"))
         source = Transfers(client, "https://store.example.org")
@@ -280,7 +280,7 @@ async def test_an_older_coordinator_is_no_obstacle(tmp_path: Path) -> None:
         await client.close()
 
 
-async def test_a_whole_worker_gets_slice_and_remainder_from_the_store(tmp_path: Path, shelf: Shelf) -> None:
+async def test_a_real_worker_gets_slice_and_remainder_from_the_store(tmp_path: Path, shelf: Shelf) -> None:
     layers = {"adapter__target_modules": ["q_proj", "v_proj"], "adapter__modules_to_save": ["head"]}
     rounds = {
         "rounds__min_clients": 1,

@@ -1,4 +1,4 @@
-"""A federation that blows up: what diverged is never handed out, and the reason is said in words."""
+"""A diverged adapter is never published, and the status explains why the federation paused."""
 
 import asyncio
 from contextlib import suppress
@@ -22,7 +22,7 @@ MODULE, TENSOR = SPEC.modules[0].name, SPEC.tensors[0].name
 
 @dataclass
 class Runaway(NumpyClient):
-    """Its lora_B is five times as large after every round, as with a learning rate that is far too high."""
+    """A client whose lora_B grows fivefold every round, as with a learning rate that is far too high."""
 
     async def train(self, task: Task) -> bytes:
         start = decode(await self.download(task), Layout(SPEC, task.lora_rank, self.wire_dtype), self.client_id)
@@ -37,7 +37,7 @@ async def when_paused(observer: Observer) -> status_pb2.FederationStatus:
     raise AssertionError("the stream ended before the federation paused")
 
 
-async def test_a_federation_that_blows_up_keeps_its_last_adapter_and_says_what_can_be_done(tmp_path: Path) -> None:
+async def test_a_diverging_federation_keeps_its_last_adapter_and_gives_advice(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=20, rounds__min_clients=2, rounds__max_attempts=2)
     async with serving(config) as address, observing(address) as observer:
         clients = [Runaway(address, "ada", 4), Runaway(address, "bob", RANK)]
@@ -48,16 +48,17 @@ async def test_a_federation_that_blows_up_keeps_its_last_adapter_and_says_what_c
         for task, client in zip(working, clients, strict=True):
             task.cancel()
             with suppress(asyncio.CancelledError):
-                await task  # whatever else ended it: every update of its own was accepted
+                await task  # raises any other error: every update must have been accepted
             await client.rpc.close()
     assert 2 < status.round < 10
     assert f"paused before round {status.round} because the merged adapter has diverged: " in status.explanation
     assert status.explanation.endswith(
-        "at most 1000 is published; the last adapter stays; a lower training.learning_rate needs a new federation"
+        "above the limit of 1000; the previous adapter is kept; "
+        "start a new federation with a lower training.learning_rate"
     )
     assert "resume" not in status.explanation
     assert status.warnings[0] == (
-        "the federation paused itself for good: found a new one with a lower training.learning_rate"
+        "the federation paused itself for good: start a new one with a lower training.learning_rate"
     )
     published = global_adapter(config, status.adapter_digest)
     assert max(np.abs(f.lora_B).max() for f in published.modules.values()) <= 1000
@@ -67,18 +68,20 @@ async def test_a_federation_that_blows_up_keeps_its_last_adapter_and_says_what_c
     ("rank", "column", "scaling"),
     [
         (2, 1, "constant"),
-        (2, 5, "constant"),  # nobody trains it now, and somebody may join who does
+        (2, 5, "constant"),  # no client trains this column now, but a later client may
         (RANK, 0, "alpha_over_rank"),
     ],
 )
-def test_what_is_looked_at_is_what_would_be_handed_out(tmp_path: Path, rank: int, column: int, scaling: str) -> None:
+def test_the_check_applies_to_the_slices_that_clients_would_receive(
+    tmp_path: Path, rank: int, column: int, scaling: str
+) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__scaling=scaling, adapter__lora_alpha=1.0), SPEC, BASE_MODEL)
     adapter = initial_adapter(SPEC, RANK, seed=1)
     check_slices(adapter, manifest, [rank])
     spoilt = adapter.modules[MODULE].lora_B.copy()
     spoilt[3, column] = 1001.0 * manifest.scaling(rank if column < rank else RANK)
     adapter = Adapter({**adapter.modules, MODULE: Factors(adapter.modules[MODULE].lora_A, spoilt)}, adapter.tensors)
-    with pytest.raises(AdapterDiverged, match=f"{MODULE}.lora_B holds 1e\\+03, at most 1000 is published"):
+    with pytest.raises(AdapterDiverged, match=f"{MODULE}.lora_B reaches 1e\\+03, above the limit of 1000"):
         check_slices(adapter, manifest, [rank])
 
 
@@ -86,5 +89,5 @@ def test_a_trained_head_can_diverge_too(tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path), SPEC, BASE_MODEL)
     adapter = initial_adapter(SPEC, RANK, seed=1)
     head = Adapter(adapter.modules, {**adapter.tensors, TENSOR: np.full(3, -1001.0, np.float32)})
-    with pytest.raises(AdapterDiverged, match=f"{TENSOR} holds 1e\\+03"):
+    with pytest.raises(AdapterDiverged, match=f"{TENSOR} reaches 1e\\+03"):
         check_slices(head, manifest, [])

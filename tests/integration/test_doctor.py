@@ -1,4 +1,4 @@
-"""`raflora doctor` names the cause: each one produced for real, none of them mended by it."""
+"""`raflora doctor` names the cause of each problem and changes nothing. Every problem is really produced."""
 
 import asyncio
 import json
@@ -29,8 +29,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.servicers.interceptor import refusals
 from raflora.worker.config import SitePolicy
 
-SECONDS = 1.0  # of patience with the silent ones, whose silence is what is tested
-LONG_SECONDS = 30.0  # of patience with those that answer; a bound, not an expectation
+SECONDS = 1.0  # the timeout for servers that are meant to stay silent
+LONG_SECONDS = 30.0  # the timeout for servers that respond; a bound, not an expectation
 
 
 @pytest.fixture
@@ -63,10 +63,10 @@ def patience_with(answer: bytes | None) -> float:
     return SECONDS if answer is None else LONG_SECONDS
 
 
-# --- the way to the coordinator
+# --- the connection to the coordinator
 
 
-async def test_a_worker_that_may_come_in_sees_only_ok(identities: Identities, tmp_path: Path) -> None:
+async def test_an_admitted_worker_passes_every_check(identities: Identities, tmp_path: Path) -> None:
     async with federation(tmp_path, identities) as address:
         checks = await way(address, identities.worker("clinic-a"))
     assert {check.verdict for check in checks.values()} == {Verdict.OK}
@@ -79,7 +79,7 @@ async def test_a_worker_that_may_come_in_sees_only_ok(identities: Identities, tm
     [
         (SitePolicy(allowed_federations=("digits",)), "allows this federation"),
         (SitePolicy(allowed_federations=("stroke",)), "allowed_federations allows stroke"),
-        (SitePolicy(require_masked=True), "updates leave in masked sums alone"),
+        (SitePolicy(require_masked=True), "secure aggregation is required"),
     ],
 )
 async def test_a_site_learns_whether_its_policy_lets_it_take_part(
@@ -94,7 +94,7 @@ async def test_a_site_learns_whether_its_policy_lets_it_take_part(
 async def test_a_coordinator_that_should_have_been_upgraded_first_is_named(
     identities: Identities, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "software_version", lambda: "99.0.0")  # this side's alone
+    monkeypatch.setattr(network, "software_version", lambda: "99.0.0")  # patches only the client side
     async with federation(tmp_path, identities) as address:
         checks = await way(address, identities.worker("clinic-a"))
     assert (checks["upgrade"].verdict, checks["upgrade"].advice[:29]) == (
@@ -103,7 +103,9 @@ async def test_a_coordinator_that_should_have_been_upgraded_first_is_named(
     )
 
 
-async def test_an_operator_and_a_token_get_as_far_as_they_may(identities: Identities, tmp_path: Path) -> None:
+async def test_an_operator_and_a_join_token_run_the_checks_that_their_role_allows(
+    identities: Identities, tmp_path: Path
+) -> None:
     async with federation(tmp_path, identities) as address:
         for pem, is_token in (
             (identities.person("eve", Role.OPERATOR), False),
@@ -111,7 +113,7 @@ async def test_an_operator_and_a_token_get_as_far_as_they_may(identities: Identi
         ):
             checks = await way(address, pem, is_join_token=is_token)
             assert checks["federation"].found.startswith("serving")
-            # The operator also hears what the federation warns of.
+            # The operator also sees the federation's warnings.
             assert worst(checks.values()) is (Verdict.OK if is_token else Verdict.WARNING)
             assert ("status" in checks) is not is_token
     assert not identities.registry.site("clinic-a").token.keys  # type: ignore[union-attr]
@@ -120,13 +122,13 @@ async def test_an_operator_and_a_token_get_as_far_as_they_may(identities: Identi
 @pytest.mark.parametrize(
     ("address", "name", "cause"),
     [
-        ("http://coordinator:7070", "address", "HOST:PORT alone"),
+        ("http://coordinator:7070", "address", "expected only HOST:PORT"),
         ("coordinator", "address", "expected HOST:PORT"),
         ("no-such-host.invalid:7070", "DNS", "the name no-such-host.invalid cannot be resolved"),
         ("127.0.0.1:1", "TCP", "nothing listens on this port"),
     ],
 )
-async def test_before_anybody_answers(address: str, name: str, cause: str) -> None:
+async def test_failures_before_any_response_are_named(address: str, name: str, cause: str) -> None:
     found = only_failure(await way(address, None))
     assert found[0] == name
     assert cause in found[1]
@@ -139,13 +141,13 @@ HTTP = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n"
     ("answer", "name", "cause"),
     [
         (HTTP, "gRPC", "a web server answers (HTTP/1)"),
-        (b"220 mail.example ESMTP\r\n", "gRPC", "no gRPC server"),
+        (b"220 mail.example ESMTP\r\n", "gRPC", "not a gRPC server"),
         (b"", "gRPC", "closed the connection"),
         (None, "gRPC", "nothing answers"),
-        (b"\x15\x03\x01\x00\x02\x02\x46", "gRPC", "it speaks TLS, but this side speaks in the clear"),
+        (b"\x15\x03\x01\x00\x02\x02\x46", "gRPC", "it uses TLS, but this side does not"),
     ],
 )
-async def test_in_the_clear_other_programs_are_recognised(answer: bytes | None, name: str, cause: str) -> None:
+async def test_other_programs_are_recognized_without_tls(answer: bytes | None, name: str, cause: str) -> None:
     with listening(answer) as address:
         found = only_failure(await way(address, None, seconds=patience_with(answer)))
     assert found[0] == name
@@ -155,12 +157,12 @@ async def test_in_the_clear_other_programs_are_recognised(answer: bytes | None, 
 @pytest.mark.parametrize(
     ("answer", "cause"),
     [
-        (HTTP, "it does not speak TLS"),
+        (HTTP, "it does not use TLS"),
         (b"", "closed during the TLS handshake"),
         (None, "no TLS answer within 1 s"),
     ],
 )
-async def test_with_tls_too(identities: Identities, answer: bytes | None, cause: str) -> None:
+async def test_other_programs_are_recognized_with_tls(identities: Identities, answer: bytes | None, cause: str) -> None:
     with listening(answer) as address:
         name, found = only_failure(await way(address, identities.nobody(), seconds=patience_with(answer)))
     assert name == "TLS"
@@ -168,7 +170,7 @@ async def test_with_tls_too(identities: Identities, answer: bytes | None, cause:
 
 
 async def test_a_machine_that_drops_every_packet() -> None:
-    # A full queue of connections that nobody accepts: the kernel drops the next greeting, as a firewall does.
+    # With a full accept queue, the kernel drops the next SYN, as a firewall does.
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.listen(0)
@@ -184,14 +186,14 @@ async def test_a_machine_that_drops_every_packet() -> None:
     assert "does not answer within 1 s: a firewall" in found
 
 
-async def test_whose_certificate_is_wrong_and_how(identities: Identities, tmp_path: Path) -> None:
+async def test_a_certificate_problem_names_the_side_and_the_cause(identities: Identities, tmp_path: Path) -> None:
     good, stranger = identities.worker("clinic-a"), Identities(tmp_path / "stranger")
     worker = Subject(Role.WORKER, "clinic-a", "clinic-a")
     cases = {
-        "another authority than the one that this side trusts": Pem(
+        "the coordinator's certificate was issued by an untrusted CA": Pem(
             stranger.authority.certificate, good.certificate, good.key
         ),
-        "this side shows none": identities.nobody(),
+        "this side has none": identities.nobody(),
         "this side's certificate has expired": identities.issued_at(time.time() - 9 * DAY_SECONDS, worker),
         "this side's certificate is not valid yet": identities.issued_at(time.time() + 9 * DAY_SECONDS, worker),
         "does not accept this side's certificate": identities.of_a_stranger(worker),
@@ -202,7 +204,7 @@ async def test_whose_certificate_is_wrong_and_how(identities: Identities, tmp_pa
             assert name == "TLS"
             assert cause in found
         name, found = only_failure(await way(address, None))
-        assert (name, "it speaks TLS, but this side speaks in the clear" in found) == ("gRPC", True)
+        assert (name, "it uses TLS, but this side does not" in found) == ("gRPC", True)
 
 
 async def test_a_coordinator_under_another_name(identities: Identities, tmp_path: Path) -> None:
@@ -226,29 +228,29 @@ async def test_a_coordinator_whose_clock_or_certificate_is_wrong(tmp_path: Path,
     assert "this machine's clock: " in found
 
 
-async def test_who_was_shut_out_is_told(identities: Identities, tmp_path: Path) -> None:
+async def test_a_revoked_identity_is_reported(identities: Identities, tmp_path: Path) -> None:
     pem = identities.worker("clinic-a")
     identities.registry.revoke_site("clinic-a")
     async with federation(tmp_path, identities) as address:
         name, found = only_failure(await way(address, pem))
-    assert (name, "took this identity back" in found) == ("federation", True)
+    assert (name, "revoked this identity" in found) == ("federation", True)
 
 
-async def test_a_grpc_server_that_is_no_coordinator() -> None:
+async def test_a_grpc_server_that_is_not_a_coordinator_is_reported() -> None:
     with canned_serving(Canned()) as address:  # serves the status, not the federation
         name, found = only_failure(await way(address, None))
     assert name == "federation"
-    assert "is a gRPC server, but no coordinator" in found
+    assert "is a gRPC server, but not a coordinator" in found
 
 
 @pytest.mark.parametrize(("ahead", "words"), [(90.0, "1 min 30 s behind"), (-7200.0, "2 h 0 min ahead of")])
-def test_clocks_that_differ_are_told_apart(ahead: float, words: str) -> None:
+def test_clock_skew_is_reported(ahead: float, words: str) -> None:
     assert clock(ahead).verdict is Verdict.WARNING
     assert words in clock(ahead).found
     assert clock(59.0).verdict is Verdict.OK
 
 
-# --- the verb
+# --- the command
 
 
 def worker_settings(folder: Path, coordinator: str) -> Path:
@@ -286,11 +288,11 @@ async def test_a_worker_with_a_token_before_its_first_start(identities: Identiti
     names = [check["name"] for check in found["checks"]]
     assert names[:5] == ["settings", "versions", "training libraries", "join token", "identity"]
     assert [(check["verdict"], check["advice"]) for check in found["checks"] if check["name"] == "join token"] == [
-        ("warning", "whether it is used up shows only at the start"),
+        ("warning", "whether it is used up can be checked only by starting the worker"),
         ("warning", f"chmod 600 {tmp_path}/token"),
     ]
     (labels,) = (check["found"] for check in found["checks"] if check["name"] == "labels")
-    assert labels.startswith("not checked: ")  # who the federation's classes are told to has a certificate
+    assert labels.startswith("not checked: ")  # reading the federation's labels requires a certificate
     assert names[-4:] == ["state_dir", "model", "data.train", "device"]
     assert not (tmp_path / "state").exists()  # nothing was changed
 
@@ -298,12 +300,12 @@ async def test_a_worker_with_a_token_before_its_first_start(identities: Identiti
 @pytest.mark.parametrize(
     ("answer", "verdict", "found"),
     [
-        (b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n", "ok", "answers; the worker's log says"),
-        (b"HTTP/1.1 307 Elsewhere\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n", "ok", "answers"),
+        (b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n", "ok", "is reachable; the worker's log shows"),
+        (b"HTTP/1.1 307 Elsewhere\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n", "ok", "is reachable"),
         (b"\x00\x01", "warning", "the store cannot be reached"),
     ],
 )
-async def test_the_object_store_that_a_site_allows_is_knocked_at(
+async def test_the_sites_object_store_is_checked_for_reachability(
     answer: bytes, verdict: str, found: str, tmp_path: Path
 ) -> None:
     with listening(answer) as address:
@@ -313,12 +315,12 @@ async def test_the_object_store_that_a_site_allows_is_knocked_at(
     assert (store["verdict"], f"http://{address}" in store["found"], found in store["found"]) == (verdict, True, True)
 
 
-def test_what_failed_is_a_line_with_what_to_do(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failed_check_is_a_line_with_advice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = worker_settings(tmp_path, 'address = "127.0.0.1:1"')
     assert main(["doctor", "--config", str(settings), "--set", "launch.shard_base=true"]) == 1
     shown = capsys.readouterr().out
     assert "failed  TCP" in shown
-    assert "-> is the coordinator running there" in shown
+    assert "-> check that the coordinator is running" in shown
     assert "failed  launch" in shown
 
 
@@ -327,7 +329,7 @@ def test_what_failed_is_a_line_with_what_to_do(tmp_path: Path, capsys: pytest.Ca
     [
         ("rank = 4\nranks = 5\n[data]\ntrain = 'x'\n[model]\npath = 'x'\n", "there is no such key; did you mean rank?"),
         ("rank = \n", "not valid TOML"),
-        ("name = 'x'\n", "neither clearly a worker's nor a coordinator's"),
+        ("name = 'x'\n", "cannot infer the role of these settings"),
     ],
 )
 def test_settings_that_are_wrong_are_the_first_failure(
@@ -340,7 +342,7 @@ def test_settings_that_are_wrong_are_the_first_failure(
     assert cause in found[0]["found"]
 
 
-def test_settings_for_a_script_of_ones_own_need_no_model_and_no_data(
+def test_settings_for_a_custom_script_need_no_model_and_no_data(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "site.toml"
@@ -354,18 +356,16 @@ def test_settings_for_a_script_of_ones_own_need_no_model_and_no_data(
     assert "epsilon 0.00 of 8 is spent" in capsys.readouterr().out
 
 
-def test_a_settings_file_that_is_not_there_is_no_matter_of_keys(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_missing_settings_file_gets_advice_about_the_flag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--config", str(tmp_path / "wroker.toml"), "--format", "json"]) == 1
     (found,) = json.loads(capsys.readouterr().out)["checks"]
-    assert found["advice"] == "name the settings file with --config"
+    assert found["advice"] == "pass the settings file with --config"
 
 
 def test_settings_and_connection_flags_exclude_each_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = worker_settings(tmp_path, 'address = "127.0.0.1:1"')
     assert main(["doctor", "--config", str(settings), "--coordinator", "a:1"]) == 2
-    assert "the settings say how to connect" in capsys.readouterr().err
+    assert "the settings define the connection" in capsys.readouterr().err
 
 
 async def test_a_person_needs_nothing_but_the_identity(identities: Identities, tmp_path: Path) -> None:
@@ -374,15 +374,15 @@ async def test_a_person_needs_nothing_but_the_identity(identities: Identities, t
         folder.write("address", f"{address}\n".encode())
         before = refusals.copy()
         code, found = await run("--identity", str(folder.path))
-        assert refusals == before  # or the coordinator's log would say that somebody was shut out
+        assert refusals == before  # otherwise the coordinator would log a refused call
     assert (code, found["verdict"]) == (0, "warning"), found
-    assert found["checks"][-2]["found"] == f"digits; raflora {software_version()} there"
+    assert found["checks"][-2]["found"] == f"digits; coordinator version {software_version()}"
     assert [check["found"][:23] for check in found["checks"] if check["verdict"] == "warning"] == [
         "the first worker to joi"
     ]
 
 
-def test_the_worst_is_the_verdict_on_the_whole() -> None:
+def test_the_overall_verdict_is_the_worst_one() -> None:
     assert worst([]) is Verdict.OK
     assert as_json([ok("a", "b"), warning("c", "d", "e")]) == {
         "verdict": "warning",

@@ -1,4 +1,4 @@
-"""`raflora doctor` on one machine: papers, disks, models, devices, a coordinator's folder. Nothing is mended by it."""
+"""The local checks of `raflora doctor`: certificates, disks, models, devices and a coordinator's folder."""
 
 import json
 import os
@@ -30,10 +30,10 @@ def identities(tmp_path: Path) -> Identities:
     return Identities(tmp_path / "authority")
 
 
-# --- papers
+# --- certificates
 
 
-def test_a_certificates_days_are_counted(identities: Identities, tmp_path: Path) -> None:
+def test_a_certificate_is_checked_against_its_validity_period(identities: Identities, tmp_path: Path) -> None:
     folder, now = identity(tmp_path / "identity", identities.worker("clinic-a")), time.time()
     verdicts = [
         [check.verdict for check in check_identity(folder, now + days * DAY_SECONDS)] for days in (0, 25, 31, -1)
@@ -52,12 +52,15 @@ def test_a_key_that_others_can_read_is_named(identities: Identities, tmp_path: P
 def test_a_token_is_read_without_being_used(identities: Identities) -> None:
     token = identities.invite("clinic-a")
     good = check_join_token(token, time.time())
-    assert (good.verdict, good.advice) == (Verdict.WARNING, "whether it is used up shows only at the start")
+    assert (good.verdict, good.advice) == (
+        Verdict.WARNING,
+        "whether it is used up can be checked only by starting the worker",
+    )
     late = check_join_token(token, time.time() + 8 * DAY_SECONDS)
     assert (late.verdict, "raflora site add clinic-a --again" in late.advice) == (Verdict.FAILED, True)
 
 
-def test_files_of_ones_own_authority_are_looked_at(identities: Identities, tmp_path: Path) -> None:
+def test_certificate_files_from_a_custom_ca_are_checked(identities: Identities, tmp_path: Path) -> None:
     folder, now = identity(tmp_path / "identity", identities.worker("clinic-a")), time.time()
     for days, verdict in ((0, Verdict.OK), (25, Verdict.WARNING), (31, Verdict.FAILED)):
         assert next(check_certificate_files(folder.tls, now + days * DAY_SECONDS)).verdict is verdict
@@ -73,7 +76,7 @@ def only(checks: Iterator[Check]) -> Check:
     return check
 
 
-def test_a_folder_that_keeps_what_it_is_given(tmp_path: Path) -> None:
+def test_a_writable_folder_passes_and_is_left_unchanged(tmp_path: Path) -> None:
     assert only(check_disk("state_dir", tmp_path)).verdict in {Verdict.OK, Verdict.WARNING}
     assert only(check_disk("state_dir", tmp_path / "not" / "there")).verdict in {Verdict.OK, Verdict.WARNING}
     assert list(tmp_path.iterdir()) == []
@@ -111,12 +114,12 @@ def test_a_disk_that_is_full(small_disk: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
-def test_a_folder_of_somebody_else(tmp_path: Path) -> None:
+def test_an_unwritable_folder_is_reported(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
-    assert "cannot be written to by this user" in only(check_disk("state_dir", tmp_path / "state")).found
+    assert "is not writable by this user" in only(check_disk("state_dir", tmp_path / "state")).found
 
 
-def test_a_model_folder_is_whole_or_says_what_is_missing(tmp_path: Path) -> None:
+def test_an_incomplete_model_folder_names_the_missing_file(tmp_path: Path) -> None:
     assert "no such folder" in check_model(ModelConfig(path=str(tmp_path / "none"))).found
     (tmp_path / "config.json").write_text("{}")
     assert "model.safetensors: No such file" in check_model(ModelConfig(path=str(tmp_path))).found
@@ -127,26 +130,26 @@ def test_a_model_folder_is_whole_or_says_what_is_missing(tmp_path: Path) -> None
     assert "model-1.safetensors: No such file" in check_model(ModelConfig(path=str(tmp_path))).found
     (tmp_path / "model-1.safetensors").write_bytes(b"12345678")
     assert check_model(ModelConfig(path=str(tmp_path))).verdict is Verdict.OK
-    assert "a hub id" in check_model(ModelConfig(path="distilbert/distilbert-base-uncased")).found
+    assert "downloaded from the Hub" in check_model(ModelConfig(path="distilbert/distilbert-base-uncased")).found
 
 
-def test_what_can_be_no_hub_id_is_a_folder_that_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_path_that_cannot_be_a_hub_id_is_a_missing_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for path in ("a/b/c", "./model", "/models", "~/none"):
         found = check_model(ModelConfig(path=path))
         assert (found.verdict, "there is no such folder" in found.found) == (Verdict.FAILED, True), path
 
 
-def test_what_may_be_a_mistyped_path_or_a_hub_id_is_both_to_a_warning(
+def test_a_name_that_may_be_a_mistyped_path_or_a_hub_id_is_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`openai/gsm8k` stays a hub id beside a copy of `openai/gpt2`."""
+    """`openai/gsm8k` is still a Hub ID when there is a local copy of `openai/gpt2`."""
     (tmp_path / "openai" / "gpt2").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     for found in (check_model(ModelConfig(path="openai/gsm8k")), only(check_data(DataConfig(train="openai/gsm8k")))):
         assert found.verdict is Verdict.WARNING
         assert f"{tmp_path}/openai/gsm8k: there is no such" in found.found
-        assert "taken for a hub" in found.found
+        assert "treated as a Hub" in found.found
 
 
 def test_offline_a_hub_id_must_be_in_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,8 +157,8 @@ def test_offline_a_hub_id_must_be_in_the_cache(tmp_path: Path, monkeypatch: pyte
     monkeypatch.chdir(tmp_path)
     config = ModelConfig(path="modles/phi", offline=True)
     found = check_model(config)
-    assert (found.verdict, "not in the local hub cache" in found.found) == (Verdict.FAILED, True)
-    assert f"there is no modles/phi in {tmp_path}, and a hub id is ORGANISATION/NAME" in found.advice
+    assert (found.verdict, "not in the local Hub cache" in found.found) == (Verdict.FAILED, True)
+    assert f"there is no modles/phi in {tmp_path}, and a hub id is ORGANIZATION/NAME" in found.advice
     for impossible in ("models--modles--phi", "modles/phi.git"):
         assert check_model(ModelConfig(path=impossible, offline=True)).verdict is Verdict.FAILED, impossible
     repository = tmp_path / "hub" / "models--modles--phi"
@@ -165,7 +168,7 @@ def test_offline_a_hub_id_must_be_in_the_cache(tmp_path: Path, monkeypatch: pyte
     assert check_model(config).verdict is Verdict.OK
 
 
-def test_data_is_there_or_is_named(tmp_path: Path) -> None:
+def test_missing_or_empty_data_is_reported(tmp_path: Path) -> None:
     train, empty = tmp_path / "train.jsonl", tmp_path / "test.csv"
     train.write_text("{}\n")
     empty.touch()
@@ -173,7 +176,7 @@ def test_data_is_there_or_is_named(tmp_path: Path) -> None:
     assert (good.verdict, bad.verdict, bad.name) == (Verdict.OK, Verdict.FAILED, "data.test")
     assert "No such file" in only(check_data(DataConfig(train=str(tmp_path / "none.jsonl")))).found
     assert "is a folder" in only(check_data(DataConfig(train=str(tmp_path)))).found
-    assert "a hub data set" in only(check_data(DataConfig(train="stanfordnlp/imdb"))).found
+    assert "a Hub dataset ID" in only(check_data(DataConfig(train="stanfordnlp/imdb"))).found
     mistyped = only(check_data(DataConfig(train=str(tmp_path / "trian"))))
     assert (mistyped.verdict, mistyped.found) == (Verdict.FAILED, f"{tmp_path}/trian: there is no such file or folder")
 
@@ -233,7 +236,7 @@ def python_that_says(folder: Path, words: str) -> str:
     return str(program)
 
 
-def test_the_device_is_asked_for_in_a_process_of_its_own(tmp_path: Path) -> None:
+def test_the_device_is_checked_in_a_subprocess(tmp_path: Path) -> None:
     assert check_device(ModelConfig(path="m", device="cpu")).verdict is Verdict.OK
     broken = check_device(ModelConfig(path="m"), python_that_says(tmp_path, "exit 1"))
     assert (broken.verdict, broken.found) == (Verdict.FAILED, "torch cannot be imported")
@@ -244,7 +247,7 @@ def test_the_device_is_asked_for_in_a_process_of_its_own(tmp_path: Path) -> None
     assert check_device(ModelConfig(path="m", device="cuda"), none).verdict is Verdict.FAILED
 
 
-def test_how_a_group_is_launched_is_looked_at_before_it_is(tmp_path: Path) -> None:
+def test_multi_gpu_launch_settings_are_checked(tmp_path: Path) -> None:
     site = WorkerConfig(model=ModelConfig(path="m", dtype="float32"), data=DataConfig(train="t"))
 
     def launched(**launch: object) -> Check:
@@ -260,13 +263,16 @@ def test_how_a_group_is_launched_is_looked_at_before_it_is(tmp_path: Path) -> No
     assert (found.verdict, 'model.dtype is "float32"' in found.found) == (Verdict.FAILED, True)
     file.write_text("distributed_type: DEEPSPEED\n")  # accelerate's own default is stage 2
     found = launched(accelerate_config=file)
-    assert (found.verdict, "the whole base in each (DeepSpeed's stage 2)" in found.found) == (Verdict.OK, True)
+    assert (found.verdict, "the full base model in each process (DeepSpeed stage 2)" in found.found) == (
+        Verdict.OK,
+        True,
+    )
     file.write_text("distributed_type: FSDP\nfsdp_config: {fsdp_wrap_polcy: NO_WRAP}\n")
     found = launched(accelerate_config=file)
-    assert (found.verdict, "not known here: fsdp_wrap_polcy" in found.found) == (Verdict.WARNING, True)
+    assert (found.verdict, "unknown keys: fsdp_wrap_polcy" in found.found) == (Verdict.WARNING, True)
 
 
-def test_secrets_are_for_their_owner(tmp_path: Path) -> None:
+def test_a_secret_that_others_can_read_is_reported(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     (found,) = check_private("authority", {"it": tmp_path, "what is not there": tmp_path / "none"}, warning)
     assert (found.verdict, found.advice) == (Verdict.WARNING, f"chmod 700 {tmp_path}")
@@ -283,12 +289,12 @@ def coordinator_checks(folder: Path, **changes: Any) -> dict[str, Check]:
 def test_a_coordinator_that_could_start(identities: Identities, tmp_path: Path) -> None:
     checks = coordinator_checks(tmp_path, server__identity=identities.settings())
     assert worst(checks.values()) in {Verdict.OK, Verdict.WARNING}
-    assert checks["authority"].found.startswith("raflora authority of tests, until ")
+    assert checks["authority"].found.startswith("raflora authority of tests, valid until ")
     assert not (tmp_path / "federation" / "state").exists()
 
 
 @pytest.mark.parametrize(("sites", "verdict"), [(2, Verdict.WARNING), (3, Verdict.OK)])
-def test_too_few_sites_for_a_round_or_a_masked_sum_are_named(
+def test_too_few_sites_for_a_round_or_for_secure_aggregation_are_reported(
     identities: Identities, tmp_path: Path, sites: int, verdict: Verdict
 ) -> None:
     for number in range(sites):
@@ -297,7 +303,7 @@ def test_too_few_sites_for_a_round_or_a_masked_sum_are_named(
     changes = {"aggregation__method": "raflora-factors", "aggregation__masked": True, "rounds__min_clients": 3}
     checks = coordinator_checks(tmp_path, server__identity=settings, **changes)
     assert (checks["sites"].verdict, checks["masked sums"].verdict) == (verdict, verdict)
-    assert checks["sites"].found.startswith(f"{sites} sites with {sites} workers let in")
+    assert checks["sites"].found.startswith(f"{sites} sites with {sites} workers admitted")
     (Path(settings["folder"]) / "sites" / "clinic-0.json").write_text("{broken")
     assert coordinator_checks(tmp_path, server__identity=settings)["sites"].verdict is Verdict.FAILED
 
@@ -308,15 +314,15 @@ def test_a_port_that_is_taken_by_another_program(tmp_path: Path) -> None:
         assert found.verdict is Verdict.FAILED
         with lock_state_folder(tmp_path / "federation" / "state"):
             checks = coordinator_checks(tmp_path, server__listen=address)
-    assert checks["port"].found == f"{address} is taken, by the coordinator that runs"
-    assert checks["lock"].found == f"a coordinator runs on this state_dir (process {os.getpid()})"
+    assert checks["port"].found == f"{address} is in use by the running coordinator"
+    assert checks["lock"].found == f"a coordinator is running on this state_dir (process {os.getpid()})"
 
 
 def test_the_spec_is_read_before_a_start_needs_it(tmp_path: Path) -> None:
     spec = tmp_path / "spec.json"
     spec.write_text("{")
     found = coordinator_checks(tmp_path, adapter__spec=str(spec))["adapter.spec"]
-    assert (found.verdict, "is not what `raflora spec` writes" in found.found) == (Verdict.FAILED, True)
+    assert (found.verdict, "is not a file written by `raflora spec`" in found.found) == (Verdict.FAILED, True)
     modules = [{"name": "query", "out_features": 16, "in_features": 12}]
     spec.write_text(json.dumps({"base_model_digest": "a" * 64, "modules": modules, "tensors": []}))
     assert coordinator_checks(tmp_path, adapter__spec=str(spec))["adapter.spec"].verdict is Verdict.OK
@@ -327,7 +333,7 @@ def test_the_spec_is_read_before_a_start_needs_it(tmp_path: Path) -> None:
     state.mkdir(parents=True)
     (state / "journal.sqlite").touch()
     gone = coordinator_checks(tmp_path, adapter__spec=str(spec))["adapter.spec"]
-    assert (gone.verdict, str(spec) in gone.found) == (Verdict.WARNING, True), "a founded federation needs it no more"
+    assert (gone.verdict, str(spec) in gone.found) == (Verdict.WARNING, True), "not needed after initialization"
 
 
 def test_a_damaged_journal_is_named(tmp_path: Path) -> None:
@@ -337,14 +343,14 @@ def test_a_damaged_journal_is_named(tmp_path: Path) -> None:
     assert coordinator_checks(tmp_path)["journal"].verdict is Verdict.FAILED
 
 
-def test_an_authority_that_others_can_read_or_that_is_not_there(identities: Identities, tmp_path: Path) -> None:
+def test_a_ca_folder_that_is_exposed_or_missing_is_reported(identities: Identities, tmp_path: Path) -> None:
     identities.folder.chmod(0o755)
     assert coordinator_checks(tmp_path, server__identity=identities.settings())["authority"].verdict is Verdict.FAILED
     missing = coordinator_checks(tmp_path, server__identity={"folder": str(tmp_path / "none")})
     assert "raflora init" in missing["security"].found
 
 
-def test_an_open_door_is_told(tmp_path: Path) -> None:
+def test_listening_publicly_without_tls_is_reported(tmp_path: Path) -> None:
     assert coordinator_checks(tmp_path, server__listen="0.0.0.0:0")["security"].verdict is Verdict.FAILED
     warned = coordinator_checks(tmp_path, server__listen="0.0.0.0:0", server__insecure=True)["security"]
     assert warned.verdict is Verdict.WARNING

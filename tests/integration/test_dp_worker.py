@@ -1,4 +1,4 @@
-"""A worker whose site asks for differential privacy, against a real gRPC server: what leaves, what is refused."""
+"""A worker with differential privacy, against a real gRPC server: what it sends and what it refuses."""
 
 import asyncio
 import json
@@ -35,7 +35,7 @@ def of_two(lease_token: int) -> pb.Task:
     return task
 
 
-async def test_rounds_are_written_down_until_the_budget_is_used_up(site: Site) -> None:
+async def test_rounds_are_recorded_until_the_privacy_budget_is_used_up(site: Site) -> None:
     site.script.tasks = [of_two(1), of_two(2), of_two(3)]
 
     await site.work(POLICY)
@@ -48,7 +48,7 @@ async def test_rounds_are_written_down_until_the_budget_is_used_up(site: Site) -
     assert "budget is used up" in json.loads((site.state_dir / "refusals.jsonl").read_text())["words"]
 
 
-async def test_a_worker_that_comes_back_goes_on_with_its_ledger(site: Site) -> None:
+async def test_a_restarted_worker_continues_its_ledger(site: Site) -> None:
     for lease_token in (1, 2, 3):
         site.script.tasks = [of_two(lease_token)]
         await site.work(POLICY)
@@ -67,7 +67,7 @@ async def test_without_its_ledger_a_worker_does_not_begin_a_new_one(site: Site) 
     assert not (site.state_dir / "privacy.json").exists()
 
 
-async def test_heartbeats_do_not_tell_the_number_of_records(site: Site) -> None:
+async def test_heartbeats_do_not_reveal_the_number_of_records(site: Site) -> None:
     task = of_two(1)
     task.plan.local_steps, task.plan.local_epochs, task.plan.batch_size = 0, 1.0, 1
     site.script.tasks = [task]
@@ -80,7 +80,7 @@ async def test_heartbeats_do_not_tell_the_number_of_records(site: Site) -> None:
     assert (1, 1) in site.coordinator.steps
 
 
-async def test_no_metrics_leave_and_nothing_is_evaluated(site: Site) -> None:
+async def test_no_metrics_are_sent_and_nothing_is_evaluated(site: Site) -> None:
     site.script.tasks = [of_two(1), evaluate(2)]
 
     await site.work(POLICY)
@@ -90,7 +90,7 @@ async def test_no_metrics_leave_and_nothing_is_evaluated(site: Site) -> None:
     assert not site.coordinator.evaluations
 
 
-async def test_a_training_that_fails_is_spent_all_the_same(site: Site) -> None:
+async def test_a_failed_training_still_spends_privacy_budget(site: Site) -> None:
     site.script.tasks = [of_two(1), of_two(1)]
     site.mishaps("crash")
 
@@ -101,7 +101,7 @@ async def test_a_training_that_fails_is_spent_all_the_same(site: Site) -> None:
     assert second.noise > first.noise
 
 
-async def test_a_coordinator_that_does_not_say_how_long_it_goes_on_is_refused_with_what_to_set(site: Site) -> None:
+async def test_a_task_without_the_number_of_rounds_is_refused_with_the_setting_to_use(site: Site) -> None:
     site.script.tasks = [train(1)]
 
     await site.work(POLICY)
@@ -111,11 +111,11 @@ async def test_a_coordinator_that_does_not_say_how_long_it_goes_on_is_refused_wi
     assert not site.coordinator.updates
 
 
-async def test_the_data_protection_officer_is_told_what_left_and_what_is_not_covered(
+async def test_the_privacy_report_lists_what_was_sent_and_what_is_not_covered(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site.script.tasks = [train(1)]
-    await site.work()  # before the site asked for privacy
+    await site.work()  # before the site enabled differential privacy
     site.script.tasks = [of_two(2)]
     await site.work(POLICY)
     capsys.readouterr()
@@ -127,11 +127,11 @@ async def test_the_data_protection_officer_is_told_what_left_and_what_is_not_cov
     assert found["trainings"][0]["round"] == 2
     assert found["state_dir"] == str(site.state_dir)
     assert "updates that were trained without differential privacy: 1" in found["not_covered"]
-    assert "metrics that have left: train_loss" in found["not_covered"]
+    assert "metrics that were sent: train_loss" in found["not_covered"]
 
     assert await asyncio.to_thread(main, ["privacy", str(site.state_dir)]) == 0
     said = capsys.readouterr().out
-    assert "of 1 is spent at delta 0.0001, in 1 training." in said
+    assert "of 1 is spent at delta 0.0001, in 1 training run." in said
     assert "Not covered by epsilon:" in said
 
 
@@ -145,7 +145,7 @@ async def test_a_site_s_claim_is_shown_as_a_claim(tmp_path: Path) -> None:
         (client,) = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
 
     assert status.privacy == (
-        "1 of 1 sites claim differential privacy for each of their records, epsilon 1; nobody else can check it"
+        "1 of 1 sites claim record-level differential privacy, epsilon 1; this cannot be verified"
     )
     assert (client.claimed_epsilon, client.claimed_delta) == (1.0, 1e-4)
     assert [training.round for training in trainings_in(theirs.state_dir)] == [1, 2]

@@ -1,4 +1,4 @@
-"""From a join token to a certificate, its renewal and its end; the coordinator's own papers change under way."""
+"""Enrollment with a join token, and the renewal, expiry and revocation of certificates."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -43,17 +43,17 @@ from raflora.worker.transport.client import CoordinatorClient, Credentials
 # ---------------------------------------------------------------- join tokens
 
 
-async def test_a_token_for_one_gives_the_sites_name_once(tmp_path: Path) -> None:
+async def test_a_token_for_one_worker_enrolls_one_key_under_the_sites_name(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
         token, key = house.identities.joining("clinic-a"), new_key()
         worker = await house.enrol(token, key, "gpu1")
         assert name_of(worker) == "clinic-a"
         assert (await house.shake_hands(worker)).federation == "digits"
         assert await refused(house.enrol(token, new_key())) == "bad_join_token"
-        assert name_of(await house.enrol(token, key)) == "clinic-a"  # the answer was lost
+        assert name_of(await house.enrol(token, key)) == "clinic-a"  # a retry after a lost response
 
 
-async def test_a_token_for_three_lets_in_three_keys(tmp_path: Path) -> None:
+async def test_a_token_for_three_workers_enrolls_three_keys(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
         token, first = house.identities.joining("clinic-b", workers=3), new_key()
         assert name_of(await house.enrol(token, first, "gpu1")) == "clinic-b.gpu1"
@@ -66,7 +66,7 @@ async def test_a_token_for_three_lets_in_three_keys(tmp_path: Path) -> None:
         assert name_of(await house.enrol(token, first, "another host name")) == "clinic-b.gpu1"
 
 
-async def test_workers_that_come_at_once_do_not_share_the_last_place(tmp_path: Path) -> None:
+async def test_concurrent_enrollments_do_not_exceed_the_tokens_limit(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
         token = house.identities.joining("clinic-b", workers=4)
         came = await asyncio.gather(
@@ -91,7 +91,7 @@ async def test_a_used_token_is_still_used_after_a_restart(tmp_path: Path) -> Non
         await house.shake_hands(worker)
 
 
-async def test_a_token_ends(tmp_path: Path) -> None:
+async def test_a_token_expires(tmp_path: Path) -> None:
     clock = WallClock()
     async with a_house(tmp_path, clock) as house:
         token = house.identities.joining("clinic-a", days=1.0)
@@ -112,12 +112,12 @@ async def test_another_federations_token_does_not_even_connect(tmp_path: Path) -
         house.identities.joining("clinic-a")
         token = elsewhere.joining("clinic-a")
         misled = replace(token, authority=house.identities.authority.certificate)
-        assert await refused(house.enrol(token, new_key())) == "UNAVAILABLE"  # the worker trusts another authority
-        assert await refused(house.enrol(misled, new_key())) == "UNAVAILABLE"  # and the coordinator does too
+        assert await refused(house.enrol(token, new_key())) == "UNAVAILABLE"  # the worker trusts another CA
+        assert await refused(house.enrol(misled, new_key())) == "UNAVAILABLE"  # so does the coordinator
 
 
 def csr(key: Any) -> bytes:
-    """A signing request of any key."""
+    """Return a certificate signing request for a key of any type."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
@@ -131,7 +131,7 @@ def with_a_bad_signature() -> bytes:
         for r in (request, other)
     )
     at = bytes(der).index(mine)
-    der[at : at + len(mine)] = theirs  # somebody else's public key under my signature
+    der[at : at + len(mine)] = theirs  # another key's public half under the original signature
     return x509.load_der_x509_csr(bytes(der)).public_bytes(serialization.Encoding.PEM)
 
 
@@ -145,7 +145,7 @@ BAD_REQUESTS: Mapping[str, Callable[[], bytes]] = {
 }
 
 
-async def test_a_bad_signing_request_uses_no_place(tmp_path: Path) -> None:
+async def test_a_bad_signing_request_does_not_use_up_the_token(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
         token = house.identities.joining("clinic-a")
         async with channel_as(house.address, token) as channel:
@@ -159,13 +159,13 @@ async def test_a_bad_signing_request_uses_no_place(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- renewal, loss and return
 
 
-async def test_a_certificate_is_renewed_for_its_own_key_alone(tmp_path: Path) -> None:
+async def test_a_certificate_is_renewed_only_for_its_own_key(tmp_path: Path) -> None:
     clock = WallClock()
     async with a_house(tmp_path, clock) as house:
         key = new_key()
         worker = await house.enrol(house.identities.joining("clinic-a"), key)
         assert await refused(house.renew(worker, request_of(new_key()))) == "not_allowed"
-        clock.at += 300.0  # within what certificates are backdated, because TLS goes by the real clock
+        clock.at += 300.0  # less than the backdating of certificates, because TLS uses the real clock
         fresh = await house.renew(worker, request_of(key))
         assert worker.certificate is not None
         before, after = read_certificate(worker.certificate), read_certificate(fresh)
@@ -195,7 +195,7 @@ async def test_an_observer_renews_too(tmp_path: Path) -> None:
 
 
 def write_files(folder: Path, pem: Pem) -> dict[str, Path]:
-    """As [coordinator.tls] of a worker's settings names them."""
+    """Write the certificate files and return them as a worker's [coordinator.tls] settings."""
     folder.mkdir()
     files = {"ca_file": pem.authority, "certificate_file": pem.certificate, "key_file": pem.key}
     for name, content in files.items():
@@ -205,7 +205,7 @@ def write_files(folder: Path, pem: Pem) -> dict[str, Path]:
 
 @asynccontextmanager
 async def client_as(house: House, pem: Pem, folder: Path, enrol_key: str) -> AsyncIterator[NumpyClient]:
-    """A numpy client that shows these papers; what it says of itself in its requests is its own affair."""
+    """Yield a numpy client that presents this certificate. Its enrollment key is independent of the certificate."""
     client = NumpyClient(house.address, name_of(pem), 4, enrol_key=enrol_key)
     where = CoordinatorAddress.model_validate({"address": house.address, "tls": write_files(folder, pem)})
     client.rpc = CoordinatorClient(where, Credentials(client.client_id, enrol_key, "0"))
@@ -262,13 +262,13 @@ async def test_a_federation_with_certificates_finishes(tmp_path: Path) -> None:
             await two.join()
             await asyncio.gather(one.work(), two.work())
             status = await Observer(channel).finished()
-    assert status.security == "mutual TLS: every caller shows a certificate of this federation's own authority"
+    assert status.security == "mutual TLS: every caller presents a certificate from this federation's own CA"
 
 
-# ---------------------------------------------------------------- revocation under way
+# ---------------------------------------------------------------- revocation during a call
 
 
-async def test_a_revocation_ends_what_is_open(tmp_path: Path) -> None:
+async def test_a_revocation_ends_open_calls(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
         worker = await house.enrol(house.identities.joining("clinic-a"), new_key())
         eve = house.identities.person("eve", Role.OBSERVER)
@@ -284,7 +284,7 @@ async def test_a_revocation_ends_what_is_open(tmp_path: Path) -> None:
             await watching.read()
             house.identities.registry.revoke_site("clinic-a")
             house.identities.registry.revoke_person("eve")
-            # Both would last longer than a call may in this test, and neither has anything to wait for.
+            # Without the revocation, both calls would outlast this test's timeout, because no event is pending.
             assert await refused(polling) == "revoked"
             while (ended := await _end_of(watching)) == "":
                 pass
@@ -302,7 +302,7 @@ def reason_of_call(code: grpc.StatusCode) -> str:
     return code.name
 
 
-async def test_a_revocation_ends_an_upload_under_way(tmp_path: Path) -> None:
+async def test_a_revocation_ends_an_upload_in_progress(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     config = config_of(tmp_path / "federation", server__identity=identities.settings(), rounds__min_clients=1)
     async with serving(config) as address:
@@ -327,7 +327,7 @@ async def test_a_revocation_ends_an_upload_under_way(tmp_path: Path) -> None:
 
 
 class Endless(status_pb2_grpc.StatusServiceServicer):
-    """Sends for ever, to a reader that has stopped reading."""
+    """Streams forever to a client that has stopped reading."""
 
     def __init__(self) -> None:
         self.ended = asyncio.Event()
@@ -356,7 +356,7 @@ async def test_a_revocation_ends_a_download_that_nobody_reads(tmp_path: Path) ->
     async with channel_as(f"127.0.0.1:{port}", identities.person("eve", Role.OBSERVER)) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
         fetching = stub.FetchAdapter(status_pb2.FetchAdapterRequest(), timeout=10 * CALL_SECONDS)
-        await fetching.read()  # one message; then the windows fill up and the server waits for room
+        await fetching.read()  # after one message the flow-control windows fill up and the server blocks
         identities.registry.revoke_person("eve")
         access.end_calls_of_the_refused()
         await asyncio.wait_for(endless.ended.wait(), CALL_SECONDS)
