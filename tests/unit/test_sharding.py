@@ -1,4 +1,4 @@
-"""Which modules are gathered at once, how long they stay so, and what a stage would have saved: a group of one."""
+"""FSDP in a single-process group: wrap policies, resharding, offloading, and the memory a ZeRO stage would save."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,7 +35,7 @@ class Block(nn.Module):
 
 
 class Tied(nn.Module):
-    """Two blocks, and an embedding whose weights are the head's, too."""
+    """Two blocks, and an embedding whose weights are tied to the head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,17 +60,17 @@ def names_of(base: nn.Module, wrap: WrapPolicy, kept: tuple[nn.Parameter, ...] =
         (
             WrapPolicy("classes", classes=("Block", "Embedding", "Tied")),
             ["blocks.0"],
-        ),  # the rest comes with the model itself
-        (WrapPolicy("classes"), ["blocks.0", "blocks.1"]),  # the model names none itself
+        ),  # the other modules belong to the root unit
+        (WrapPolicy("classes"), ["blocks.0", "blocks.1"]),  # the model has no _no_split_modules
         (WrapPolicy("size", min_num_params=11), ["blocks.0.wide", "blocks.1.wide"]),
         (WrapPolicy("size", min_num_params=21), ["blocks.0", "blocks.1"]),
         (
             WrapPolicy("size", min_num_params=31),
             [],
-        ),  # a list is never called, and a weight with two homes is in no unit
+        ),  # a ModuleList is never called, and a tied weight belongs to no unit
     ],
 )
-def test_what_is_gathered_at_once(wrap: WrapPolicy, expected: list[str]) -> None:
+def test_the_wrap_policy_selects_the_shard_units(wrap: WrapPolicy, expected: list[str]) -> None:
     base = Tied()
     if wrap.classes:
         base.get_output_embeddings = lambda: base.head  # type: ignore[assignment]
@@ -78,7 +78,7 @@ def test_what_is_gathered_at_once(wrap: WrapPolicy, expected: list[str]) -> None
     assert names_of(base, wrap) == expected
 
 
-def test_kept_weights_count_for_nothing() -> None:
+def test_unsharded_weights_do_not_count_toward_a_units_size() -> None:
     base = Tied()
     kept = (base.blocks[0].get_parameter("wide.weight"),)
     assert names_of(base, WrapPolicy("size", min_num_params=10), kept) == [
@@ -88,15 +88,15 @@ def test_kept_weights_count_for_nothing() -> None:
     ]
 
 
-def test_a_class_that_the_model_lacks_is_told_with_those_that_it_has() -> None:
-    with pytest.raises(ModelError, match=r"this Tied has no Lock; its modules with others inside are Block, .*Tied"):
+def test_an_unknown_wrap_class_error_lists_the_models_classes() -> None:
+    with pytest.raises(ModelError, match=r"this Tied has no Lock; its modules with submodules are Block, .*Tied"):
         units_of(Tied(), WrapPolicy("classes", classes=("Block", "Lock")), (), ())
 
 
-def test_of_a_model_that_says_what_must_not_be_split_that_is_told() -> None:
+def test_an_unknown_wrap_class_error_lists_the_no_split_modules() -> None:
     base = Tied()
     base._no_split_modules = ["Block"]  # type: ignore[assignment]
-    with pytest.raises(ModelError, match=r"this Tied has no Lock; what must not be split, it says, is Block"):
+    with pytest.raises(ModelError, match=r"this Tied has no Lock; its _no_split_modules are Block"):
         units_of(base, WrapPolicy("classes", classes=("Lock",)), (), ())
 
 
@@ -117,7 +117,9 @@ def layer(model: AdaptedModel) -> Any:
 
 
 @pytest.mark.parametrize("reshards", [True, False])
-def test_a_layer_stays_gathered_after_the_forward_pass_or_not(tmp_path: Path, group: Group, reshards: bool) -> None:
+def test_reshards_controls_whether_a_layer_is_resharded_after_forward(
+    tmp_path: Path, group: Group, reshards: bool
+) -> None:
     model = divided(tmp_path, group, FullyShard(reshards=reshards))
     assert isinstance(layer(model).mlp.up_proj.weight, DTensor)
     with torch.no_grad():
@@ -130,7 +132,7 @@ def test_a_layer_stays_gathered_after_the_forward_pass_or_not(tmp_path: Path, gr
     assert isinstance(layer(model).mlp.up_proj.weight, DTensor) is reshards
 
 
-def test_a_weight_that_two_units_share_stays_whole(
+def test_a_weight_shared_by_two_units_is_not_sharded(
     tmp_path: Path, group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def tied(*settings: Any) -> Any:
@@ -151,7 +153,9 @@ def test_a_weight_that_two_units_share_stays_whole(
 
 
 @pytest.mark.parametrize("is_divided", [True, False])
-def test_no_round_moves_a_base(tmp_path: Path, group: Group, monkeypatch: pytest.MonkeyPatch, is_divided: bool) -> None:
+def test_training_and_evaluation_never_move_the_base_model(
+    tmp_path: Path, group: Group, monkeypatch: pytest.MonkeyPatch, is_divided: bool
+) -> None:
     division = Sharding(group, FullyShard(offloads=True)) if is_divided else None
     settings = ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu", offline=True)
     model = load_model(settings, LLAMA_ORDER, division)
@@ -170,13 +174,13 @@ def test_no_round_moves_a_base(tmp_path: Path, group: Group, monkeypatch: pytest
     assert not moved
 
 
-def test_parts_lie_in_main_memory_if_the_site_says_so(tmp_path: Path, group: Group) -> None:
+def test_shards_are_offloaded_to_cpu_when_configured(tmp_path: Path, group: Group) -> None:
     for offloads in (True, False):
         state = layer(divided(tmp_path, group, FullyShard(offloads=offloads)))._get_fsdp_state()
         assert isinstance(state._fsdp_param_group.offload_policy, CPUOffloadPolicy) is offloads
 
 
-def test_modules_are_kept_whole_by_name(tmp_path: Path, group: Group) -> None:
+def test_modules_are_excluded_from_sharding_by_name(tmp_path: Path, group: Group) -> None:
     model = divided(tmp_path, group, FullyShard(kept_whole=r"model\.layers\.\d\.mlp"))
     assert not isinstance(layer(model).mlp.up_proj.weight, DTensor)
     assert isinstance(layer(model).input_layernorm.weight, DTensor)
@@ -185,16 +189,16 @@ def test_modules_are_kept_whole_by_name(tmp_path: Path, group: Group) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*to a meta parameter:UserWarning")
-def test_the_factors_of_another_rank_lie_where_the_model_computes(tmp_path: Path, group: Group) -> None:
+def test_factors_of_a_new_rank_are_created_on_the_compute_device(tmp_path: Path, group: Group) -> None:
     model = divided(tmp_path, group, FullyShard())
-    model.device = torch.device("meta")  # elsewhere than the frozen weights, as with fsdp_offload_params
+    model.device = torch.device("meta")  # not the device of the frozen weights, as with fsdp_offload_params
     write_adapter(model, random_adapter(model.spec, 2), scaling=1.0)
     assert {factor.device.type for pair in live_factors(model) for factor in pair} == {"meta"}
 
 
-def test_each_machine_divides_a_whole_base_among_its_own_processes(tmp_path: Path) -> None:
+def test_each_machine_shards_a_full_base_model_among_its_own_processes(tmp_path: Path) -> None:
     settings = ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu", offline=True)
-    distributed.init_process_group("fake", store=FakeStore(), rank=2, world_size=4)  # torch's own, for want of machines
+    distributed.init_process_group("fake", store=FakeStore(), rank=2, world_size=4)  # simulates several machines
     try:
         model = load_model(settings, LLAMA_ORDER, Sharding(Group(2, 4), FullyShard(machines=2)))
         weight = layer(model).mlp.up_proj.weight
@@ -213,7 +217,5 @@ def test_each_machine_divides_a_whole_base_among_its_own_processes(tmp_path: Pat
         (LaunchOptions(zero_stage=2, offloads_optimizer=True), 11_000),
     ],
 )
-def test_what_a_stage_would_have_saved_of_a_thousand_numbers_on_four_gpus(
-    asked: LaunchOptions, expected: float
-) -> None:
+def test_bytes_saved_by_a_zero_stage_for_1000_parameters_on_four_gpus(asked: LaunchOptions, expected: float) -> None:
     assert saved_bytes(asked, 1000, 4) == expected

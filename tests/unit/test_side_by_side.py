@@ -1,4 +1,4 @@
-"""Blocking work beside the event loop: one piece ahead, one behind, never more."""
+"""Blocking work off the event loop: at most one item is prefetched, and at most one write is pending."""
 
 import asyncio
 import gc
@@ -15,7 +15,7 @@ from raflora.common.transport.prefetch import OneBehind, one_ahead
 
 
 class Pieces:
-    """A blocking source that says how far it was asked."""
+    """A blocking source that records how many pieces it produced."""
 
     def __init__(self, number: int, fails_at: int = -1) -> None:
         self.made, self.is_closed, self._number, self._fails_at = 0, False, number, fails_at
@@ -41,7 +41,7 @@ async def test_every_piece_comes_once_and_in_order(number: int) -> None:
     assert threading.get_ident() not in pieces.threads
 
 
-async def test_nothing_is_made_more_than_one_piece_ahead() -> None:
+async def test_at_most_one_piece_is_prefetched() -> None:
     pieces = Pieces(50)
     async with aclosing(one_ahead(pieces.generate())) as ahead:
         async for piece in ahead:
@@ -53,7 +53,7 @@ async def test_nothing_is_made_more_than_one_piece_ahead() -> None:
 
 
 @pytest.mark.parametrize("fails_at", [0, 1, 2, 5])
-async def test_an_error_of_the_source_comes_out_where_it_belongs(fails_at: int) -> None:
+async def test_a_source_error_is_raised_at_its_position_in_the_stream(fails_at: int) -> None:
     got: list[int] = []
 
     async def read_all() -> None:
@@ -65,7 +65,7 @@ async def test_an_error_of_the_source_comes_out_where_it_belongs(fails_at: int) 
     assert got == list(range(fails_at)) or (fails_at == 1 and not got)  # the first two are made together
 
 
-async def test_a_source_is_closed_by_its_own_thread_when_nobody_waits_for_it_any_more() -> None:
+async def test_a_source_is_closed_by_its_own_thread_after_the_reader_is_cancelled() -> None:
     entered, may_go_on, closed = threading.Event(), threading.Event(), threading.Event()
 
     def held() -> Generator[int]:
@@ -76,7 +76,7 @@ async def test_a_source_is_closed_by_its_own_thread_when_nobody_waits_for_it_any
         finally:
             closed.set()
 
-    source = held()  # kept, so that it is not closed for want of owners
+    source = held()  # keep a reference, so that garbage collection does not close the generator
 
     async def read_all() -> None:
         async for _ in one_ahead(source):
@@ -85,7 +85,7 @@ async def test_a_source_is_closed_by_its_own_thread_when_nobody_waits_for_it_any
     reading = asyncio.create_task(read_all())
     assert await asyncio.to_thread(entered.wait, 30)
     reading.cancel()
-    await asyncio.sleep(0)  # it waits now for the thread that is in the source
+    await asyncio.sleep(0)  # the task now waits for the thread that runs the source
     reading.cancel()
     with pytest.raises(asyncio.CancelledError):
         await reading
@@ -100,7 +100,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield threads
 
 
-async def test_one_thing_is_done_after_another_beside_the_caller(pool: ThreadPoolExecutor) -> None:
+async def test_calls_run_in_order_in_the_background(pool: ThreadPoolExecutor) -> None:
     done: list[int] = []
     gate = threading.Event()
 
@@ -119,19 +119,19 @@ async def test_one_thing_is_done_after_another_beside_the_caller(pool: ThreadPoo
     assert done == [1, 2]
 
 
-async def test_what_waits_behind_follows_without_the_event_loop(pool: ThreadPoolExecutor) -> None:
+async def test_a_queued_call_starts_without_the_event_loop(pool: ThreadPoolExecutor) -> None:
     gate, second_done = threading.Event(), threading.Event()
     behind = OneBehind(pool)
     await behind.start(lambda: gate.wait(30))
     second = asyncio.create_task(behind.start(second_done.set))
     await asyncio.sleep(0)
     gate.set()
-    assert second_done.wait(30)  # while the loop stands still
+    assert second_done.wait(30)  # blocks the event loop
     await second
     await behind.settle()
 
 
-async def test_what_went_wrong_comes_out_of_the_next_start_and_what_is_abandoned_is_silent(
+async def test_an_error_is_raised_by_the_next_start_and_is_silent_if_abandoned(
     pool: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
     done: list[int] = []
@@ -144,7 +144,7 @@ async def test_what_went_wrong_comes_out_of_the_next_start_and_what_is_abandoned
     with pytest.raises(OSError, match="gone"):
         await behind.start(lambda: done.append(1))
     await behind.settle()
-    assert done == []  # what waited behind it was not done
+    assert done == []  # the call queued after the failure did not run
     await behind.start(lambda: done.append(2))
     await behind.start(fail)
     await behind.abandon()
@@ -156,7 +156,7 @@ async def test_what_went_wrong_comes_out_of_the_next_start_and_what_is_abandoned
     assert not caplog.records  # no "exception was never retrieved"
 
 
-async def test_nothing_is_held_of_what_is_done() -> None:
+async def test_a_finished_call_is_not_referenced() -> None:
     class Chunk:
         pass
 
@@ -165,13 +165,13 @@ async def test_nothing_is_held_of_what_is_done() -> None:
         gone = weakref.ref(chunk)
         await behind.start(partial(id, chunk))
         del chunk
-        await asyncio.wrap_future(one_thread.submit(list))  # after it; a sender may be silent for long now
+        await asyncio.wrap_future(one_thread.submit(list))  # runs after the call; the sender may now be idle
         gc.collect()
         assert gone() is None
         await behind.abandon()
 
 
-async def test_what_is_started_in_a_closed_pool_is_told() -> None:
+async def test_starting_in_a_closed_pool_raises() -> None:
     closed = ThreadPoolExecutor(1)
     closed.shutdown()
     behind = OneBehind(closed)
@@ -180,7 +180,7 @@ async def test_what_is_started_in_a_closed_pool_is_told() -> None:
         await behind.settle()
 
 
-async def test_a_caller_that_is_cancelled_leaves_the_work_to_its_end(pool: ThreadPoolExecutor) -> None:
+async def test_cancelling_the_caller_lets_the_call_finish(pool: ThreadPoolExecutor) -> None:
     gate, ended = threading.Event(), threading.Event()
 
     def do() -> None:
@@ -199,7 +199,7 @@ async def test_a_caller_that_is_cancelled_leaves_the_work_to_its_end(pool: Threa
     assert ended.is_set()
 
 
-async def test_a_caller_that_is_cancelled_while_it_starts_can_still_wait_for_both(pool: ThreadPoolExecutor) -> None:
+async def test_a_caller_cancelled_in_start_can_still_wait_for_both_calls(pool: ThreadPoolExecutor) -> None:
     gate, done = threading.Event(), list[int]()
 
     def do(number: int) -> None:
@@ -218,7 +218,7 @@ async def test_a_caller_that_is_cancelled_while_it_starts_can_still_wait_for_bot
     assert done == [1, 2]
 
 
-async def test_what_a_cancelled_caller_no_longer_waits_for_can_be_waited_for_again(pool: ThreadPoolExecutor) -> None:
+async def test_a_cancelled_wait_can_be_repeated(pool: ThreadPoolExecutor) -> None:
     gate, ended = threading.Event(), threading.Event()
 
     def do() -> None:

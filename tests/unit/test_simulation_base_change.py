@@ -1,4 +1,4 @@
-"""What a method adds to the base: summed densely, never beyond a float, and seen whole in the report."""
+"""Changes that a method makes to the base model: summed densely, limited to float32, and included in the report."""
 
 import numpy as np
 import pytest
@@ -32,26 +32,26 @@ def test_changes_add_up() -> None:
         np.testing.assert_allclose(total[name], dense(first[name]) + dense(second[name]), rtol=1e-12)
 
 
-def test_a_file_of_the_base_gives_the_same_numbers_back() -> None:
+def test_the_base_change_survives_serialization() -> None:
     base = accumulated({}, random_adapter(3, seed=0).modules)
     found = base_of(base_content(base))
     assert found.keys() == base.keys()
     assert all(np.array_equal(found[name], base[name]) for name in base)
 
 
-def test_what_no_weight_could_hold_is_refused() -> None:
+def test_a_change_beyond_float32_is_rejected() -> None:
     huge = Factors(np.full((1, 5), 1e20, dtype=np.float32), np.full((6, 1), 1e20, dtype=np.float32))
-    with pytest.raises(NotFinite, match="one: the change of the base model"):
+    with pytest.raises(NotFinite, match="one: the change to the base model"):
         accumulated({}, {"one": huge})
 
 
 def test_the_download_grows_with_the_rank_of_the_change() -> None:
     sizes = [change_bytes(random_adapter(rank).modules) for rank in (1, 2, 3)]
-    assert sizes[2] - sizes[1] == pytest.approx(4 * (6 + 5 + 4 + 7), abs=16)  # and a digit of a header
+    assert sizes[2] - sizes[1] == pytest.approx(4 * (6 + 5 + 4 + 7), abs=16)  # the header may grow by a digit
     assert change_bytes({}) == 0
 
 
-def test_the_report_sees_base_and_adapter_together() -> None:
+def test_the_report_covers_the_base_change_and_the_adapter() -> None:
     adapter = random_adapter(2, seed=2)
     base = accumulated({}, random_adapter(3, seed=0).modules)
     updates = [EffectiveUpdate("ada", adapter, 10)]

@@ -1,4 +1,4 @@
-"""The built-in example: its data, and that the committed base model is what its README says."""
+"""The built-in example: its data, and that the committed base model matches its README."""
 
 import json
 import subprocess
@@ -29,7 +29,7 @@ ORDER = ModelOrder("image-classification", LABELS, ("all-linear",), (), 2, 0)
 def test_no_image_is_in_two_parts() -> None:
     task = digits_task()
     assert [len(part.labels) for part in (task.pretrain, task.test, task.sites)] == [500, 300, 997]
-    # The original has no two equal images, so turned back none may occur twice.
+    # The original dataset has no duplicates, so no image may occur twice once the transformation is undone.
     upright = [task.pretrain.images, *(np.rot90(255 - p.images, -1, (1, 2)) for p in (task.test, task.sites))]
     assert len({image.tobytes() for part in upright for image in part}) == 1797
 
@@ -40,7 +40,7 @@ def test_the_sites_divide_all_of_their_data() -> None:
     assert min(len(part.labels) for part in parts.values()) >= 32
 
 
-def test_a_name_alone_decides_a_sites_data() -> None:
+def test_a_sites_data_depends_only_on_its_name() -> None:
     assert np.array_equal(sample_for("ada").images, sample_for("ada").images)
     assert not np.array_equal(sample_for("ada").labels, sample_for("bob").labels)
 
@@ -56,14 +56,14 @@ def test_a_written_file_is_what_a_worker_reads(tmp_path: Path) -> None:
     assert np.allclose(pixels.numpy(), as_pixels(digits).numpy(), atol=1e-6)
 
 
-def test_the_base_model_knows_upright_digits_and_no_sideways_ones() -> None:
+def test_the_base_model_classifies_upright_digits_but_not_rotated_ones() -> None:
     model = AutoModelForImageClassification.from_pretrained(BASE_FOLDER).eval()
     task = digits_task()
     assert accuracy(model, task.pretrain) > 0.95
     assert accuracy(model, task.test) < 0.2
 
 
-def test_a_fresh_process_with_stock_peft_measures_an_exported_folder(tmp_path: Path) -> None:
+def test_a_fresh_process_with_stock_peft_evaluates_an_exported_folder(tmp_path: Path) -> None:
     model = load_model(ModelConfig(path=str(BASE_FOLDER), device="cpu", offline=True), ORDER)
     write_peft_folder(
         tmp_path / "adapter",
@@ -85,5 +85,5 @@ def test_a_fresh_process_with_stock_peft_measures_an_exported_folder(tmp_path: P
     assert found == check_adapter(tmp_path / "adapter", tmp_path / "test.jsonl", BASE_FOLDER)
     assert found["num_examples"] == 50
     pasted: dict[str, Any] = {}
-    exec("\n".join(found["load"]), pasted)  # noqa: S102 - as somebody does who copies the lines
+    exec("\n".join(found["load"]), pasted)  # noqa: S102 - like a user who pastes these lines
     assert type(pasted["model"]).__name__ == "PeftModel"

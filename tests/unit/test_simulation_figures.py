@@ -1,4 +1,4 @@
-"""Pictures show the series they claim to, as SVG and as PNG."""
+"""Plots show the series they claim to, as SVG and as PNG."""
 
 import math
 import subprocess
@@ -43,7 +43,7 @@ def texts_in(picture: Plot) -> list[str]:
     return ["".join(element.itertext()) for element in root.iter(f"{SVG}text")]
 
 
-def test_every_picture_is_a_document_of_its_own(pictures: dict[str, Plot]) -> None:
+def test_every_plot_is_a_standalone_svg_document(pictures: dict[str, Plot]) -> None:
     assert set(pictures) == {
         *("accuracy", "energy-above", "energy-partitions", "accuracy-ranks", "norm", "accuracy-download")
     }
@@ -61,7 +61,7 @@ def test_every_picture_is_a_document_of_its_own(pictures: dict[str, Plot]) -> No
         ("accuracy-download", MIXED | REFERENCES),
     ],
 )
-def test_a_picture_has_a_line_and_a_name_for_every_arm(pictures: dict[str, Plot], name: str, arms: set[str]) -> None:
+def test_a_plot_has_a_line_and_a_name_for_every_arm(pictures: dict[str, Plot], name: str, arms: set[str]) -> None:
     picture = pictures[name]
     assert lines_in(picture) == arms
     assert arms <= set(texts_in(picture))
@@ -113,7 +113,7 @@ def test_the_caption_names_every_smallest_rank() -> None:
     assert "above each arm's own smallest rank (2, 4)," in pictures_of(lower)["energy-above"].caption
 
 
-def test_a_diverged_run_is_drawn_apart_and_named() -> None:
+def test_a_diverged_run_is_drawn_separately_and_named() -> None:
     lost = a_run(key("hot"), 0.5, status="diverged: not finite")
     picture = pictures_of(an_experiment() + lost)["norm"]
     assert "lost-hot:0" in ids_in(svg_of(picture))
@@ -121,12 +121,12 @@ def test_a_diverged_run_is_drawn_apart_and_named() -> None:
     assert "hot" not in lines_in(picture)
 
 
-def test_references_alone_have_no_energy_to_lose() -> None:
+def test_reference_arms_alone_get_no_energy_plot() -> None:
     results = a_run(key("all-rank-4"), 0.7, levels=(4,))
     assert "energy-above" not in pictures_of(results)
 
 
-def test_no_rows_no_pictures() -> None:
+def test_no_rows_give_no_plots() -> None:
     assert draw_all(Results()) == ()
 
 
@@ -135,7 +135,7 @@ def test_the_same_rows_give_the_same_bytes() -> None:
     assert first == second
 
 
-def test_ids_in_a_page_never_meet(pictures: dict[str, Plot]) -> None:
+def test_ids_of_inline_plots_never_collide(pictures: dict[str, Plot]) -> None:
     picture = pictures["accuracy"]
     one, other = inline_svg(picture, "a"), inline_svg(picture, "b")
     assert 'id="a-' in one
@@ -164,7 +164,7 @@ def test_eighteen_arms_look_different() -> None:
     assert len({(style.colour, str(style.dashes)) for style in styles.values()}) == 18
 
 
-def test_matplotlib_is_loaded_by_the_first_picture_and_pyplot_never() -> None:
+def test_matplotlib_is_loaded_by_the_first_plot_and_pyplot_never() -> None:
     code = (
         "import sys, raflora.simulation.report.figures, raflora.simulation.report.render\n"
         "assert 'matplotlib' not in sys.modules\n"
@@ -177,11 +177,11 @@ def test_matplotlib_is_loaded_by_the_first_picture_and_pyplot_never() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_what_each_client_gained_is_a_panel_for_each_arm_that_measured_it(pictures: dict[str, Plot]) -> None:
+def test_client_gains_have_a_panel_for_each_arm_that_measured_them(pictures: dict[str, Plot]) -> None:
     row = GainRow(key("raflora"), "client-0", 4, 100, 50, 0.9, 0.6, 0.95, 0.1, 0.1, "home")
     gains = (row, replace(row, client="client-1"), replace(row, key=key("flora"), alone=math.nan))
     drawn = pictures_of(replace(an_experiment(), gains=gains))
     assert "gains" not in pictures
     found = ids_in(svg_of(drawn["gains"]))
     assert {"kept-raflora", "together-raflora"} <= found
-    assert "kept-flora" not in found, "it diverged"
+    assert "kept-flora" not in found, "flora diverged"

@@ -1,4 +1,4 @@
-"""Does a federation pay for each client: alone, together and at home, on records that nobody trained on."""
+"""Each client's gain from federating: local-only, global and personalized adapters, compared on its test split."""
 
 import json
 import math
@@ -26,7 +26,7 @@ def played(folder: Path, work: NumpyWork | None = None, **changes: object) -> Re
     return read_results(folder)
 
 
-def test_each_client_is_measured_on_its_own_records_that_nobody_trained_on(tmp_path: Path) -> None:
+def test_each_client_is_evaluated_on_its_own_test_split(tmp_path: Path) -> None:
     results = played(tmp_path, **UNLIKE)
     plan = run_plan(**UNLIKE)
     clients = make_population(
@@ -38,13 +38,13 @@ def test_each_client_is_measured_on_its_own_records_that_nobody_trained_on(tmp_p
     assert np.array_equal(np.sort(everything), np.arange(400))
 
 
-def test_where_data_are_unlike_steps_at_home_bring_more_than_the_common_adapter(tmp_path: Path) -> None:
+def test_personalization_beats_the_global_adapter_on_non_iid_data(tmp_path: Path) -> None:
     (summary,) = summarize_gains(played(tmp_path, rounds__num_rounds=10, **UNLIKE))
     assert summary.home.mean > summary.together.mean + 0.03
     assert summary.home.mean > 0.5
 
 
-def test_alone_trains_as_many_steps_as_the_federation_and_starts_from_the_untouched_base(tmp_path: Path) -> None:
+def test_local_only_trains_as_many_steps_as_the_federation_from_the_untouched_base(tmp_path: Path) -> None:
     steps: dict[str, list[int]] = {}
 
     class Counting(NumpyWork):
@@ -53,7 +53,7 @@ def test_alone_trains_as_many_steps_as_the_federation_and_starts_from_the_untouc
             return super().train(task)
 
     played(tmp_path, Counting(), **UNLIKE)
-    in_the_federation, at_home = [3] * 4, 6  # four rounds of three steps; as many as the last two rounds had
+    in_the_federation, at_home = [3] * 4, 6  # four rounds of three steps; fine-tuning equals two rounds
     assert set(map(tuple, steps.values())) == {(*in_the_federation, sum(in_the_federation) + at_home, at_home)}
 
 
@@ -63,13 +63,13 @@ def test_gains_that_are_lost_are_measured_again_without_another_round(tmp_path: 
     assert played(tmp_path, **UNLIKE) == before
 
 
-def test_an_experiment_that_does_not_ask_is_what_it_was(tmp_path: Path) -> None:
+def test_an_experiment_without_home_test_measures_no_gains(tmp_path: Path) -> None:
     assert not played(tmp_path / "without").gains
     assert not (tmp_path / "without" / "gains.csv").exists()
     assert "home" not in json.loads((tmp_path / "without" / "settings.json").read_text(encoding="utf-8"))
 
 
-def test_steps_that_diverge_leave_a_client_what_it_had(tmp_path: Path) -> None:
+def test_diverged_fine_tuning_leaves_a_client_the_global_adapter(tmp_path: Path) -> None:
     class Diverging(NumpyWork):
         def train(self, task: LocalTask) -> LocalUpdate:
             if task.decays:
@@ -81,11 +81,11 @@ def test_steps_that_diverge_leave_a_client_what_it_had(tmp_path: Path) -> None:
     assert summarize_gains(results) == ()
 
 
-def test_tuning_runs_keep_the_same_records_out_and_measure_no_gains(tmp_path: Path) -> None:
+def test_tuning_runs_keep_the_same_test_split_and_measure_no_gains(tmp_path: Path) -> None:
     assert not played(tmp_path, stage="tuning", **UNLIKE).gains
 
 
-def test_a_script_cannot_be_asked_record_by_record() -> None:
+def test_a_custom_script_cannot_be_combined_with_home_test() -> None:
     plan: RunPlan = run_plan(home__test=0.2, model__script=["train.py"])
     with pytest.raises(ConfigError, match=r"arm 'arm': model\.script and home\.test: .*leave one of them out"):
         check_arms(plan.experiment)
@@ -94,13 +94,13 @@ def test_a_script_cannot_be_asked_record_by_record() -> None:
 WORSE = GainRow(key(), "client-0", 4, 100, 50, 0.9, 0.6, 0.7, 0.1, 0.1, "home")
 
 
-def test_only_what_is_beyond_the_uncertainty_is_clearly_worse() -> None:
+def test_only_a_loss_beyond_the_confidence_interval_is_clearly_worse() -> None:
     assert is_clearly_worse(WORSE)
     assert not is_clearly_worse(replace(WORSE, home_give_or_take=0.25))
     assert not is_clearly_worse(replace(WORSE, kept="alone"))
 
 
-def test_an_arm_is_summed_up_over_its_clients_and_then_over_seeds() -> None:
+def test_an_arm_is_averaged_over_its_clients_and_then_over_seeds() -> None:
     better = replace(WORSE, client="client-1", alone=0.5, together=0.8, home=0.9)
     other_seed = replace(better, key=key(seed=1))
     (found,) = summarize_gains(Results(gains=(WORSE, better, other_seed)))

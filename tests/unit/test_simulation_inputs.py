@@ -1,4 +1,4 @@
-"""A node that has none of an experiment's files is sent them; and one that has them reads its own."""
+"""A node that lacks an experiment's files receives them; a node that has them reads its own copies."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.torch
 
 
 class Elsewhere:
-    """A fleet of one trainer, and that trainer; while it is at work the first machine's folder is not there."""
+    """A backend and its only trainer. The first machine's folder is hidden while the trainer handles a request."""
 
     is_far = True
 
@@ -62,7 +62,7 @@ def test_a_node_without_the_files_is_sent_them_once(tmp_path: Path, monkeypatch:
 
     here = Trainer(ExperimentPaths(folder, folder, folder / "cache")).carry_out(load)
     assert isinstance(here, Loaded), here
-    assert not (tmp_path / "home").exists(), "its own files were used"
+    assert not (tmp_path / "home").exists(), "the local files were used"
 
     for sent in ({"data.train", "data.test", "data.labels_file", "model.path"}, set()):
         fleet = Elsewhere(folder)
@@ -78,7 +78,7 @@ def test_a_node_without_the_files_is_sent_them_once(tmp_path: Path, monkeypatch:
     pool = Pool(Elsewhere(folder))
     pool.look()
     with pytest.raises(
-        TrainerRequestFailed, match=r"data\.train: .*train\.jsonl has changed since the start; give the same"
+        TrainerRequestFailed, match=r"data\.train: .*train\.jsonl has changed since the start; run the same"
     ):
         pool.submit(Job(load, load)).result(timeout=60)
     pool.close()

@@ -1,4 +1,4 @@
-"""The arm without a federation: as many steps as in one, from the untouched base, on the same test data."""
+"""The local-only arm: as many steps as in a federation, from the untouched base model, on the same test data."""
 
 from statistics import fmean
 
@@ -39,7 +39,7 @@ def played(folder, work, method=ALONE, **changes):
     return read_results(folder)
 
 
-def test_all_clients_train_once_from_nothing_and_as_many_steps_as_a_federation(tmp_path):
+def test_all_clients_train_once_from_scratch_for_as_many_steps_as_a_federation(tmp_path):
     alone, together = Watched(), Watched()
     played(tmp_path / "alone", alone)
     played(tmp_path / "together", together, {"method": "raflora"})
@@ -61,7 +61,7 @@ def test_the_table_has_the_mean_of_all_clients_on_the_test_data_and_no_traffic(t
     assert not rivals_of([summary]), "it would always have the least download"
 
 
-def test_a_rate_is_judged_on_each_client_s_own_validation_part(tmp_path):
+def test_a_learning_rate_is_scored_on_each_clients_validation_split(tmp_path):
     work = Watched()
     results = played(tmp_path, work, stage="tuning")
     for task, examples in zip(work.given, work.asked, strict=True):
@@ -83,30 +83,30 @@ def test_one_client_that_diverges_leaves_no_mean_of_the_others(tmp_path):
     assert "1 diverged" in render(ExperimentReport(run_plan(method=ALONE).experiment, results))
 
 
-def test_the_page_draws_nothing_of_rounds_that_never_were(tmp_path):
+def test_the_report_has_no_per_round_plots(tmp_path):
     page = render(ExperimentReport(run_plan(method=ALONE).experiment, played(tmp_path, NumpyWork())))
     assert 'id="same-accuracy-ranks"' in page
     assert 'id="same-energy-partitions"' not in page
 
 
-def test_beside_a_federation_it_says_nothing_about_ranks(tmp_path):
+def test_the_report_does_not_treat_local_only_as_a_rank_reference(tmp_path):
     arms = (Arm(name="ours"), Arm(name="small", alone=True, rank=2))
     experiment, results = run_plan().experiment.model_copy(update={"arms": arms, "seeds": (0,)}), Results()
     for plan in first_plans(experiment):
         execute_run(plan, material_on(NumpyWork()), tmp_path / plan.arm.name)
         results += read_results(tmp_path / plan.arm.name)
     page = render(ExperimentReport(experiment, results))
-    assert "with ours over no federation (small), not told apart" in page
-    assert "everybody at rank 2" not in page
+    assert "with ours over local-only training (small), not significant" in page
+    assert "all clients at rank 2" not in page
 
 
-def test_more_clients_than_are_asked_for_at_once_all_train(tmp_path):
+def test_all_clients_train_even_beyond_the_pending_limit(tmp_path):
     work = Watched()
     played(tmp_path, work, clients__count=70, clients__partition="iid")
     assert len({task.client.client_id for task in work.given}) == len(work.found) == 70
 
 
-def test_a_federation_s_folder_is_not_taken_for_it(tmp_path):
+def test_a_federations_folder_is_rejected_for_a_local_only_run(tmp_path):
     played(tmp_path, NumpyWork(), {"method": "raflora"})
     with pytest.raises(ConfigError, match=r"method\.alone"):
         played(tmp_path, NumpyWork())
@@ -115,11 +115,11 @@ def test_a_federation_s_folder_is_not_taken_for_it(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"method": ALONE | {"method": "flora"}}, "merge nothing; leave method out"),
+        ({"method": ALONE | {"method": "flora"}}, "does not aggregate; leave method out"),
         ({"method": ALONE, "model__script": ["train.py"]}, "model.script and alone"),
         ({"method": {"method": "alone"}}, "write alone = true"),
     ],
 )
-def test_what_does_not_go_with_it_is_refused(changes, said):
+def test_incompatible_settings_are_rejected(changes, said):
     with pytest.raises(ConfigError, match=said):
         check_arms(run_plan(**changes).experiment)

@@ -1,4 +1,4 @@
-"""Unequal data, dealt out fairly: nothing lost, nothing twice, the same every time."""
+"""Non-IID partitions: no example is lost or duplicated, and the result is deterministic."""
 
 import numpy as np
 import pytest
@@ -20,7 +20,7 @@ def test_every_example_goes_to_exactly_one_client(clients: int, alpha: float, se
     assert min(part.size for part in parts) >= at_least
 
 
-def test_a_partition_follows_its_seed_alone() -> None:
+def test_a_partition_depends_only_on_its_seed() -> None:
     one, again, other = (dirichlet_partition(LABELS, 5, alpha=1.0, seed=seed) for seed in (3, 3, 4))
     assert all(np.array_equal(a, b) for a, b in zip(one, again, strict=True))
     assert not all(np.array_equal(a, b) for a, b in zip(one, other, strict=True))
@@ -39,12 +39,12 @@ def test_a_small_alpha_is_a_skewed_mixture_and_a_large_one_is_not() -> None:
 
 
 @pytest.mark.parametrize(("clients", "alpha", "at_least"), [(0, 1.0, 1), (3, 0.0, 1), (501, 1.0, 1), (10, 1.0, 51)])
-def test_what_cannot_be_divided_is_refused(clients: int, alpha: float, at_least: int) -> None:
+def test_an_impossible_partition_is_rejected(clients: int, alpha: float, at_least: int) -> None:
     with pytest.raises(InvalidRequest, match=r"partition: 500 examples"):
         dirichlet_partition(LABELS, clients, alpha=alpha, seed=0, at_least=at_least)
 
 
-def test_a_name_alone_decides_a_sample() -> None:
+def test_a_sample_depends_only_on_the_name() -> None:
     one, again, other = (skewed_sample(LABELS, name, count=100, alpha=0.5, seed=0) for name in ("ada", "ada", "bob"))
     assert np.array_equal(one, again)
     assert not np.array_equal(one, other)

@@ -1,4 +1,4 @@
-"""Runs whose clients are trained by several: the same bytes as by one, whoever dies meanwhile."""
+"""Runs on a pool of trainers give the same bytes as on one trainer, even if trainers die."""
 
 import math
 import threading
@@ -25,7 +25,7 @@ from raflora.simulation.schedule import RunPlan, first_plans
 
 
 class PointsTrainer(Trainer):
-    """A trainer whose model is the one of numpy_site, in this very process. Dies at an order if it is told so."""
+    """An in-process trainer for the numpy_site model. It dies at request number `dies_at`."""
 
     def __init__(self, dies_at: int, contents: InputDigests = CONTENTS) -> None:
         self._left = dies_at
@@ -33,7 +33,7 @@ class PointsTrainer(Trainer):
         self._work = NumpyWork()
         self.carried_out: list[TrainerRequest] = []
 
-    def _loaded(self, _: Any) -> Loaded:
+    def _load(self, _: Any) -> Loaded:
         material = material_on(self._work)
         labels, digest = self._work.train_labels, self._work.base_model_digest
         return Loaded(material.model, ("dense",), (), labels, None, self._contents, self._work.spec, digest)
@@ -49,7 +49,7 @@ class PointsTrainer(Trainer):
 
 
 class Threads:
-    """A fleet of them; `deaths` are the orders at which the first ones die."""
+    """A backend of PointsTrainers; `deaths` are the requests at which the first trainers die."""
 
     is_far = False
 
@@ -72,7 +72,7 @@ class Threads:
 
 
 class Silent:
-    """An audience that nobody asks, but for who trained."""
+    """An observer that records only the largest number of devices."""
 
     def __init__(self) -> None:
         self.most = 0
@@ -102,7 +102,9 @@ def measured(folder: Path) -> tuple[object, ...]:
 @pytest.mark.parametrize(
     ("method", "deaths"), [("raflora", ()), ("raflora", (5, 9, 15)), ("fedex-lora", (12,)), ("flora", ())]
 )
-def test_whoever_trains_and_dies_the_bytes_are_the_same(method: str, deaths: tuple[int, ...], tmp_path: Path) -> None:
+def test_results_are_identical_whichever_trainers_train_or_die(
+    method: str, deaths: tuple[int, ...], tmp_path: Path
+) -> None:
     experiment = run_plan(method={"method": method}, home__test=0.2).experiment.model_copy(update={"seeds": (3,)})
     (plan,) = first_plans(experiment)
     execute_run(plan, material_on(NumpyWork()), tmp_path / "alone")
@@ -113,12 +115,12 @@ def test_whoever_trains_and_dies_the_bytes_are_the_same(method: str, deaths: tup
     assert outcome.failures == ()
     assert measured(place.of_run(plan)) == measured(tmp_path / "alone")
     assert published(place.of_run(plan)) == published(tmp_path / "alone")
-    assert len(fleet.started) == 3 + len(deaths), "each that died was replaced"
+    assert len(fleet.started) == 3 + len(deaths), "each dead trainer was replaced"
     at_work = [trainer for trainer in fleet.started if any(isinstance(each, LocalTask) for each in trainer.carried_out)]
     assert len(at_work) > 1
 
 
-def test_those_who_train_merge_too_and_what_they_cannot_do_is_done_here(tmp_path: Path) -> None:
+def test_trainers_also_aggregate_with_a_local_fallback(tmp_path: Path) -> None:
     fleet = Threads(2)
     pool = Pool(fleet)
     pool.look()
@@ -133,9 +135,9 @@ def test_those_who_train_merge_too_and_what_they_cannot_do_is_done_here(tmp_path
     assert list(work.run(math.sqrt, [1, 4])) == [1.0, 2.0]
 
 
-def test_a_client_over_whom_every_trainer_dies_costs_its_run_alone(tmp_path: Path) -> None:
+def test_a_client_that_kills_every_trainer_fails_only_its_own_run(tmp_path: Path) -> None:
     plan = run_plan()
-    fleet = Threads(1, [4] * MAX_DEATHS)  # after hello, the model and its base, at the first client
+    fleet = Threads(1, [4] * MAX_DEATHS)  # the first client, after hello, the model and its base
     outcome = run_experiment(
         plan.experiment.model_copy(update={"seeds": (3, 4)}),
         ExperimentPaths(tmp_path, tmp_path, tmp_path),
@@ -144,21 +146,21 @@ def test_a_client_over_whom_every_trainer_dies_costs_its_run_alone(tmp_path: Pat
         fleet,
     )
     ((failed, sentence),) = outcome.failures
-    assert "3 trainers died over it, the last on here: its process was ended" in sentence
+    assert "3 trainers died during this job, the last on here: its process was ended" in sentence
     assert len(outcome.results.runs) == 1
     assert outcome.results.runs[0].key != failed.key
 
 
-def test_devices_on_which_nobody_gets_ready_are_named(tmp_path: Path) -> None:
+def test_devices_whose_trainers_never_start_are_named(tmp_path: Path) -> None:
     fleet = Threads(2, [1] * 2 * MAX_FAILED_STARTS)
     outcome_of = lambda: run_experiment(  # noqa: E731
         run_plan().experiment, ExperimentPaths(tmp_path, tmp_path, tmp_path), 1, Silent(), fleet
     )
-    with pytest.raises(RunsFailed, match="nobody can train: here: its process was ended"):
+    with pytest.raises(RunsFailed, match="no trainer is available: here: its process was ended"):
         outcome_of()
 
 
-def test_who_has_other_data_trains_nobody(tmp_path: Path) -> None:
+def test_a_trainer_with_different_data_gets_no_clients(tmp_path: Path) -> None:
     class Mixed(Threads):
         def start(self, _: Device) -> PointsTrainer:
             self.started.append(PointsTrainer(-1, replace(CONTENTS, train_examples=str(len(self.started)))))
@@ -168,10 +170,10 @@ def test_who_has_other_data_trains_nobody(tmp_path: Path) -> None:
     outcome = run_experiment(run_plan().experiment, place, 1, Silent(), fleet)
     assert outcome.failures == ()
     assert sum(any(isinstance(each, LocalTask) for each in trainer.carried_out) for trainer in fleet.started) == 1
-    assert len(fleet.started) == 3, "a device that is of no use is not tried again"
+    assert len(fleet.started) == 3, "an unusable device is not retried"
 
 
-def test_who_interrupts_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
+def test_interrupting_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
     at_work, ended = threading.Event(), threading.Event()
 
     class Busy(PointsTrainer):
@@ -200,7 +202,7 @@ def test_who_interrupts_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
     assert "run" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_untuned_runs_that_lie_there_spare_their_twins_though_nobody_wants_them(tmp_path: Path) -> None:
+def test_existing_untuned_runs_replace_their_twins_even_if_not_requested(tmp_path: Path) -> None:
     place = ExperimentPaths(tmp_path, tmp_path / "results", tmp_path)
     run_experiment(run_plan(method={"alone": True}).experiment, place, 1, Silent(), Threads(2))
     tuned = run_plan(method={"alone": True}, tuning__learning_rates=[0.5], tuning__also_untuned=False).experiment

@@ -1,4 +1,4 @@
-"""Who takes part: every example with exactly one client, ranks in exact numbers, all from the seed."""
+"""Simulated clients: every example belongs to one client, rank counts are exact, and the seed determines both."""
 
 from collections import Counter
 
@@ -35,7 +35,7 @@ def population_of(seed: int = 0, validation: float = 0.1, **changes: object) -> 
     seed=st.integers(0, 2**31),
 )
 @settings(max_examples=60, deadline=None)
-def test_every_example_is_somebodys_and_nobody_has_too_few(
+def test_every_example_belongs_to_one_client_and_no_client_has_too_few(
     *, partition: str, count: int, alpha: float, shards: int, validation: float, seed: int
 ) -> None:
     clients = clients_of(partition=partition, count=count, alpha=alpha, shards_per_client=shards, per_round=1)
@@ -51,7 +51,7 @@ def test_every_example_is_somebodys_and_nobody_has_too_few(
     weights=st.lists(st.floats(0, 10), min_size=1, max_size=6).filter(lambda weights: sum(weights) > 0.01),
     count=st.integers(1, 1000),
 )
-def test_ranks_are_dealt_in_exact_numbers(weights: list[float], count: int) -> None:
+def test_ranks_are_assigned_in_exact_numbers(weights: list[float], count: int) -> None:
     counts = rank_counts(range(len(weights)), weights, count)
     assert sum(counts) == count
     for found, weight in zip(counts, weights, strict=True):
@@ -59,13 +59,13 @@ def test_ranks_are_dealt_in_exact_numbers(weights: list[float], count: int) -> N
         assert found == 0 or weight > 0
 
 
-def test_what_is_left_goes_to_the_largest_remainder() -> None:
+def test_leftover_clients_go_to_the_largest_remainder() -> None:
     assert rank_counts([4, 8, 16, 32, 64], [4, 2, 2, 1, 1], 40) == (16, 8, 8, 4, 4)
     assert rank_counts([4, 8, 16], [], 40) == (14, 13, 13)
     assert rank_counts([4, 8], [1, 3], 5) == (1, 4)
 
 
-def test_a_population_follows_its_seed_alone() -> None:
+def test_a_population_depends_only_on_its_seed() -> None:
     def fingerprint(seed: int) -> list[tuple[int, list[int], list[int]]]:
         return [(c.rank, c.train.tolist(), c.validation.tolist()) for c in population_of(seed)]
 
@@ -73,14 +73,14 @@ def test_a_population_follows_its_seed_alone() -> None:
     assert fingerprint(3) != fingerprint(4)
 
 
-def test_more_data_affords_more_rank_if_it_is_ordered_so() -> None:
+def test_rank_order_by_examples_gives_more_data_a_higher_rank() -> None:
     population = population_of(rank_order="by-examples", alpha=0.3)
     by_examples = sorted(population, key=lambda c: c.train.size + c.validation.size)
     assert [c.rank for c in by_examples] == [4] * 4 + [8] * 4 + [16] * 4
     assert Counter(c.rank for c in population_of(rank_weights=[1, 0, 2])) == {4: 4, 16: 8}
 
 
-def test_no_validation_part_if_none_is_wanted() -> None:
+def test_no_validation_split_if_none_is_requested() -> None:
     assert all(c.validation.size == 0 for c in population_of(validation=0.0))
 
 

@@ -1,4 +1,4 @@
-"""What an experiment's settings become: the model, the order, and the very examples that a worker would have."""
+"""Preparing an experiment: the model, its load request, and the same examples that a worker would have."""
 
 import io
 import json
@@ -89,7 +89,7 @@ def test_what_was_encoded_is_not_encoded_again(folder: Path) -> None:
         again.train_examples[len(TRAIN)]
 
 
-def test_the_screen_tells_of_texts_that_another_process_encodes_for_all(folder: Path) -> None:
+def test_the_screen_shows_the_encoding_progress_of_another_process(folder: Path) -> None:
     place, said = ExperimentPaths(folder, folder / "results", folder / "cache"), io.StringIO()
     one_run = experiment_of().model_copy(update={"seeds": (0,)})
     with SimulationScreen(Console(file=said)) as screen:
@@ -98,7 +98,7 @@ def test_the_screen_tells_of_texts_that_another_process_encodes_for_all(folder: 
     assert f"encoding records, {len(TRAIN) + len(TEST)} of {len(TRAIN) + len(TEST)}" in said.getvalue()
 
 
-def test_a_whole_text_model_has_the_examples_of_a_worker(folder: Path) -> None:
+def test_a_full_text_model_has_the_examples_of_a_worker(folder: Path) -> None:
     found = prepared(folder, model=WHOLE)
     model = load_model(found.model_config, found.order(lora_rank=2, seed=3))
     config = DataConfig(train=str(folder / "train.jsonl"), test=str(folder / "test.jsonl"), max_length=16)
@@ -129,7 +129,7 @@ def test_the_layers_below_the_trained_ones_run_once_for_every_record(folder: Pat
     config = folder / "source" / "config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | {"hidden_act": "relu"}))
     prepared(folder, again, model=top)
-    assert again, "the same weights compute something else"
+    assert again, "the same weights now give different activations"
     with pytest.raises(ModelError, match="has 2 layers; 3 of them cannot be trained"):
         prepared(folder, model={**WHOLE, "trained_layers": 3})
 
@@ -215,11 +215,13 @@ def other_model(folder: Path) -> None:
         (other_model, r"model\.path"),
     ],
 )
-def test_what_changes_under_the_same_settings_is_noticed(folder: Path, change: Any, setting: str, model: Any) -> None:
+def test_changed_inputs_under_the_same_settings_are_detected(
+    folder: Path, change: Any, setting: str, model: Any
+) -> None:
     first = prepared(folder, model=model)
     assert prepared(folder, model=model).contents == first.contents
     change(folder)
-    with pytest.raises(ConfigError, match=f"{setting}: not what earlier runs in this results folder were computed"):
+    with pytest.raises(ConfigError, match=f"{setting}: differs from what earlier runs in this results folder used"):
         prepared(folder, model=model)
 
 
@@ -232,12 +234,12 @@ def test_what_changes_under_the_same_settings_is_noticed(folder: Path, change: A
         ({"model": {"class_name_head": False}, "data": {"max_length": 131_073}}, r"data\.max_length: .*found 131073"),
     ],
 )
-def test_settings_that_do_not_go_together_are_refused(folder: Path, sections: Any, message: str) -> None:
+def test_incompatible_settings_are_rejected(folder: Path, sections: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prepared(folder, **sections)
 
 
-def test_a_model_that_is_nowhere_or_no_model_is_refused(folder: Path) -> None:
+def test_a_missing_or_invalid_model_is_rejected(folder: Path) -> None:
     with pytest.raises(ModelError, match="neither a folder nor in the local hub cache"):
         prepared(folder, model={"path": "nobody/nothing", "offline": True})
     (folder / "source" / "config.json").write_text("{")

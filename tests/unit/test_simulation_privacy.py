@@ -1,4 +1,4 @@
-"""A simulated client's privacy budget: the noise that a worker would choose, and arms that have none."""
+"""A simulated client's privacy budget: the noise that a worker would choose, and arms without a budget."""
 
 import pytest
 from experiments import experiment_of
@@ -31,7 +31,7 @@ def test_without_a_budget_there_is_no_noise() -> None:
     assert privacy_of(None, PLAN, num_examples=100, num_rounds=5) is None
 
 
-def test_a_script_is_not_taken_for_private() -> None:
+def test_a_custom_script_cannot_have_a_privacy_budget() -> None:
     experiment = experiment_of(model={"script": ["train.py"]})
     private = experiment.model_copy(update={"privacy": PrivacySection(epsilon=4)})
     assert first_plans(experiment)

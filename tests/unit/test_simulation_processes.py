@@ -1,4 +1,4 @@
-"""Processes that play runs: what a death costs, and what is read instead of run again."""
+"""Processes that execute runs: what happens when one dies, and which results folders are accepted."""
 
 import json
 import os
@@ -34,7 +34,7 @@ EXPERIMENT = ExperimentConfig.model_validate(
 
 
 class Silent:
-    """An audience that nobody asks."""
+    """An observer that ignores all events."""
 
     def planned(self, plans: Sequence[RunPlan], already: int) -> None: ...
     def preparing(self, done: int, total: int) -> None: ...
@@ -48,7 +48,7 @@ def place(folder: Path) -> ExperimentPaths:
     return ExperimentPaths(folder, folder / "results", folder / "cache")
 
 
-def test_a_process_that_dies_costs_its_order_and_is_replaced(tmp_path: Path) -> None:
+def test_a_process_that_dies_fails_its_request_and_is_replaced(tmp_path: Path) -> None:
     with ProcessExecutor(place(tmp_path), size=1) as crew:
         member = crew.idle()
         assert member is not None
@@ -56,13 +56,14 @@ def test_a_process_that_dies_costs_its_order_and_is_replaced(tmp_path: Path) -> 
         order = Prepare(EXPERIMENT)
         member.give(order)
         found = []
-        while not found:  # each look waits a moment, and the whole test has its time limit
+        while not found:  # each poll waits briefly, and the test has a timeout
             found = list(crew.news())
         assert found == [
             (
                 order,
                 RequestFailed(
-                    f"its process was ended by signal SIGKILL (often the system, short of memory); see {member.log}"
+                    f"its process was ended by signal SIGKILL (often because the system ran out of memory); "
+                    f"see {member.log}"
                 ),
             )
         ]
@@ -78,16 +79,16 @@ def test_no_process_is_left_behind(tmp_path: Path) -> None:
     assert not member.process.is_alive()
 
 
-def test_a_busy_crew_takes_nobody_on(tmp_path: Path) -> None:
+def test_a_busy_executor_has_no_idle_process(tmp_path: Path) -> None:
     with ProcessExecutor(place(tmp_path), size=1) as crew:
         member = crew.idle()
         assert member is not None
-        member.process.kill()  # whatever becomes of its order, nobody else gets one meanwhile
+        member.process.kill()  # whatever happens to its request, no other process gets one
         member.give(Prepare(EXPERIMENT))
         assert crew.idle() is None
 
 
-def test_a_process_that_says_nothing_is_ended(tmp_path: Path) -> None:
+def test_an_unresponsive_process_is_killed(tmp_path: Path) -> None:
     with ProcessExecutor(place(tmp_path), size=1, silence_seconds=0.0) as crew:
         member = crew.idle()
         assert member is not None
@@ -98,12 +99,12 @@ def test_a_process_that_says_nothing_is_ended(tmp_path: Path) -> None:
         ((about, news),) = crew.news()
         assert about == order
         assert isinstance(news, RequestFailed)
-        assert "said nothing for" in news.sentence
+        assert "did not respond for" in news.sentence
         assert not member.process.is_alive()
         assert crew.members == []
 
 
-def test_every_process_has_a_log_of_its_own_also_one_that_replaces_another(tmp_path: Path) -> None:
+def test_every_process_including_a_replacement_has_its_own_log(tmp_path: Path) -> None:
     with ProcessExecutor(place(tmp_path), size=2) as crew:
         first, second = crew.idle(), None
         assert first is not None
@@ -126,7 +127,7 @@ def test_a_folder_of_other_settings_is_refused_and_stays_as_it_is(tmp_path: Path
     settings = settings_of(first_plans(EXPERIMENT)[0], ())
     (run / "settings.json").write_text(json.dumps(settings | {"method": "another"}), encoding="utf-8")
     (here.folder / "experiment.json").write_text("before", encoding="utf-8")
-    with pytest.raises(ConfigError, match=r"other settings.*The folder of all results is .*results.*--results"):
+    with pytest.raises(ConfigError, match=r"other settings.*The results folder is .*results.*--results"):
         run_experiment(EXPERIMENT, here, 1, Silent())
     assert (here.folder / "experiment.json").read_text(encoding="utf-8") == "before"
 
@@ -135,12 +136,12 @@ def test_two_calls_never_write_into_one_folder(tmp_path: Path) -> None:
     here = place(tmp_path)
     with (
         lock_state_folder(here.folder),
-        pytest.raises(ConfigError, match="another `raflora simulate` writes to"),
+        pytest.raises(ConfigError, match="another `raflora simulate` is writing to"),
     ):
         run_experiment(EXPERIMENT, here, 1, Silent())
 
 
-def test_runs_on_other_data_need_other_material() -> None:
+def test_runs_on_other_data_need_other_resources() -> None:
     ours, other, *_ = first_plans(EXPERIMENT)
     assert resource_key(ours.experiment) == resource_key(EXPERIMENT)
     assert resource_key(other.experiment) != resource_key(ours.experiment)
@@ -152,15 +153,15 @@ def test_every_run_has_a_folder_of_its_own(tmp_path: Path) -> None:
     assert len(set(folders)) == len(folders)
 
 
-def test_a_run_has_a_name_in_words() -> None:
+def test_a_run_has_a_readable_name() -> None:
     plans = first_plans(EXPERIMENT)
     assert name_of(plans[0]) == "ours, seed 0"
-    assert name_of(plans[2]) == "ours, seed 100, rate 0.1 linear (tuning)"
+    assert name_of(plans[2]) == "ours, seed 100, lr 0.1 linear (tuning)"
 
 
 def test_a_folder_without_an_experiment_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no results of `raflora simulate`"):
         read_outcome(tmp_path)
     (tmp_path / "experiment.json").write_text("{}", encoding="utf-8")
-    with pytest.raises(ConfigError, match=r"experiment\.json: not what this version"):
+    with pytest.raises(ConfigError, match=r"experiment\.json: not valid for this version"):
         read_outcome(tmp_path)

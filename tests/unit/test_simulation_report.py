@@ -1,4 +1,4 @@
-"""The report is one file that fetches nothing, and says the numbers of its rows."""
+"""The report is a self-contained file that shows the numbers of its rows."""
 
 from html.parser import HTMLParser
 
@@ -15,7 +15,7 @@ VOID = {"meta", "br", "hr", "img", "input", "link"}
 
 
 class Page(HTMLParser):
-    """Checks that tags close in order, and gathers what tests ask for."""
+    """Checks that tags close in order, and collects IDs, links, tags and text."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -88,7 +88,7 @@ def test_the_page_fetches_nothing_and_runs_nothing(text: str) -> None:
     assert "https:" not in text
 
 
-def test_ids_are_there_once_also_with_several_lost_runs_and_names_with_blanks() -> None:
+def test_ids_are_unique_with_several_diverged_runs_and_names_with_spaces() -> None:
     results = an_experiment()
     for seed in range(3):
         results += a_run(key("too hot", seed), 0.1, method="flexlora", status="diverged: not finite")
@@ -99,7 +99,7 @@ def test_ids_are_there_once_also_with_several_lost_runs_and_names_with_blanks() 
     assert "0, 3 diverged" in page.words
 
 
-def test_only_tuning_rows_are_a_page_that_says_so() -> None:
+def test_a_report_of_only_tuning_runs_says_so() -> None:
     text = render(ExperimentReport(experiment(), a_run(key("raflora", stage="tuning"), 0.5)))
     assert "Only tuning runs are finished" in text
     assert Page(text).open == []
@@ -124,16 +124,16 @@ def test_arms_of_equal_settings_have_a_table_of_their_own() -> None:
     text = render(ExperimentReport(experiment(arms=arms), results))
     assert "<h3>Arms with rounds.num_rounds = 1</h3>" in text
     assert "points over once flexlora" in text
-    assert 'class="leaders"' not in text  # nobody leads among arms of other settings
+    assert 'class="leaders"' not in text  # arms with different settings are not ranked
 
 
 def test_the_variant_without_a_gpu_is_announced() -> None:
     whole = experiment(without_gpu={"rounds.num_rounds": 2})
     assert "Run without a GPU" not in render(ExperimentReport(whole, an_experiment()))
-    assert "as its small variant: rounds.num_rounds = 2." in render(ExperimentReport(whole.on_cpu(), an_experiment()))
+    assert "as the small variant: rounds.num_rounds = 2." in render(ExperimentReport(whole.on_cpu(), an_experiment()))
 
 
-def test_every_id_is_there_once_and_every_link_meets_one(text: str) -> None:
+def test_every_id_is_unique_and_every_link_has_a_target(text: str) -> None:
     page = Page(text)
     assert len(page.ids) == len(set(page.ids))
     assert {link.removeprefix("#") for link in page.links} <= set(page.ids)
@@ -148,18 +148,18 @@ def test_the_page_has_the_numbers_of_the_rows(text: str) -> None:
     assert "86.1" in words  # the validation accuracy of the choice
 
 
-def test_numbers_come_first_and_then_what_speaks_against_it(text: str) -> None:
+def test_tables_come_first_and_then_the_negative_findings(text: str) -> None:
     against = text.index("Above raflora: flora (+0.5 points)")
     assert text.index("<table") < against < text.index("Below raflora: ")
 
 
-def test_what_settings_say_is_text_and_never_markup(text: str) -> None:
+def test_settings_are_escaped(text: str) -> None:
     assert "Who keeps &lt;their&gt; ranks?" in text
     assert "<their>" not in text
 
 
-def test_runs_that_are_missing_are_said(text: str) -> None:
-    assert "Not everything has been run: 1 run is missing: flora, seed 3." in text
+def test_missing_runs_are_reported(text: str) -> None:
+    assert "The experiment is incomplete: 1 run is missing: flora, seed 3." in text
 
 
 def test_another_baseline_is_compared_with() -> None:
@@ -168,7 +168,7 @@ def test_another_baseline_is_compared_with() -> None:
     assert "-0.5 ± 0.0 (3)" in Page(text).words
 
 
-def test_a_page_of_one_diverged_run_still_stands() -> None:
+def test_a_report_of_one_diverged_run_is_well_formed() -> None:
     text = render(ExperimentReport(experiment(), a_run(key("raflora"), 0.5, status="diverged: not <finite>")))
     assert "diverged: not &lt;finite&gt;" in text
     assert Page(text).open == []

@@ -45,18 +45,18 @@ rows_of_a_kind = st.one_of(
 )
 
 
-@settings(deadline=None)  # it writes files, on whatever disk
+@settings(deadline=None)  # the test writes files, and the disk may be slow
 @given(rows_of_a_kind)
 def test_rows_come_back_exactly(given_rows) -> None:
     kind, rows = given_rows
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "rows.csv"
         write_rows(path, kind, rows)
-        # Written out, for nan differs from itself and 0.0 equals -0.0.
+        # Compare reprs, because nan differs from itself and 0.0 equals -0.0.
         assert repr(read_rows(path, kind)) == repr(tuple(rows))
 
 
-def test_a_number_that_was_not_measured_stays_none(tmp_path: Path) -> None:
+def test_a_value_that_was_not_measured_stays_nan(tmp_path: Path) -> None:
     row = AccuracyRow(key(), 1, "test", 4, math.nan, math.inf, 3)
     write_rows(tmp_path / "a.csv", AccuracyRow, [row])
     (found,) = read_rows(tmp_path / "a.csv", AccuracyRow)

@@ -1,4 +1,4 @@
-"""Inside a simulated round: who trains, what is uploaded and charged, what is evaluated, and what goes wrong."""
+"""A simulated round: which clients train, what is uploaded, counted and evaluated, and how failures are handled."""
 
 import math
 from dataclasses import dataclass, field, replace
@@ -30,7 +30,7 @@ def results_of(plan: RunPlan, folder: Path, work: NumpyWork) -> Results:
     return read_results(folder)
 
 
-# ------------------------------------------------------------ who takes part
+# ------------------------------------------------------------ participation
 
 
 def test_the_run_s_seed_draws_the_population(tmp_path: Path) -> None:
@@ -44,15 +44,15 @@ def test_the_run_s_seed_draws_the_population(tmp_path: Path) -> None:
     assert dict(work.trained) == ranks(plan.key.seed) != ranks(0)
 
 
-def test_each_attempt_of_a_round_draws_anew_who_drops_out(tmp_path: Path) -> None:
-    # Both of two clients must answer; who dropped out of an attempt for ever would end the federation.
+def test_dropouts_are_sampled_again_for_each_attempt_of_a_round(tmp_path: Path) -> None:
+    # Both clients must respond, so a client that dropped out of every attempt would stop the federation.
     plan = run_plan(
         clients__count=2, clients__per_round=2, clients__ranks=[2], clients__dropout=0.3, rounds__quorum=1.0
     )
     results = results_of(plan, tmp_path, NumpyWork())
     opened = [event for event in journal_of(tmp_path) if isinstance(event, RoundOpened)]
     assert results.runs[0].status == "finished"
-    assert max(event.attempt for event in opened) > 1, "with this seed somebody drops out at least once"
+    assert max(event.attempt for event in opened) > 1, "with this seed a client drops out at least once"
 
 
 def test_another_setting_of_the_training_is_another_run(tmp_path: Path) -> None:
@@ -97,11 +97,11 @@ class PlayedRound:
     """What the journal says of one round."""
 
     uploads: dict[str, str] = field(default_factory=dict)  # by client, the digest
-    pruned: dict[str, int] = field(default_factory=dict)  # by client, the rank at which it goes on
+    pruned: dict[str, int] = field(default_factory=dict)  # by client, the rank at which it continues
 
 
 def pruning_rounds(folder: Path, work: Remembering) -> list[PlayedRound]:
-    """Plays rounds in which all clients train and some prune themselves."""
+    """Run rounds in which all clients train and some prune themselves."""
     results_of(run_plan(method=PRUNING, clients__per_round=12, rounds__num_rounds=6), folder, work)
     rounds = [PlayedRound()]
     for event in journal_of(folder):
@@ -116,7 +116,7 @@ def pruning_rounds(folder: Path, work: Remembering) -> list[PlayedRound]:
     return rounds[:-1]
 
 
-def test_who_prunes_itself_uploads_nothing_of_what_it_cut_off(tmp_path: Path) -> None:
+def test_a_client_does_not_upload_the_directions_it_pruned(tmp_path: Path) -> None:
     work = Remembering()
     for number, played in enumerate(pruning_rounds(tmp_path, work)):
         for client, digest in played.uploads.items():
@@ -125,7 +125,7 @@ def test_who_prunes_itself_uploads_nothing_of_what_it_cut_off(tmp_path: Path) ->
             assert digest == digest_of(encode(left))
 
 
-def test_who_prunes_itself_pays_for_what_is_left(tmp_path: Path) -> None:
+def test_a_pruning_client_is_charged_only_for_the_remaining_directions(tmp_path: Path) -> None:
     work = Remembering()
     rounds = pruning_rounds(tmp_path, work)
     for number, (played, row) in enumerate(zip(rounds, read_results(tmp_path).rounds, strict=True)):
@@ -134,7 +134,7 @@ def test_who_prunes_itself_pays_for_what_is_left(tmp_path: Path) -> None:
         assert row.upload_bytes == sum(Layout(SPEC, rank).size_bytes for rank in (granted | played.pruned).values())
 
 
-def test_numbers_that_a_coordinator_refuses_are_refused_here(tmp_path: Path) -> None:
+def test_values_that_a_coordinator_rejects_are_rejected_in_simulation(tmp_path: Path) -> None:
     class Huge(NumpyWork):
         def train(self, task: LocalTask) -> LocalUpdate:
             trained = super().train(task)
@@ -176,7 +176,7 @@ def test_a_round_is_evaluated_on_the_base_that_it_leaves_behind(method: str, tmp
 
 
 class Blurred(NumpyWork):
-    """Evaluations of some ranks come to no finite number from a round on."""
+    """Evaluations at the given ranks diverge after `evaluations_before` evaluations."""
 
     def __init__(self, ranks: set[int], evaluations_before: int = 0) -> None:
         super().__init__()
@@ -189,17 +189,17 @@ class Blurred(NumpyWork):
         return super().evaluate(adapter, examples, **more)
 
 
-def test_a_last_evaluation_that_is_not_finite_is_the_run_s_end(tmp_path: Path) -> None:
+def test_a_non_finite_last_evaluation_marks_the_run_as_diverged(tmp_path: Path) -> None:
     told: list[RunProgress] = []
     row = execute_run(run_plan(), material_on(Blurred({4, 8}, evaluations_before=1)), tmp_path, told.append)
     assert row.status == "diverged: the evaluation after round 4 is not finite at rank 4, 8"
     assert [(each.round, each.rank) for each in read_results(tmp_path).accuracy] == [(2, 8), (4, 2)]
-    assert math.isnan(told[-1].accuracy), "the older one is not the run's accuracy any more"
+    assert math.isnan(told[-1].accuracy), "the earlier accuracy no longer counts"
     assert not math.isnan(told[-2].accuracy)
     assert read_results(tmp_path).runs == (row,)
 
 
-def test_an_evaluation_that_recovers_ends_nothing(tmp_path: Path) -> None:
+def test_a_run_finishes_if_its_evaluation_recovers(tmp_path: Path) -> None:
     class Once(NumpyWork):
         evaluations = 0
 
@@ -231,5 +231,5 @@ def test_a_tuning_run_whose_evaluation_diverges_says_so(tmp_path: Path) -> None:
         ("", False),
     ],
 )
-def test_diverging_is_told_from_not_answering(reason: str, diverged: bool) -> None:
+def test_divergence_is_distinguished_from_missing_responses(reason: str, diverged: bool) -> None:
     assert has_diverged(reason) == diverged

@@ -1,4 +1,4 @@
-"""A whole simulated run without torch: who trains, what is evaluated, what stands in the rows, how it ends."""
+"""A full simulated run without torch: which clients train, what is evaluated and recorded, and how the run ends."""
 
 import math
 from collections import Counter
@@ -49,7 +49,7 @@ def test_every_method_learns(method: str, tmp_path: Path) -> None:
     assert all(math.isclose(sum(p.energy_share for p in results.partitions if p.round == n), 1.0) for n in (1, 6))
 
 
-def test_the_test_set_is_evaluated_every_so_many_rounds_and_at_every_rank_at_the_end(tmp_path: Path) -> None:
+def test_the_test_set_is_evaluated_periodically_and_at_every_rank_at_the_end(tmp_path: Path) -> None:
     results = results_of(run_plan(), tmp_path)
     assert [(row.round, row.rank, row.split) for row in results.accuracy] == [
         (2, 8, "test"),
@@ -60,7 +60,7 @@ def test_the_test_set_is_evaluated_every_so_many_rounds_and_at_every_rank_at_the
     assert {row.num_examples for row in results.accuracy} == {200}
 
 
-def test_tuning_looks_at_the_validation_parts_alone(tmp_path: Path) -> None:
+def test_tuning_evaluates_only_the_validation_splits(tmp_path: Path) -> None:
     work = NumpyWork()
     results = results_of(run_plan(stage="tuning"), tmp_path, work)
     (row,) = results.accuracy
@@ -76,7 +76,7 @@ def test_clients_train_in_the_order_of_their_ranks(tmp_path: Path) -> None:
     rounds = [[rank for _, rank in work.trained[start : start + 6]] for start in range(0, 24, 6)]
     assert all(ranks == sorted(ranks) for ranks in rounds)
     assert Counter(len(ranks) for ranks in rounds) == {6: 4}
-    assert len({client for client, _ in work.trained}) > 6, "each round draws anew"
+    assert len({client for client, _ in work.trained}) > 6, "each round samples a new cohort"
 
 
 def test_the_same_run_gives_the_same_rows_and_another_seed_others(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_the_same_run_gives_the_same_rows_and_another_seed_others(tmp_path: Path
     assert rows("other", 4) != rows("one", 3)
 
 
-def test_a_finished_run_is_read_and_not_played_again(tmp_path: Path) -> None:
+def test_a_finished_run_is_read_and_not_executed_again(tmp_path: Path) -> None:
     first = execute_run(run_plan(), material_on(NumpyWork()), tmp_path)
     work = NumpyWork()
     assert execute_run(run_plan(), material_on(work), tmp_path) == first
@@ -97,7 +97,7 @@ def test_a_finished_run_is_read_and_not_played_again(tmp_path: Path) -> None:
 
 def test_a_folder_of_another_run_is_refused_by_the_setting_that_differs(tmp_path: Path) -> None:
     execute_run(run_plan(), material_on(NumpyWork()), tmp_path)
-    with pytest.raises(ConfigError, match=r"clients\.per_round was 6, now it is 5; name another folder"):
+    with pytest.raises(ConfigError, match=r"clients\.per_round was 6, now it is 5; choose another results folder"):
         execute_run(run_plan(clients__per_round=5), material_on(NumpyWork()), tmp_path)
 
 
@@ -117,7 +117,7 @@ def test_another_base_model_in_an_unfinished_folder_is_refused(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("method", ["raflora", "flora", "fedex-lora"])
-def test_an_interrupted_run_goes_on_at_its_last_round(method: str, tmp_path: Path) -> None:
+def test_an_interrupted_run_resumes_at_its_last_round(method: str, tmp_path: Path) -> None:
     plan = run_plan(method={"method": method})
     whole = results_of(plan, tmp_path / "whole")
 
@@ -141,7 +141,7 @@ def blobs_in(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("method", ["flora", "fedex-lora"])
-def test_a_changed_base_is_put_back_for_the_next_run(method: str, tmp_path: Path) -> None:
+def test_a_changed_base_is_restored_for_the_next_run(method: str, tmp_path: Path) -> None:
     work = NumpyWork()
     plain = results_of(run_plan(), tmp_path / "before", NumpyWork())
     results_of(run_plan(method={"method": method}), tmp_path / "changing", work)
@@ -157,7 +157,7 @@ def test_what_the_base_has_learned_counts_in_the_spectrum_and_in_the_download(tm
     assert [row.upload_bytes for row in flora.rounds] == [row.upload_bytes for row in raflora.rounds]
 
 
-def test_a_frozen_lora_A_need_not_travel(tmp_path: Path) -> None:
+def test_a_frozen_lora_A_is_not_transferred(tmp_path: Path) -> None:
     work = NumpyWork()
     frozen = results_of(run_plan(method={"method": "ffa-lora"}), tmp_path / "ffa", work)
     full = results_of(run_plan(method={"method": "flexlora"}), tmp_path / "flex")
@@ -169,7 +169,7 @@ def test_a_frozen_lora_A_need_not_travel(tmp_path: Path) -> None:
         assert saved == 4 * numbers_of_lora_A
 
 
-def test_who_drops_out_is_not_waited_for_beyond_the_deadline(tmp_path: Path) -> None:
+def test_a_dropout_is_not_waited_for_beyond_the_deadline(tmp_path: Path) -> None:
     plan = run_plan(clients__dropout=0.4, rounds__num_rounds=8, rounds__quorum=0.5)
     results = results_of(plan, tmp_path)
     contributors = [row.contributors for row in results.rounds]
@@ -178,14 +178,14 @@ def test_who_drops_out_is_not_waited_for_beyond_the_deadline(tmp_path: Path) -> 
     assert len(set(contributors)) > 1
 
 
-def test_a_federation_that_nobody_answers_ends_and_says_why(tmp_path: Path) -> None:
+def test_a_federation_without_responses_stops_and_says_why(tmp_path: Path) -> None:
     results = results_of(run_plan(clients__dropout=0.95, rounds__quorum=1.0), tmp_path)
     assert results.runs[0].status.startswith("stopped: only "), "nothing diverged"
     assert "after the deadline was extended once" in results.runs[0].status
     assert results_of(run_plan(clients__dropout=0.95, rounds__quorum=1.0), tmp_path) == results
 
 
-def test_a_learning_rate_beyond_all_measure_ends_as_diverged(tmp_path: Path) -> None:
+def test_an_excessive_learning_rate_ends_as_diverged(tmp_path: Path) -> None:
     results = results_of(
         run_plan(
             training__learning_rate=10.0,
@@ -203,7 +203,7 @@ def test_a_learning_rate_beyond_all_measure_ends_as_diverged(tmp_path: Path) -> 
     assert len(results.rounds) == run.rounds
 
 
-def test_clients_of_hetlora_prune_themselves_for_good(tmp_path: Path) -> None:
+def test_hetlora_clients_prune_themselves_permanently(tmp_path: Path) -> None:
     plan = run_plan(
         method={"method": "hetlora", "prune_share": 0.5, "prune_penalty": 0.05},
         clients__per_round=12,
@@ -224,7 +224,7 @@ def test_a_rank_that_no_layer_can_hold_is_refused_by_its_key(tmp_path: Path) -> 
         execute_run(run_plan(clients__ranks=[2, 9]), material_on(NumpyWork()), tmp_path)
 
 
-def test_progress_is_told_client_by_client(tmp_path: Path) -> None:
+def test_progress_is_reported_client_by_client(tmp_path: Path) -> None:
     told: list[RunProgress] = []
     execute_run(run_plan(), material_on(NumpyWork()), tmp_path, told.append)
     assert [p.round for p in told if p.clients_done == 0 and p.round] == sorted(
@@ -235,7 +235,7 @@ def test_progress_is_told_client_by_client(tmp_path: Path) -> None:
     assert {p.clients_done for p in told if p.round == 1} == set(range(7))
 
 
-def test_a_thousand_clients_are_no_burden(tmp_path: Path) -> None:
+def test_a_run_handles_a_thousand_clients(tmp_path: Path) -> None:
     plan = run_plan(clients__count=1000, clients__per_round=20, rounds__num_rounds=2)
     work = NumpyWork(num_train=10_000)
     results = results_of(plan, tmp_path, work)
@@ -245,7 +245,7 @@ def test_a_thousand_clients_are_no_burden(tmp_path: Path) -> None:
     assert (kinds["ClientJoined"], kinds["UpdateAccepted"], kinds["RoundOpened"]) == (1000, 40, 2)
 
 
-def test_the_forecast_and_the_theorem_s_constant_stand_in_the_row(tmp_path: Path) -> None:
+def test_the_run_row_has_the_forecast_and_the_theorems_constant(tmp_path: Path) -> None:
     results = results_of(run_plan(method={"method": "flexlora"}), tmp_path)
     (run,) = results.runs
     assert 0.0 < run.forecast_factor < 1.0
@@ -255,7 +255,7 @@ def test_the_forecast_and_the_theorem_s_constant_stand_in_the_row(tmp_path: Path
 
 
 class Refusing(NumpyWork):
-    """Diverges for some clients, whatever the rate."""
+    """Diverges for the given clients at any learning rate."""
 
     def __init__(self, clients: set[str]) -> None:
         super().__init__()
@@ -267,7 +267,7 @@ class Refusing(NumpyWork):
         return super().train(task)
 
 
-def test_a_round_goes_on_without_a_client_that_diverges(tmp_path: Path) -> None:
+def test_a_round_continues_without_a_client_that_diverges(tmp_path: Path) -> None:
     plan = run_plan(clients__per_round=12)
     results = results_of(plan, tmp_path, Refusing({"client-0003"}))
     assert [row.contributors for row in results.rounds] == [11, 11, 11, 11]

@@ -1,4 +1,4 @@
-"""A run's folder: whose it is, when it counts as finished, and what damage is answered with."""
+"""A run's folder: locking, when the run counts as finished, and how corruption is handled."""
 
 import json
 from collections.abc import Callable
@@ -34,7 +34,7 @@ def cut_a_line(path: Path) -> None:
 
 @pytest.mark.parametrize("name", [name for kind, name in FILE_NAMES.items() if kind is not GainRow])
 @pytest.mark.parametrize("damage", [Path.unlink, cut_in_half, cut_a_line])
-def test_rows_that_are_not_whole_are_brought_back_by_the_journal(
+def test_incomplete_rows_are_restored_from_the_journal(
     name: str, damage: Callable[[Path], None], tmp_path: Path
 ) -> None:
     before = played(tmp_path)
@@ -44,16 +44,16 @@ def test_rows_that_are_not_whole_are_brought_back_by_the_journal(
     assert work.trained == [], "nothing is trained again"
 
 
-def test_a_mark_that_is_damaged_counts_for_nothing(tmp_path: Path) -> None:
+def test_a_damaged_finished_marker_is_ignored(tmp_path: Path) -> None:
     before = played(tmp_path)
     (tmp_path / FINISHED_FILE).write_bytes(b"")
     assert played(tmp_path) == before
     assert (tmp_path / FINISHED_FILE).read_bytes() != b""
 
 
-def test_two_processes_cannot_play_one_run(tmp_path: Path) -> None:
+def test_two_processes_cannot_execute_one_run(tmp_path: Path) -> None:
     with RunStore(tmp_path, "points", {"one": 1}):
-        with pytest.raises(StateInUse, match=f"{tmp_path}: another process plays this run"):
+        with pytest.raises(StateInUse, match=f"{tmp_path}: another process is executing this run"):
             RunStore(tmp_path, "points", {"one": 1})
         with pytest.raises(StateInUse):
             RunStore(tmp_path, "points", {"one": 2})
@@ -61,7 +61,7 @@ def test_two_processes_cannot_play_one_run(tmp_path: Path) -> None:
         pass
 
 
-def test_a_refused_folder_is_not_held(tmp_path: Path) -> None:
+def test_a_rejected_folder_is_not_left_locked(tmp_path: Path) -> None:
     with RunStore(tmp_path, "points", {"one": 1}):
         pass
     with pytest.raises(ConfigError, match="one was 1, now it is 2"):
@@ -85,7 +85,7 @@ def spoil_the_journal(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [lose_the_adapter, spoil_the_adapter, spoil_the_journal])
-def test_damage_is_answered_with_what_to_do(damage: Callable[[Path], None], tmp_path: Path) -> None:
+def test_corruption_errors_say_what_to_do(damage: Callable[[Path], None], tmp_path: Path) -> None:
     played(tmp_path)
     (tmp_path / FINISHED_FILE).unlink()
     damage(tmp_path)
@@ -93,7 +93,7 @@ def test_damage_is_answered_with_what_to_do(damage: Callable[[Path], None], tmp_
         played(tmp_path)
 
 
-def test_what_is_committed_before_anything_was_read_is_found_again(tmp_path: Path) -> None:
+def test_a_commit_before_the_first_read_is_found_again(tmp_path: Path) -> None:
     work = NumpyWork()
     population = make_population(work.train_labels, None, PLAN.experiment.clients, validation=0.2, seed=3)
     manifest = Manifest.of(coordinator_config(PLAN, material_on(work), population), work.spec, work.base_model_digest)
@@ -106,7 +106,7 @@ def test_what_is_committed_before_anything_was_read_is_found_again(tmp_path: Pat
     assert standing.state == founded.standing.state
 
 
-# ------------------------------------------------------------ what it was computed with
+# ------------------------------------------------------------ input digests
 
 
 @pytest.mark.parametrize("name", ["train_examples", "test_examples", "base_model"])
@@ -115,7 +115,7 @@ def test_a_run_on_other_data_under_the_same_settings_is_refused(name: str, tmp_p
     settings = json.loads((tmp_path / SETTINGS_FILE).read_bytes())
     settings["population"][name] = "0dd5" * 16
     (tmp_path / SETTINGS_FILE).write_text(json.dumps(settings))
-    with pytest.raises(ConfigError, match=rf"population\.{name} was .*; name another folder for the results"):
+    with pytest.raises(ConfigError, match=rf"population\.{name} was .*; choose another results folder"):
         played(tmp_path)
 
 
@@ -123,15 +123,17 @@ def test_a_run_on_other_data_under_the_same_settings_is_refused(name: str, tmp_p
     ("name", "setting"),
     [("train_examples", "data.train"), ("test_examples", "data.test"), ("base_model", "model.path")],
 )
-def test_a_results_folder_keeps_to_its_contents(name: str, setting: str, tmp_path: Path) -> None:
+def test_a_results_folder_rejects_different_inputs(name: str, setting: str, tmp_path: Path) -> None:
     file = tmp_path / CONTENTS_FILE
     claim_contents(file, CONTENTS)
     claim_contents(file, CONTENTS)
     other = InputDigests(**{**CONTENTS.__dict__, name: "0dd5" * 16})
-    with pytest.raises(ConfigError, match=f"{setting}: not what earlier runs .* name another folder"):
+    with pytest.raises(
+        ConfigError, match=f"{setting}: differs from what earlier runs .* choose another results folder"
+    ):
         claim_contents(file, other)
     file.write_text("[7]")
-    with pytest.raises(ConfigError, match="not what raflora wrote"):
+    with pytest.raises(ConfigError, match="not written by raflora"):
         claim_contents(file, CONTENTS)
 
 

@@ -1,4 +1,4 @@
-"""Which runs an experiment consists of, and how each arm chooses its rate."""
+"""Which runs an experiment consists of, and how each arm selects its learning rate."""
 
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ def tuned(**changes: object) -> ExperimentConfig:
 
 
 def scores(*found: tuple[str, float, int, float], diverged: tuple[tuple[str, float, int], ...] = ()) -> Results:
-    """(arm, rate, seed, validation accuracy) as the rows of tuning runs."""
+    """Build tuning rows from (arm, learning rate, seed, validation accuracy)."""
     results = Results()
     for arm, rate, seed, accuracy in found:
         key = RunKey("tuning", arm, rate, "linear", seed)
@@ -42,7 +42,7 @@ def scores(*found: tuple[str, float, int, float], diverged: tuple[tuple[str, flo
     return results
 
 
-def test_without_tuning_every_arm_runs_once_a_seed() -> None:
+def test_without_tuning_every_arm_runs_once_per_seed() -> None:
     plans = first_plans(experiment())
     assert [(plan.key.stage, plan.key.arm, plan.key.seed) for plan in plans] == [
         ("same", "ours", 0),
@@ -78,7 +78,7 @@ def test_the_best_mean_over_the_tuning_seeds_is_chosen() -> None:
     assert choices_of(tuned(), rows) == (TuningChoice("ours", 0.01, "linear", 0.6, at_the_edge=True),)
 
 
-def test_a_rate_that_diverged_once_loses() -> None:
+def test_a_learning_rate_that_diverged_once_loses() -> None:
     rows = scores(
         *(("ours", 0.01, 100, 0.2), ("ours", 0.01, 101, 0.2), ("ours", 0.1, 100, 0.9), ("ours", 0.1, 101, 0.9)),
         diverged=(("ours", 0.1, 101),),
@@ -86,7 +86,7 @@ def test_a_rate_that_diverged_once_loses() -> None:
     assert choices_of(tuned(), rows)[0].learning_rate == 0.01
 
 
-def test_the_smaller_rate_wins_a_tie() -> None:
+def test_the_smaller_learning_rate_wins_a_tie() -> None:
     rows = scores(*(("ours", rate, seed, 0.5) for rate in (0.1, 0.01) for seed in (100, 101)))
     assert choices_of(tuned(), rows)[0].learning_rate == 0.01
 
@@ -96,7 +96,7 @@ def test_nothing_is_chosen_while_runs_of_the_grid_are_missing() -> None:
     assert choices_of(tuned(), rows) == ()
 
 
-def test_the_test_split_never_chooses() -> None:
+def test_the_test_split_is_never_used_for_tuning() -> None:
     rows = scores(*(("ours", rate, seed, 0.5) for rate in (0.1, 0.01) for seed in (100, 101)))
     key = RunKey("tuning", "ours", 0.1, "linear", 100)
     assert choices_of(tuned(), rows + Results(accuracy=(accuracy_row(key, 0.99, round=9),)))[0].learning_rate == 0.01
@@ -116,7 +116,7 @@ def test_a_best_run_that_equals_the_same_one_has_it_as_twin(rate: float, is_repe
     assert [twin_of(plan, plans) is None for plan in best] == [is_repeated, is_repeated]
 
 
-def test_the_loss_may_choose_instead() -> None:
+def test_tuning_can_select_by_loss() -> None:
     rows = scores(("ours", 0.01, 100, 0.02), ("ours", 0.1, 100, 0.01))
     rows = replace(rows, accuracy=(rows.accuracy[0], replace(rows.accuracy[1], loss=0.3)))
     assert choices_of(tuned(seeds=[100]), rows)[0].learning_rate == 0.01
@@ -126,7 +126,7 @@ def test_the_loss_may_choose_instead() -> None:
 
 
 @pytest.mark.parametrize(("most", "tuned_for"), [(2, 2), (0, 3), (9, 3)])
-def test_only_the_runs_of_the_grid_are_cut_short(most: int, tuned_for: int) -> None:
+def test_only_tuning_runs_are_shortened(most: int, tuned_for: int) -> None:
     short = tuned(num_rounds=most)
     plans = (*first_plans(short), *best_plans(short, [TuningChoice("ours", 0.1, "linear", 0.5, at_the_edge=True)]))
     rounds = {(plan.key.stage, plan.experiment.rounds.num_rounds) for plan in plans}

@@ -49,7 +49,7 @@ def test_what_was_not_measured_is_not_in_the_mean() -> None:
     assert math.isnan(spread_of([1.0]).sd)
 
 
-def test_an_arm_is_summed_up_over_its_seeds() -> None:
+def test_an_arm_is_averaged_over_its_seeds() -> None:
     results = a_run(key("raflora", 0), 0.8, factor=0.5) + a_run(key("raflora", 1), 0.6, factor=0.5)
     found = summary_of(results, "raflora")
     assert found.accuracy.mean == pytest.approx(0.7)
@@ -75,7 +75,7 @@ def test_an_arm_of_one_rank_is_a_reference() -> None:
     assert summary_of(an_experiment(), "all-rank-4").energy_above[1].mean == 0.0
 
 
-def test_arms_stand_in_the_order_of_the_experiment() -> None:
+def test_arms_keep_the_order_of_the_experiment() -> None:
     found = summarize(an_experiment(), experiment({"flora": {"method": "flora"}, "raflora": {}}))
     assert [each.arm for each in found][:2] == ["flora", "raflora"]
 
@@ -93,29 +93,29 @@ def test_a_difference_is_paired_by_seed() -> None:
     assert (found.difference.n, found.wins, found.is_clear) == (2, 1, False)
 
 
-def test_flexlora_is_the_baseline_where_it_is_there() -> None:
+def test_flexlora_is_the_default_baseline_if_present() -> None:
     assert default_baseline(summarize(an_experiment())) == "flexlora"
     assert default_baseline(summarize(a_run(key("flora"), 0.5))) == "flora"
 
 
-def test_a_rival_that_is_clearly_above_is_said_first() -> None:
+def test_a_significantly_better_rival_is_reported_first() -> None:
     first = findings_of(summarize(an_experiment()))[0]
     assert first.is_against
     assert first.sentence == "Above raflora: flora (+0.5 points)."
 
 
-def test_a_better_slice_for_a_small_client_is_said() -> None:
+def test_a_better_slice_for_a_small_client_is_reported() -> None:
     results = Results()
     for seed in range(3):
         results += a_run(key("raflora", seed), 0.8, rank_gain=0.1) + a_run(key("flexlora", seed), 0.75, rank_gain=0.0)
     said = sentences(results, against=True)
     assert "than raflora's: at rank 4 (60.0 %) flexlora (+15.0 points); at rank 8 (70.0 %) flexlora (+5.0" in said
-    # The same gaps in one seed are not clear, and nothing is said.
+    # With one seed the same gaps are not significant, so they are not reported.
     one = a_run(key("raflora"), 0.8, rank_gain=0.1) + a_run(key("flexlora"), 0.75, rank_gain=0.0)
     assert "at rank 4" not in sentences(one, against=True)
 
 
-def test_divergence_is_said_with_its_reason() -> None:
+def test_divergence_is_reported_with_its_reason() -> None:
     results = an_experiment() + a_run(key("raflora", 7), 0.1, status="diverged: not finite")
     assert "raflora: 1 of 4 runs did not finish at learning rate 0.005 (linear): diverged: not finite" in sentences(
         results, against=True
@@ -127,7 +127,7 @@ def test_divergence_is_said_with_its_reason() -> None:
     # Norms as measured: 28, 86, 281, 1131 every ten rounds with a rising loss; a healthy run grows by a third.
     [(1.12, 0.02, True), (1.12, -0.02, False), (1.03, 0.02, False)],
 )
-def test_a_run_whose_norm_keeps_doubling_while_the_loss_rises_is_said(
+def test_a_run_whose_norm_keeps_doubling_while_the_loss_rises_is_reported(
     growth: float, loss_step: float, is_away: bool
 ) -> None:
     found = a_run(key("raflora"), 0.5, rounds=40)
@@ -138,15 +138,15 @@ def test_a_run_whose_norm_keeps_doubling_while_the_loss_rises_is_said(
     assert ("raflora: in 1 of 1 finished runs the norm of the global update kept doubling" in said) == is_away
 
 
-def test_one_rate_for_everybody_is_said() -> None:
-    assert "No rate was chosen here" in sentences(an_experiment(), against=True)
-    assert "No rate was chosen here" not in sentences(an_experiment(stage="best"), against=True)
+def test_untuned_learning_rates_are_reported() -> None:
+    assert "Learning rates were not tuned here" in sentences(an_experiment(), against=True)
+    assert "Learning rates were not tuned here" not in sentences(an_experiment(stage="best"), against=True)
 
 
-def test_a_reference_below_speaks_for_the_higher_ranks() -> None:
+def test_a_lower_reference_shows_that_the_higher_ranks_contribute() -> None:
     said = sentences(an_experiment(), against=False)
-    assert "raflora is 8.8 points above all-rank-4 (everybody at rank 4): the higher ranks contribute." in said
-    assert "all-rank-16 (everybody at rank 16) reaches 4.0 points more than raflora" in said
+    assert "raflora is 8.8 points above all-rank-4 (all clients at rank 4): the higher ranks contribute." in said
+    assert "all-rank-16 (all clients at rank 16) reaches 4.0 points more than raflora" in said
 
 
 def test_data_on_which_rank_does_not_matter_are_named() -> None:
@@ -162,31 +162,31 @@ def test_data_on_which_rank_does_not_matter_are_named() -> None:
     assert "rank hardly matters on this data" not in said(0.002, seeds=1)
     assert "rank hardly matters on this data" not in said(0.002, spread=0.02)  # it might be four points
     assert "rank hardly matters on this data" not in said(-0.05)
-    assert "Everybody at rank 16 is 5.0 points below everybody at rank 4" in said(-0.05)
+    assert "Rank 16 for all clients is 5.0 points below rank 4" in said(-0.05)
 
 
-def test_one_seed_makes_nothing_certain() -> None:
+def test_a_single_seed_is_reported_as_a_caveat() -> None:
     assert "One seed only" in sentences(a_run(key("raflora"), 0.8) + a_run(key("flexlora"), 0.7), against=True)
 
 
-def test_a_choice_at_the_edge_of_the_grid_is_said() -> None:
+def test_a_choice_at_the_edge_of_the_grid_is_reported() -> None:
     found = findings_of(summarize(an_experiment()), [TuningChoice("raflora", 0.02, "linear", 0.8, at_the_edge=True)])
     assert any("edge of the grid" in each.sentence and "raflora (0.02)" in each.sentence for each in found)
 
 
-def test_an_arm_that_diverged_leads_nowhere() -> None:
+def test_an_arm_that_diverged_is_never_ranked_best() -> None:
     results = an_experiment() + a_run(key("flora", 7), 0.1, status="diverged: x")
     assert best_and_worst(summarize(results))["accuracy"] == ("raflora", "flexlora")
 
 
-def test_who_is_not_told_apart_from_the_next_leads_nowhere() -> None:
+def test_an_arm_is_not_ranked_best_without_a_significant_lead() -> None:
     results = Results()
     for seed in range(3):
         results += a_run(key("raflora", seed), 0.80) + a_run(key("flexlora", seed), 0.79 + 0.02 * (seed - 1))
     assert "accuracy" not in best_and_worst(summarize(results))
 
 
-def test_nobody_leads_where_all_are_alike() -> None:
+def test_no_arm_is_ranked_best_if_all_are_equal() -> None:
     assert "download" not in best_and_worst(summarize(an_experiment()))
 
 
@@ -206,7 +206,7 @@ def test_three_seeds_need_four_standard_errors() -> None:
     assert not near.is_clear
     assert near.margin == pytest.approx(4.303 / 3)
     assert spread_of([0.9, 1.0, 1.1]).is_clear
-    assert not spread_of([1.0, 1.0]).is_clear  # two seeds never are
+    assert not spread_of([1.0, 1.0]).is_clear  # two seeds are never significant
 
 
 def test_the_accuracy_at_the_clients_own_ranks_weighs_each_rank_by_its_clients() -> None:
@@ -214,14 +214,14 @@ def test_the_accuracy_at_the_clients_own_ranks_weighs_each_rank_by_its_clients()
     weighted = experiment({"raflora": {}}, count=4, rank_weights=[2, 1, 1])
     (found,) = summarize(results, weighted)
     assert found.own_ranks.mean == pytest.approx((0.6 + 0.6 + 0.7 + 0.8) / 4)
-    # A rank that nobody has need not be measured; one that somebody has must be.
+    # A rank that no client has need not be measured; every other rank must be.
     (found,) = summarize(results, experiment({"raflora": {}}, count=4, ranks=[4, 8, 16, 32], rank_weights=[2, 1, 1, 0]))
     assert found.own_ranks.n == 1
     (found,) = summarize(results, experiment({"raflora": {}}, count=4, ranks=[4, 8, 16, 32]))
     assert found.own_ranks.n == 0
 
 
-def test_a_rival_that_serves_the_small_clients_better_is_said() -> None:
+def test_a_rival_that_serves_the_small_clients_better_is_reported() -> None:
     results = Results()
     for seed in range(3):
         results += a_run(key("raflora", seed), 0.8, rank_gain=0.1) + a_run(key("flexlora", seed), 0.75, rank_gain=0.0)
@@ -256,11 +256,11 @@ def test_arms_with_other_settings_are_no_rivals() -> None:
     assert not any("raflora:" in sentence and "iid" in sentence for sentence in said)
 
 
-def test_rates_that_arms_set_are_nobodys_own_rate() -> None:
+def test_learning_rates_set_by_arms_are_not_described_as_shared() -> None:
     results = a_run(key("raflora"), 0.8) + a_run(key("flexlora", rate=0.03), 0.7)
     (stage,) = stages_of(results, experiment({"raflora": {}}))
     assert stage.title == "Every arm at the learning rate of its own settings"
-    assert not any("one for everybody" in each.sentence for each in findings_of(stage.summaries))
+    assert not any("one shared value" in each.sentence for each in findings_of(stage.summaries))
 
 
 def test_an_arm_that_diverged_early_does_not_make_the_others_short() -> None:
@@ -271,12 +271,13 @@ def test_an_arm_that_diverged_early_does_not_make_the_others_short() -> None:
     assert "Only one round" in sentences(a_run(key("raflora"), 0.8, rounds=1), against=True)
 
 
-def test_a_reference_that_is_not_told_apart_is_said_to_be_so() -> None:
+def test_a_reference_without_a_significant_difference_is_reported_as_such() -> None:
     results = a_run(key("raflora"), 0.8) + a_run(key("low"), 0.7, levels=(4,))
-    assert "low (everybody at rank 4) and raflora are not told apart by one seed" in sentences(results, against=True)
+    expected = "low (all clients at rank 4) and raflora do not differ significantly over one seed"
+    assert expected in sentences(results, against=True)
 
 
-def test_of_many_variants_plain_raflora_and_the_best_are_spoken_of() -> None:
+def test_of_many_variants_only_plain_raflora_and_the_best_are_shown() -> None:
     results, arms = Results(), {"raflora": {}, "flexlora": {"method": "flexlora"}}
     for number in range(1, 6):
         arms[f"floor {number}"] = {"weight_floor": number / 10}
@@ -299,7 +300,7 @@ def test_a_run_that_stopped_did_not_diverge() -> None:
     assert runs_text(summary_of(results, "raflora")) == "1, 1 diverged, 1 stopped"
 
 
-def test_the_variant_for_a_cpu_is_told_from_the_whole() -> None:
+def test_the_cpu_variant_is_distinguished_from_the_full_experiment() -> None:
     whole = experiment({"raflora": {}}).model_copy(update={"without_gpu": {"rounds.num_rounds": 2}})
     assert cpu_variant(whole) == ""
     assert cpu_variant(whole.on_cpu()) == "rounds.num_rounds = 2"

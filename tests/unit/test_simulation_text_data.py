@@ -1,4 +1,4 @@
-"""An experiment's rows: found in the right folder, labelled as a worker labels, the same part every time."""
+"""An experiment's data: found in the right folder, labeled as on a worker, and subsampled deterministically."""
 
 import json
 from pathlib import Path
@@ -40,12 +40,12 @@ def test_rows_have_numbers_of_classes_whether_the_file_has_names_or_numbers(tmp_
     assert len(test) == len(TEST)
 
 
-def test_the_labels_may_stand_in_the_experiment(tmp_path: Path) -> None:
+def test_labels_can_be_listed_in_the_experiment(tmp_path: Path) -> None:
     write_texts(tmp_path)
     assert train_of(tmp_path, labels_file=None, labels=LABELS).labels.tolist() == train_of(tmp_path).labels.tolist()
 
 
-def test_a_part_is_the_same_every_time_and_in_the_file_s_order(tmp_path: Path) -> None:
+def test_a_subsample_is_deterministic_and_in_file_order(tmp_path: Path) -> None:
     write_texts(tmp_path)
     part = train_of(tmp_path, max_train=5)
     texts = [text for text, _ in TRAIN]
@@ -73,7 +73,7 @@ def test_the_experiment_s_data_folder_comes_first(tmp_path: Path, monkeypatch: p
     assert train_of(tmp_path).texts("text") == ["book"]
 
 
-def test_what_the_environment_s_folder_lacks_may_lie_beside_the_experiment(
+def test_the_experiments_folder_is_searched_after_the_environments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_texts(tmp_path)
@@ -117,7 +117,7 @@ def test_an_empty_text_is_refused_as_a_worker_refuses_it(tmp_path: Path) -> None
         train_of(tmp_path, train="train.csv").texts("text")
 
 
-def test_a_file_without_records_and_labels_of_nobody_are_refused(tmp_path: Path) -> None:
+def test_an_empty_file_and_unknown_labels_are_rejected(tmp_path: Path) -> None:
     write_texts(tmp_path)
     (tmp_path / "empty.jsonl").write_text("")
     with pytest.raises(ConfigError, match=r"data\.train: .* holds no records"):
@@ -143,7 +143,7 @@ def test_groups_are_a_column(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("partition", ["iid", "dirichlet", "shards"])
-def test_groups_are_read_whoever_of_two_arms_comes_first(tmp_path: Path, partition: str) -> None:
+def test_groups_are_read_for_every_partition_type(tmp_path: Path, partition: str) -> None:
     write_texts(tmp_path)
     write_rows(tmp_path / "train.jsonl", [{"text": "film", "label": 0, "site": 3}])
     assert train_of(tmp_path, {"partition": partition, "group_column": "site"}).groups == ("3",)
@@ -177,7 +177,7 @@ def test_digits_come_from_the_demo() -> None:
     assert (len(train), len(test)) == (7, len(digits_task().test.labels))
     assert test.labels.tolist() == digits_task().test.labels.tolist()
     assert test.rows[3]["image"] == digits_task().test.images[3].tolist()
-    with pytest.raises(ConfigError, match="both or none"):
+    with pytest.raises(ConfigError, match="both or neither"):
         train_of(Path(), **{**data, "test": "test.jsonl"})
 
 
@@ -209,7 +209,7 @@ def test_records_without_classes_are_divided_by_their_group(tmp_path: Path, task
     assert len(read_test(place, offline=True, task=task)) == len(REQUESTS)
 
 
-def test_pictures_may_come_in_a_zip_with_a_folder_for_each_class(tmp_path: Path) -> None:
+def test_images_can_come_in_a_zip_with_a_folder_for_each_class(tmp_path: Path) -> None:
     with ZipFile(tmp_path / "pictures.zip", "w") as file:
         for name in ("train/cat/1.jpg", "train/dog/1.jpg", "test/dog/2.jpg", "README"):
             file.writestr(name, name)
@@ -239,7 +239,7 @@ def test_settings_about_classes_go_with_a_task_that_has_them(task: str, sections
         experiment_of(model={"task": task, "class_name_head": False}, **sections)
 
 
-def test_long_responses_are_left_out_before_a_part_is_taken(tmp_path: Path) -> None:
+def test_long_responses_are_dropped_before_subsampling(tmp_path: Path) -> None:
     rows = [{"prompt": "?", "response": response} for response in ({"a": "é"}, "x" * 10, *["x" * 11] * 20)]
     for name in ("train.jsonl", "test.jsonl"):
         write_rows(tmp_path / name, rows)

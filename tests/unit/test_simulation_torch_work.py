@@ -1,4 +1,4 @@
-"""The real local work on a tiny ViT: one model for all clients, and a base that can be changed and put back."""
+"""Real local training on a tiny ViT: one model for all clients, with a base model that can be changed and restored."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -98,7 +98,7 @@ def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: 
     )
 
     def trained(*seeds: int) -> list[bytes]:
-        """A client for each seed, in a new process."""
+        """Train one client per seed, in a new process."""
         trainer = fleet.start(*fleet.devices())
         try:
             spec = trainer.ask(Load(experiment)).spec
@@ -122,12 +122,12 @@ def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: 
     assert len(set(alone)) == 4
 
 
-def test_a_client_sees_its_own_examples_alone(work: TorchWork) -> None:
+def test_a_client_trains_only_on_its_own_examples(work: TorchWork) -> None:
     one, other = (bytes_of(work.train(task_of(work, client_of("ada", first)))) for first in (0, 20))
     assert one != other
 
 
-def test_a_frozen_lora_A_comes_back_as_it_went(work: TorchWork) -> None:
+def test_a_frozen_lora_A_is_returned_unchanged(work: TorchWork) -> None:
     task = task_of(work, client_of("ada", 0), freezes_lora_A=True)
     trained = work.train(task).adapter
     for name, factors in trained.modules.items():
@@ -148,15 +148,15 @@ def test_the_penalty_of_a_client_that_may_prune_pulls_its_last_directions_down(w
 
     plain, pruning = trained(0.0), trained(1.0)
     assert tail(pruning.adapter) < tail(plain.adapter)
-    assert pruning.train_loss > plain.train_loss + 0.1, "the penalty is a part of it"
+    assert pruning.train_loss > plain.train_loss + 0.1, "the loss includes the penalty"
 
 
-def test_what_diverges_is_told_apart(work: TorchWork) -> None:
+def test_divergence_raises_work_diverged(work: TorchWork) -> None:
     with pytest.raises(WorkDiverged, match="learning rate"):
         work.train(task_of(work, client_of("ada", 0), rate=1e30))
 
 
-def test_validation_parts_are_of_the_training_data(work: TorchWork) -> None:
+def test_validation_splits_index_the_training_data(work: TorchWork) -> None:
     adapter = task_of(work, client_of("ada", 0)).adapter
     held_out = EvaluationSet("validation", np.arange(12, 15))
     assert work.evaluate(adapter, held_out, scaling=1.0).num_examples == 3
@@ -165,7 +165,7 @@ def test_validation_parts_are_of_the_training_data(work: TorchWork) -> None:
     assert 0.0 <= evaluated.accuracy <= 1.0
 
 
-def test_outcomes_one_by_one_are_the_accuracy(work: TorchWork) -> None:
+def test_per_example_outcomes_average_to_the_accuracy(work: TorchWork) -> None:
     learned = random_adapter(work.spec, 4, seed=3)
     held_out = np.arange(5, 35)
     judged = work.judge(learned, held_out, scaling=1.0)
@@ -192,7 +192,7 @@ def test_a_change_of_the_base_does_what_the_same_adapter_does(work: TorchWork) -
     assert work.evaluate(nothing, TEST, scaling=1.0) == before
 
 
-def test_a_base_that_was_put_back_is_the_original_bit_for_bit(work: TorchWork) -> None:
+def test_a_restored_base_is_the_original_bit_for_bit(work: TorchWork) -> None:
     task = task_of(work, client_of("ada", 0))
     original = bytes_of(work.train(task))
     change = accumulated({}, random_adapter(work.spec, 2, seed=5).modules)

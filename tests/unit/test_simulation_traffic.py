@@ -1,4 +1,4 @@
-"""What a client downloads to follow a base that changes: everything it missed, once, also after a resumption."""
+"""Downloads for a changing base model: a client fetches each missed change once, also after the run is resumed."""
 
 import json
 from pathlib import Path
@@ -21,7 +21,7 @@ WHOLE_BASE = 4 * CLASSES * FEATURES
 
 
 def after_two_rounds() -> BaseDownloads:
-    """Two rounds are published, and ada took part in the second: she has the change of the first."""
+    """Two rounds are published. Ada took part in the second, so she has the change of the first."""
     first = BaseDownloads().after(AdapterPublished("", PUBLISHED[0], 0.0), 0)
     return first.after(TaskClaimed("ada", 1, ""), 1).after(AdapterPublished("", PUBLISHED[1], 0.0), 1)
 
@@ -32,7 +32,7 @@ def test_a_client_fetches_every_change_that_it_missed() -> None:
     assert downloads.after(TaskClaimed("bob", 2, ""), 2).missed_bytes("bob", LARGE) == 0
 
 
-def test_the_changed_weights_themselves_are_never_dearer_than_that() -> None:
+def test_a_client_never_downloads_more_than_the_changed_weights_themselves() -> None:
     small = {"dense": np.zeros((2, 3))}
     assert after_two_rounds().missed_bytes("bob", small) == 24
     assert after_two_rounds().missed_bytes("ada", small) == 20
@@ -46,7 +46,7 @@ def test_methods_that_leave_the_base_alone_cost_nothing_more() -> None:
 
 
 def plan_of_one_a_round(method: str) -> RunPlan:
-    """Changes of rank 1, so that one is less than the whole base and two are more."""
+    """Use rank-1 changes, so that one is smaller than the full base model and two are larger."""
     return run_plan(
         method={"method": method},
         clients__count=3,
@@ -59,7 +59,7 @@ def plan_of_one_a_round(method: str) -> RunPlan:
 
 
 def downloads_told_by(folder: Path) -> list[int]:
-    """A reference: every round's downloads, from the journal's claims alone."""
+    """Reference implementation: each round's downloads, computed only from the claims in the journal."""
     slice_bytes = Layout(SPEC, 1).size_bytes
     sizes: list[int] = []
     has: dict[str, int] = {}
@@ -86,7 +86,7 @@ def test_a_run_charges_what_its_journal_says(method: str, tmp_path: Path) -> Non
     beside_the_slice = {each - Layout(SPEC, 1).size_bytes for each in found}
     assert WHOLE_BASE in beside_the_slice
     if method == "flora":
-        assert any(0 < each < WHOLE_BASE for each in beside_the_slice), "who took part just before has little to fetch"
+        assert any(0 < each < WHOLE_BASE for each in beside_the_slice), "a recent participant downloads little"
 
 
 def test_a_resumed_run_charges_the_same(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Bytes as people read them."""
+"""Human-readable byte sizes."""
 
 import pytest
 
@@ -19,5 +19,5 @@ from raflora.common.text.formatting import human_bytes
         (1 << 52, "4096.0 TiB"),
     ],
 )
-def test_bytes_are_said_in_the_largest_unit_that_fits(size_bytes: int, text: str) -> None:
+def test_bytes_are_formatted_in_the_largest_unit_that_fits(size_bytes: int, text: str) -> None:
     assert human_bytes(size_bytes) == text

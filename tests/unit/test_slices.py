@@ -1,4 +1,4 @@
-"""Slices: made once, the same bytes for all, and never taken along by a caller that hangs up."""
+"""Rank slices: built once, identical for all callers, and unaffected by a caller that disconnects."""
 
 import asyncio
 import threading
@@ -20,7 +20,7 @@ from raflora.coordinator.stores.blobs import FileBlobs
 
 
 class GatedBlobs(FileBlobs):
-    """Counts what is put, and waits at a gate before it."""
+    """Counts writes, and blocks each one until `gate` is set."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
@@ -82,30 +82,30 @@ async def test_a_slice_is_the_first_directions_scaled_for_its_receiver(blobs: Ga
     assert blobs.open(reference.digest).read_bytes() == content
 
 
-async def test_a_slice_is_made_once_for_all_who_ask(blobs: GatedBlobs, manifest: Manifest) -> None:
+async def test_a_slice_is_built_once_for_all_callers(blobs: GatedBlobs, manifest: Manifest) -> None:
     digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
     references = await asyncio.gather(*(slices.slice_of(digest, 4) for _ in range(5)))
     assert len(set(references)) == 1
     assert blobs.puts == 2
 
 
-async def test_a_caller_that_hangs_up_does_not_take_the_slice_along(blobs: GatedBlobs, manifest: Manifest) -> None:
+async def test_a_cancelled_caller_does_not_cancel_the_build(blobs: GatedBlobs, manifest: Manifest) -> None:
     digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
     blobs.gate.clear()
     impatient = asyncio.create_task(slices.slice_of(digest, 4))
     patient = asyncio.create_task(slices.slice_of(digest, 4))
-    await asyncio.sleep(0)  # lets them ask
+    await asyncio.sleep(0)  # let both tasks start
     impatient.cancel()
     blobs.gate.set()
     assert slices.owns((await patient).digest)
     await slices.settle()
 
 
-async def test_a_slice_that_is_being_made_is_owned_only_when_it_is_there(blobs: GatedBlobs, manifest: Manifest) -> None:
+async def test_a_slice_is_owned_only_after_it_is_built(blobs: GatedBlobs, manifest: Manifest) -> None:
     digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
     blobs.gate.clear()
     asking = asyncio.create_task(slices.slice_of(digest, 4))
-    await asyncio.sleep(0)  # lets it ask
+    await asyncio.sleep(0)  # let the task start
     assert slices.digests() == set()
     blobs.gate.set()
     await slices.settle()
@@ -149,9 +149,7 @@ async def test_slices_of_older_adapters_are_forgotten(blobs: GatedBlobs, manifes
     assert (slices.owns(gone.digest), slices.owns(kept.digest)) == (False, True)
 
 
-async def test_what_cannot_be_made_is_an_error_each_time_and_not_remembered(
-    blobs: GatedBlobs, manifest: Manifest
-) -> None:
+async def test_a_failed_build_raises_each_time_and_is_not_cached(blobs: GatedBlobs, manifest: Manifest) -> None:
     slices, content = Slices(blobs, manifest, granted), encode(trained())
     with pytest.raises(UnknownBlob):
         await slices.slice_of(digest_of(content), 2)
@@ -167,7 +165,7 @@ def test_the_global_adapter_is_read_back(blobs: GatedBlobs, manifest: Manifest) 
     assert encode(found) == encode(adapter)
 
 
-async def test_a_flipped_bit_in_the_global_adapter_reaches_nobody(blobs: GatedBlobs, manifest: Manifest) -> None:
+async def test_a_corrupt_global_adapter_is_never_served(blobs: GatedBlobs, manifest: Manifest) -> None:
     digest = blobs.put(encode(trained()))
     content = bytearray(blobs.open(digest).read_bytes())
     content[-1] ^= 1
@@ -188,7 +186,7 @@ async def test_only_a_few_slices_are_made_at_a_time(blobs: GatedBlobs, manifest:
     assert blobs.most_at_once == MAX_CONCURRENT_BUILDS
 
 
-async def test_slices_that_nobody_trains_are_few_and_the_oldest_goes(blobs: GatedBlobs, tmp_path: Path) -> None:
+async def test_observer_slices_are_limited_and_the_oldest_is_evicted(blobs: GatedBlobs, tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__global_rank=11), SPEC, BASE_MODEL)
     digest, dropped = blobs.put(encode(initial_adapter(SPEC, 11, seed=3))), []
     slices = Slices(blobs, manifest, granted, dropped.append)
@@ -200,9 +198,7 @@ async def test_slices_that_nobody_trains_are_few_and_the_oldest_goes(blobs: Gate
     assert (again, dropped[1:]) == (references[1], [references[3].digest])
 
 
-async def test_who_gets_the_whole_adapter_gets_a_remainder_below_the_global_rank(
-    blobs: GatedBlobs, tmp_path: Path
-) -> None:
+async def test_a_full_download_has_a_remainder_below_the_global_rank(blobs: GatedBlobs, tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__download="whole"), SPEC, BASE_MODEL)
     digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
     await slices.make(digest, [2, 4, 8])
@@ -217,11 +213,11 @@ async def test_who_gets_the_whole_adapter_gets_a_remainder_below_the_global_rank
 
     restarted = Slices(blobs, manifest, granted)
     assert not restarted.owns(remainder.digest)
-    assert await restarted.goes_with(digest, 2, remainder.digest), "who was fetching it goes on"
+    assert await restarted.goes_with(digest, 2, remainder.digest), "an interrupted download can resume"
     assert not await restarted.goes_with(digest, 4, remainder.digest)
 
 
-async def test_a_remainder_that_rots_is_named_and_made_anew(blobs: GatedBlobs, tmp_path: Path) -> None:
+async def test_a_corrupt_remainder_is_logged_and_rebuilt(blobs: GatedBlobs, tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__download="whole"), SPEC, BASE_MODEL)
     digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
     own, remainder = await slices.slice_of(digest, 2), await slices.remainder_of(digest, 2)
@@ -234,7 +230,7 @@ async def test_a_remainder_that_rots_is_named_and_made_anew(blobs: GatedBlobs, t
     assert blobs.open(remainder.digest).read_bytes() == content
 
 
-async def test_where_slices_are_all_there_is_nothing_goes_with_them(blobs: GatedBlobs, manifest: Manifest) -> None:
+async def test_a_slice_download_has_no_remainder(blobs: GatedBlobs, manifest: Manifest) -> None:
     digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
     await slices.make(digest, [2, 4])
     assert await slices.remainder_of(digest, 2) is None

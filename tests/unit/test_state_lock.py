@@ -16,7 +16,7 @@ from raflora.coordinator.stores.owner import OWNER_FILE, Owner, claim_state_fold
 DIGITS = Owner("digits", "")
 
 
-def test_a_second_coordinator_is_told_who_holds_the_folder(tmp_path: Path) -> None:
+def test_a_second_coordinators_error_names_the_lock_holder(tmp_path: Path) -> None:
     with (
         lock_state_folder(tmp_path / "state"),
         pytest.raises(StateInUse, match=rf"state: another coordinator \(process {os.getpid()}\)"),
@@ -46,7 +46,7 @@ def test_a_killed_coordinator_holds_nothing(tmp_path: Path) -> None:
     lock_state_folder(tmp_path).release()
 
 
-def test_a_state_folder_is_nobody_else_s_to_read(tmp_path: Path) -> None:
+def test_a_state_folder_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     lock_state_folder(tmp_path / "new" / "state").release()
     assert (tmp_path / "new" / "state").stat().st_mode & 0o777 == 0o700
 
@@ -56,13 +56,15 @@ def test_blobs_of_another_federation_are_refused(tmp_path: Path, other: Owner) -
     blobs = FileBlobs(tmp_path / "blobs")
     claim_state_folder(tmp_path, DIGITS, blobs)
     digest = blobs.put(b"the adapter of digits")
-    with pytest.raises(ConfigError, match=r"the adapters of federation 'digits' .* give this one another state_dir"):
+    with pytest.raises(
+        ConfigError, match=r"the adapters of federation 'digits' .* give this coordinator another state_dir"
+    ):
         claim_state_folder(tmp_path, other, blobs)
     claim_state_folder(tmp_path, DIGITS, blobs)
     assert blobs.digests() == {digest}
 
 
-def test_a_folder_without_blobs_changes_hands(tmp_path: Path) -> None:
+def test_a_folder_without_blobs_can_change_owner(tmp_path: Path) -> None:
     blobs = FileBlobs(tmp_path / "blobs")
     claim_state_folder(tmp_path, Owner("typo", ""), blobs)
     claim_state_folder(tmp_path, DIGITS, blobs)

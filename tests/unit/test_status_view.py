@@ -1,4 +1,4 @@
-"""What an operator reads: rounds as they stand in the journal."""
+"""The status that an operator sees: round summaries built from the journal, and the shared status cache."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -53,7 +53,7 @@ def manifest(tmp_path: Path) -> Manifest:
     return Manifest.of(config_of(tmp_path), SPEC, BASE_MODEL)
 
 
-def test_a_round_is_summed_up_from_its_record(manifest: Manifest) -> None:
+def test_a_round_is_summarized_from_its_record(manifest: Manifest) -> None:
     evaluations = (
         (ADA, 2, Evaluation(10, {"accuracy": 0.5, "eval_loss": 2.0})),
         (BOB, 4, Evaluation(30, {"accuracy": 0.9})),
@@ -80,14 +80,14 @@ def test_a_round_without_evaluations_has_no_accuracy(manifest: Manifest) -> None
     assert (summary.accuracy, summary.evaluation_seconds, len(summary.evaluations)) == (0.0, 0.0, 0)
 
 
-def test_a_round_counts_since_when_a_partition_is_uncovered_as_it_was_then(manifest: Manifest) -> None:
+def test_rounds_uncovered_is_counted_as_of_each_round(manifest: Manifest) -> None:
     state = federation(record(1, [ADA, CEM]), record(2, [ADA, BOB]), record(3, [ADA]), record(4, [CEM]))
     summaries = rounds_of(state, manifest, state.history)
     uncovered = [[p.rounds_uncovered for p in summary.partitions] for summary in summaries]
     assert uncovered == [[0, 0, 0], [0, 0, 1], [0, 1, 2], [0, 0, 0]]
 
 
-# ---------------------------------------------------------------- many who look
+# ---------------------------------------------------------------- many observers
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def service(tmp_path: Path, monotonic: Monotonic) -> Iterator[CoordinatorService
     service.close()
 
 
-def test_in_a_small_federation_everybody_sees_what_is_now(service: CoordinatorService) -> None:
+def test_the_status_of_a_small_federation_is_always_current(service: CoordinatorService) -> None:
     board = SharedStatus(service)
     service.engine.state = started()
     assert [a.state for a in board.newest().assignments] == [pb.ASSIGNMENT_STATE_WAITING] * 3
@@ -111,7 +111,7 @@ def test_in_a_small_federation_everybody_sees_what_is_now(service: CoordinatorSe
     assert board.newest().assignments[0].state == pb.ASSIGNMENT_STATE_WORKING
 
 
-def test_a_large_status_is_shared_for_a_moment(service: CoordinatorService, monotonic: Monotonic) -> None:
+def test_a_large_status_is_cached_briefly(service: CoordinatorService, monotonic: Monotonic) -> None:
     board, late = SharedStatus(service), 200
     names = [f"worker-{i:03}" for i in range(FRESH_CLIENTS + late)]
     service.engine.state = after(*map(joins, names), start=started())
@@ -122,7 +122,7 @@ def test_a_large_status_is_shared_for_a_moment(service: CoordinatorService, mono
     assert board.newest().assignments[0].state == pb.ASSIGNMENT_STATE_WORKING
 
 
-def test_where_the_federation_stands_is_never_old(service: CoordinatorService) -> None:
+def test_the_paused_state_is_never_stale(service: CoordinatorService) -> None:
     board = SharedStatus(service)
     crowd = [joins(f"worker-{i:03}") for i in range(2 * FRESH_CLIENTS)]
     service.engine.state = after(*crowd, start=started())

@@ -1,4 +1,4 @@
-"""The trainer process: none of the worker's secrets in its environment, and threads that leave cores to others."""
+"""The trainer's environment: it holds none of the worker's secrets, and idle threads do not spin."""
 
 import os
 import subprocess
@@ -22,7 +22,7 @@ print(LINE.replace("NAMES", told), flush=True)
 """
 
 
-async def test_the_trainer_is_not_told_the_join_token(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_trainer_does_not_receive_the_join_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFLORA__COORDINATOR__JOIN_TOKEN", "secret")
     monkeypatch.setenv("RAFLORA_IDENTITY", "/secret")
     monkeypatch.setenv("RAFLORA_DATA", "/data")
@@ -40,7 +40,7 @@ async def test_the_trainer_is_not_told_the_join_token(monkeypatch: pytest.Monkey
 @pytest.mark.torch
 @pytest.mark.skipif(sys.platform != "linux", reason="torch runs its threads with another library here")
 def test_waiting_threads_leave_the_cores_to_other_workers(tmp_path: Path) -> None:
-    """As the library that runs torch's threads tells it, when the trainer loads it."""
+    """Check the settings that the OpenMP runtime prints when the trainer loads torch."""
     environment = {name: text for name, text in os.environ.items() if not name.startswith(("OMP_", "GOMP_"))}
     environment["OMP_DISPLAY_ENV"] = "verbose"
     config = WorkerConfig.model_validate({"model": {"path": str(tmp_path)}, "data": {"train": "none.jsonl"}})
@@ -50,7 +50,7 @@ def test_waiting_threads_leave_the_cores_to_other_workers(tmp_path: Path) -> Non
         assert trainer.stderr is not None
         trainer.stdin.write(to_line(Load(config.model_dump_json(), _ORDER)))
         trainer.stdin.flush()
-        trainer.stdout.readline()  # there is no model, but torch was loaded to see that
+        trainer.stdout.readline()  # the model is missing, but torch has been loaded by now
         trainer.stdin.close()
         told = trainer.stderr.read().decode()
     assert "GOMP_SPINCOUNT = '0'" in told

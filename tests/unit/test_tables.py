@@ -1,4 +1,4 @@
-"""Tables in the forms in which people, databases and spreadsheets save them hold what a person reads in them."""
+"""Reading tables in the formats that people, databases and spreadsheets produce."""
 
 import gzip
 from pathlib import Path
@@ -22,7 +22,7 @@ def pairs(path: Path) -> list[tuple[Any, Any]]:
     return [(row["text"], row["label"]) for row in read_rows(path, ASKED)]
 
 
-def test_every_way_to_write_two_records_says_the_same(tmp_path: Path) -> None:
+def test_every_format_gives_the_same_two_records(tmp_path: Path) -> None:
     ways = {
         "Excel's separator line.csv": "sep=;\r\ntext;label\r\nhi;card\r\nho;rate\r\n",
         "a separator nobody else writes.csv": '"sep=#"\ntext#label\nhi#card\nho#rate\n',
@@ -56,7 +56,7 @@ def test_every_way_to_write_two_records_says_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_a_text_is_read_in_its_own_encoding_and_unpacked(tmp_path: Path, encoding: str) -> None:
+def test_text_is_decoded_and_decompressed(tmp_path: Path, encoding: str) -> None:
     content = "text,label\nRefusé 拒否,card\n".encode(encoding)
     (tmp_path / "a.csv").write_bytes(content)
     (tmp_path / "b.CSV.gz").write_bytes(gzip.compress(content))
@@ -64,19 +64,19 @@ def test_a_text_is_read_in_its_own_encoding_and_unpacked(tmp_path: Path, encodin
     assert [pairs(path) for path in tmp_path.iterdir()] == [[("Refusé 拒否", "card")]] * 3
 
 
-def test_a_header_says_how_the_csv_module_reads_its_file() -> None:
+def test_the_header_determines_the_csv_dialect() -> None:
     assert csv_dialect("text; label\r\n") == {"delimiter": ";", "skipinitialspace": True}
     assert csv_dialect("text,label\n") == {"delimiter": ",", "skipinitialspace": False}
 
 
-def test_zeros_in_a_text_do_not_make_it_another_encoding(tmp_path: Path) -> None:
+def test_null_bytes_do_not_change_the_detected_encoding(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes(b"text,label\nhi\0\0\0,card\n")
     assert pairs(tmp_path / "a.csv") == [("hi\0\0\0", "card")]
     (tmp_path / "b.csv").write_bytes(b"text,label\nhi,card\0\n")  # where UTF-16 would have one, too
     assert pairs(tmp_path / "b.csv") == [("hi", "card\0")]
 
 
-def test_one_record_is_no_table_whatever_it_holds(tmp_path: Path) -> None:
+def test_a_single_json_record_is_not_read_as_a_table(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     for record in ('{"messages": [{"role": "user", "content": "hi"}]}', '{"image": {"path": "a.png"}, "label": 1}'):
         path.write_text(record)
@@ -95,43 +95,55 @@ def test_one_record_is_no_table_whatever_it_holds(tmp_path: Path) -> None:
         (
             "a.csv",
             "id,text,label,text\n1,hi,card,note\n",
-            "line 2: column 'text' is there more than once; .* 'text \\(2",
+            "line 2: column 'text' appears more than once; .* 'text \\(2",
         ),
         (
             "a.csv",
             "Ward;7\ntext;class\nhi;card\n",
             "line 2: column 'text' is named in this row.* remove the rows above",
         ),
-        ("a.csv", "text,label\nhi,card\nlabel,text\nrate,ho\n", "line 3: here another table begins, .* another order"),
-        ("a.json", "version https://git-lfs.github.com/spec/v1\n", "Git LFS leaves in its place"),
-        ("a.parquet", "version https://git-lfs.github.com/spec/v1\n", "Git LFS leaves in its place"),
-        ("a.csv", 'text,label\n"He said \\"no\\", twice",card\n', r'line 2: not CSV: .* is written twice \(""\)'),
-        ("a.csv", 'text,label\nhi,card\n"Great" service,card\n', r"line 3: not CSV: .* is written twice"),
+        (
+            "a.csv",
+            "text,label\nhi,card\nlabel,text\nrate,ho\n",
+            "line 3: another table with a different column order starts here",
+        ),
+        ("a.json", "version https://git-lfs.github.com/spec/v1\n", "a Git LFS pointer"),
+        ("a.parquet", "version https://git-lfs.github.com/spec/v1\n", "a Git LFS pointer"),
+        (
+            "a.csv",
+            'text,label\n"He said \\"no\\", twice",card\n',
+            r'line 2: not CSV: .* double quote inside a text twice \(""\)',
+        ),
+        (
+            "a.csv",
+            'text,label\nhi,card\n"Great" service,card\n',
+            r"line 3: not CSV: .* double quote inside a text twice",
+        ),
         ("a.csv", 'text,label\nhi,card\n"ho,rate\nhe,rate\n', r"line 3: not CSV: unexpected end of data"),
         ("a.csv", "PK\x03\x04 and more", "an Excel workbook .*save its table as CSV"),
         (
             "a.jsonl",
             '{"text": "hi", "label": 1, "text": "note"}\n{}\n',
-            "line 1: column 'text' is there more than once",
+            "line 1: column 'text' appears more than once",
         ),
         ("a.csv", '{"text": "hi", "label": "card"}\n', "not CSV, but JSON"),
-        ("a.json", '{"result": {"rows": []}}', "one object with result; a list of records"),
+        ("a.json", '{"result": {"rows": []}}', "one object with result; expected a list of records"),
         ("a.json", '{"train": [{"text": "hi"}], "test": [{"text": "ho"}]}', "records under 'train' and under 'test'"),
     ],
 )
-def test_what_cannot_be_read_is_named_with_what_to_do(tmp_path: Path, name: str, content: str, message: str) -> None:
+def test_read_errors_name_the_problem_and_the_fix(tmp_path: Path, name: str, content: str, message: str) -> None:
     (tmp_path / name).write_text(content)
     with pytest.raises(DataError, match=f"{name}.*{message}"):
         pairs(tmp_path / name)
 
 
-def test_a_gzip_file_that_was_cut_off_says_so(tmp_path: Path) -> None:
+def test_a_truncated_gzip_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "a.csv.gz").write_bytes(gzip.compress(b"text,label\nhi,card\n" * 99)[:-20])
-    with pytest.raises(DataError, match=r"a\.csv\.gz: a gzip file that was cut off"):
+    with pytest.raises(DataError, match=r"a\.csv\.gz: the gzip file is truncated or corrupt"):
         pairs(tmp_path / "a.csv.gz")
 
 
-def test_a_column_that_nobody_asks_for_does_no_harm(tmp_path: Path) -> None:
+def test_unused_columns_cause_no_errors(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("id,text,label,id,\n1,hi,card,9,\n")
     assert pairs(tmp_path / "a.csv") == BOTH[:1]
     long_ago = pa.array([-(10**17), 10**18], pa.timestamp("us"))  # before and after the years that Python knows
@@ -143,25 +155,25 @@ def test_a_column_that_nobody_asks_for_does_no_harm(tmp_path: Path) -> None:
     assert pairs(tmp_path / "a.parquet") == BOTH
 
 
-def test_a_text_of_a_parquet_file_need_not_be_marked_as_one(tmp_path: Path) -> None:
+def test_parquet_text_can_be_stored_as_binary(tmp_path: Path) -> None:
     table = pa.table({"text": [b"hi", "h\u00f6".encode()], "label": [b"\x89PNG", b"card"]})  # as Hive writes texts
     parquet.write_table(table, tmp_path / "a.parquet")
     assert pairs(tmp_path / "a.parquet") == [("hi", b"\x89PNG"), ("h\u00f6", b"card")]
 
 
-def test_files_without_a_last_line_end_can_be_put_together(tmp_path: Path) -> None:
+def test_files_without_a_final_newline_can_be_concatenated(tmp_path: Path) -> None:
     hi, ho = '{"text": "hi", "label": "card"}', '{"text": "ho", "label": "rate"}'
     (tmp_path / "a.jsonl").write_text(f"{hi}\n{ho}{hi}\n{ho}")
     assert pairs(tmp_path / "a.jsonl") == BOTH * 2
 
 
-def test_half_an_emoji_is_a_sign_that_models_can_read(tmp_path: Path) -> None:
+def test_a_lone_surrogate_becomes_the_replacement_character(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(r'{"text": "hi \ud83d", "note": "\ud83d\ude00"}')
     (row,) = read_rows(tmp_path / "a.json", ("text",))
     assert (row.text("text"), row.text("note")) == ("hi \ufffd", "\U0001f600")
 
 
-def test_a_file_beside_the_table_is_found_by_a_path_of_windows(tmp_path: Path) -> None:
+def test_a_windows_path_finds_a_file_next_to_the_table(tmp_path: Path) -> None:
     (tmp_path / "scans").mkdir()
     (tmp_path / "scans" / "a.png").touch()
     (tmp_path / "odd\\name.png").touch()
@@ -170,17 +182,17 @@ def test_a_file_beside_the_table_is_found_by_a_path_of_windows(tmp_path: Path) -
     assert row.file("odd\\name.png") == tmp_path / "odd\\name.png"
 
 
-def test_a_file_is_found_where_other_systems_write_its_name_otherwise(tmp_path: Path) -> None:
+def test_a_file_is_found_despite_case_and_unicode_normalization(tmp_path: Path) -> None:
     for name in ("Pe\u0302che/a.JPG", "two/b.png", "two/B.png"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     row = Row("here", tmp_path, {})
     assert row.file("P\u00eache\\A.jpg") == tmp_path / "Pe\u0302che" / "a.JPG"
-    for name in ("two/b.PNG", "two/c.png", "x" * 999):  # the first could be two
+    for name in ("two/b.PNG", "two/c.png", "x" * 999):  # the first name is ambiguous
         assert row.file(name) == tmp_path / name
 
 
-def test_a_sentence_may_begin_with_a_hashtag_and_a_remark_stands_above_it(tmp_path: Path) -> None:
+def test_conll_hashtag_tokens_are_distinguished_from_comments(tmp_path: Path) -> None:
     file = tmp_path / "tweets.conll"
     file.write_text("# text = #Berlin is cold\n#Berlin B-PLACE\nis O\n\n# O\n1 O\n\n#one\tO\n")
     rows = [row.values for row in read_rows(file, ())]
@@ -189,7 +201,7 @@ def test_a_sentence_may_begin_with_a_hashtag_and_a_remark_stands_above_it(tmp_pa
 
 
 def standing_with(column: str, values: list[Any], read: tuple[str, ...] = ()) -> tuple[list[Any], list[Any]]:
-    """What of a column is left, and of how many records somebody is told."""
+    """Return the column's remaining values, and the (column, record count) of each log entry."""
     with capture_logs() as told:
         kept = drop_rejected([Row(f"line {n}", Path(), {column: value}) for n, value in enumerate(values)], read)
     return [row.values[column] for row in kept], [(each["column"], each["records"]) for each in told]
@@ -218,19 +230,17 @@ def test_what_an_annotation_tool_marked_as_not_valid_is_left_out(
     ("column", "values", "doubtful"),
     [
         ("answer", ["Paris", "reject it, I say", "accept"], 0),
-        ("status", ["open", "rejected"], 1),  # perhaps an order
+        ("status", ["open", "rejected"], 1),  # could be the status of a purchase order
         ("is_approved", [True, False, False], 2),
         ("annotation_approver", ["ada", None], 1),
         ("annotation_approver", [None, None], 0),
         ("deleted_at_once", [1, 0], 1),
         ("estate", ["rejected"], 0),
-        ("label", [True, False], 1),  # beside a response: whether people liked it
+        ("label", [True, False], 1),  # next to a response, this is a preference label
         ("label", [0, 1], 0),
     ],
 )
-def test_a_column_that_may_say_something_else_is_named_and_not_obeyed(
-    column: str, values: list[Any], doubtful: int
-) -> None:
+def test_an_ambiguous_review_column_is_logged_but_drops_nothing(column: str, values: list[Any], doubtful: int) -> None:
     assert standing_with(column, values) == (values, [(column, doubtful)] if doubtful else [])
 
 
@@ -247,7 +257,7 @@ def test_a_column_that_may_say_something_else_is_named_and_not_obeyed(
         "note-7\t0-4\tAnna\tB-PER\nnote-7\t5-9\tlacht\tO\n\nnote-8\t0-2\tEr\tO\n",
     ],
 )
-def test_the_columns_of_a_conll_file_are_told_by_what_stands_in_them(tmp_path: Path, content: str) -> None:
+def test_conll_columns_are_detected_from_their_contents(tmp_path: Path, content: str) -> None:
     (tmp_path / "a.conll").write_text(content, newline="")
     rows = [row.values for row in read_rows(tmp_path / "a.conll")]
     assert [row["tokens"] for row in rows] == [["Anna", "lacht"], ["Er"]]
@@ -259,7 +269,7 @@ def test_tokens_may_all_have_numbers_in_them(tmp_path: Path) -> None:
     assert [row["tokens"] for row in read_rows(tmp_path / "a.conll")] == [["p53", "CD4"], ["2,5", "B12"]]
 
 
-def test_of_two_columns_of_tags_the_last_counts_unless_its_entities_stand_in_those_of_the_first(tmp_path: Path) -> None:
+def test_the_last_tag_column_is_used_unless_it_is_nested_in_the_first(tmp_path: Path) -> None:
     path = tmp_path / "a.conll"
     for content, tags in (
         ("Bern B-LOC B-ORG\nUni O I-ORG\n", ["B-ORG", "I-ORG"]),
@@ -276,7 +286,10 @@ def test_of_two_columns_of_tags_the_last_counts_unless_its_entities_stand_in_tho
     [
         ("1\tAnna\tPROPN\t_\n2\tlacht\tVERB\tSpaceAfter=No\n", "none of its 4 columns holds tags such as O"),
         ("1\tso\tO\n" * 20 + "Anna\tB-PER\n", r"line 21: 2 column\(s\), but the file has 3"),
-        ("New York B-PLACE\nis O\nbig O\n", r"line 1: 3 column\(s\), but the file has 2; a token with a blank"),
+        (
+            "New York B-PLACE\nis O\nbig O\n",
+            r"line 1: 3 column\(s\), but the file has 2; .* tabs if a token contains a space",
+        ),
         ("Anna\tB-PER\nlacht\t\n", "line 2: a token and its tag are expected, found 'lacht"),
     ],
 )

@@ -68,7 +68,7 @@ def test_expected_square_of_a_draw_is_what_counting_gives() -> None:
     assert expected_squares(np.array([0.5]), 2, 4)[0] == pytest.approx((4 * 0.25 + 1 * 1.0) / 6)
 
 
-def test_the_recursion_reorders_what_overtakes() -> None:
+def test_the_recursion_keeps_energies_sorted() -> None:
     np.testing.assert_allclose(predicted_energies(np.array([2.0, 1.0]), np.array([1.0, 3.0]), 1), [[2, 1], [3, 2]])
 
 
@@ -156,7 +156,7 @@ def test_one_round_without_owners_erases_a_partition_or_keeps_it() -> None:
     np.testing.assert_allclose(erased, np.where(np.arange(GLOBAL_RANK) < 48, 2.0, 0.0), rtol=SINGLE)
 
 
-def test_the_draw_is_the_services_own_and_repeats() -> None:
+def test_cohort_sampling_is_the_services_own_and_is_deterministic() -> None:
     first, again, other = (draw_cohorts(seed, POPULATION, 10, 3) for seed in (1, 1, 2))
     assert first == again != other
     assert [len(cohort) for cohort in first] == [10, 10, 10]

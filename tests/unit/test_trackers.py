@@ -1,4 +1,4 @@
-"""Tracking with the libraries themselves: what they are given, what a restart goes on with, and that they may fail."""
+"""Tracking with the real libraries: what they receive, how runs resume, and how failures are handled."""
 
 import json
 import os
@@ -47,7 +47,7 @@ def test_tensorboard_shows_the_numbers_by_step(tmp_path: Path, run: Run) -> None
     trackers.close()
     board = EventAccumulator(str(tmp_path / "boards" / "first try"))
     board.Reload()
-    assert sorted(board.Tags()["scalars"]) == ["federated/accuracy", "ranks/rho"]  # what is no number is left out
+    assert sorted(board.Tags()["scalars"]) == ["federated/accuracy", "ranks/rho"]  # NaN values are dropped
     assert [(event.step, event.value) for event in board.Scalars("ranks/rho")] == [(1, 0.5), (2, 0.25)]
 
 
@@ -107,9 +107,7 @@ def mlflow_server() -> Iterator[MlflowServer]:
     server.close()
 
 
-def test_mlflow_gets_one_run_of_the_federation_and_a_restart_goes_on_with_it(
-    run: Run, mlflow_server: MlflowServer
-) -> None:
+def test_mlflow_gets_one_run_per_federation_and_a_restart_resumes_it(run: Run, mlflow_server: MlflowServer) -> None:
     for step in (1, 2):  # the second time as after a restart
         trackers = Trackers.of(TrackingConfig(mlflow=mlflow_server.uri), run)
         trackers.note(step, {"ranks/rho": 0.5})
@@ -123,7 +121,7 @@ def test_mlflow_gets_one_run_of_the_federation_and_a_restart_goes_on_with_it(
     assert [(m["key"], m["value"], m["step"]) for m in metrics] == [("ranks/rho", 0.5, 1), ("ranks/rho", 0.5, 2)]
 
 
-def test_a_server_that_is_not_there_is_told_once_and_costs_the_run_nothing(
+def test_an_unreachable_server_is_logged_once_and_does_not_affect_the_run(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
@@ -138,13 +136,13 @@ def test_a_server_that_is_not_there_is_told_once_and_costs_the_run_nothing(
     assert [(line["event"], line["library"]) for line in logged] == [("tracking has ended", "mlflow")]
     board = EventAccumulator(str(tmp_path / "boards" / "first try"))
     board.Reload()
-    assert len(board.Scalars("ranks/rho")) == 2  # the other one goes on
+    assert len(board.Scalars("ranks/rho")) == 2  # the other tracker continues
 
 
 # ---------------------------------------------------------------- Weights & Biases
 
 
-def test_wandb_keeps_the_numbers_and_nothing_of_the_machine(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_stores_the_metrics_and_nothing_about_the_machine(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     trackers = Trackers.of(TrackingConfig(wandb="team/clinics"), run)
     trackers.note(1, {"ranks/rho": 0.5})
@@ -159,14 +157,14 @@ def test_wandb_keeps_the_numbers_and_nothing_of_the_machine(run: Run, monkeypatc
 
 
 def _content_with(wanted: bytes, path: Path) -> bytes:
-    """The file once the library's own process has written that much."""
+    """Return the file's content once the library's background process has written `wanted`."""
     deadline = time.monotonic() + 60
     while wanted not in (content := path.read_bytes()):
         assert time.monotonic() < deadline, content[:200]
     return content
 
 
-# ---------------------------------------------------------------- nobody else is told
+# ---------------------------------------------------------------- no data goes elsewhere
 
 ALONE = """
 import socket, sys
@@ -189,8 +187,8 @@ print("asked:", sorted(asked))
 """
 
 
-def test_the_libraries_tell_their_makers_nothing(run: Run, mlflow_server: MlflowServer) -> None:
-    # In a process of its own: within pytest, and where CI is set, MLflow is silent by itself.
+def test_the_libraries_send_no_telemetry(run: Run, mlflow_server: MlflowServer) -> None:
+    # Use a separate process: MLflow disables telemetry by itself under pytest or if CI is set.
     root = str(Path(__file__).resolve().parents[2])
     kept = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
     done = subprocess.run(
@@ -202,7 +200,7 @@ def test_the_libraries_tell_their_makers_nothing(run: Run, mlflow_server: Mlflow
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == ["asked: ['127.0.0.1']"]  # nor is the run's address, with its password, printed
+    assert done.stdout.splitlines() == ["asked: ['127.0.0.1']"]  # the run's URL, with its password, is not printed
     assert any(call == "runs/log-batch" for call, _ in mlflow_server.calls)
 
 
@@ -216,7 +214,7 @@ def test_a_password_in_an_address_reaches_no_log(run: Run, monkeypatch: pytest.M
     assert "geheim" not in str(logged)
 
 
-# ---------------------------------------------------------------- whoever watches must not disturb
+# ---------------------------------------------------------------- tracking must not disturb the run
 
 
 class _Sink:
@@ -233,12 +231,12 @@ class _Sink:
         self.steps.append(-1)
 
 
-def test_a_library_that_hangs_holds_nobody_up_and_what_is_too_much_is_counted() -> None:
+def test_a_hanging_library_blocks_nothing_and_dropped_entries_are_counted() -> None:
     sink = _Sink()
     trackers = Trackers([("slow", lambda: sink)])
     for step in range(MAX_WAITING + 100):
         trackers.note(step, {"loss": 1.0})
-    assert 98 <= trackers.dropped <= 100  # one note, at most two, are in the library's hands
+    assert 98 <= trackers.dropped <= 100  # the library is processing one or two entries
     with capture_logs() as logged:
         trackers.close(0.01)
     assert [line["event"] for line in logged] == ["tracking is incomplete"]
@@ -256,7 +254,7 @@ class _Names:
     def close(self) -> None: ...
 
 
-def test_names_are_made_such_as_every_library_takes_and_are_not_without_end() -> None:
+def test_metric_names_are_sanitized_and_limited_in_number() -> None:
     sink = _Names()
     trackers = Trackers([("names", lambda: sink)])
     trackers.note(1, {"federated/acc@1 (top)=50%": 1.0, "../x": 1.0, "a" * 1000: 1.0})
@@ -269,7 +267,7 @@ def test_names_are_made_such_as_every_library_takes_and_are_not_without_end() ->
     assert trackers.dropped == 2003 - MAX_NAMES
 
 
-def test_what_waits_is_handed_on_before_the_end() -> None:
+def test_queued_entries_are_flushed_on_close() -> None:
     sink = _Sink()
     sink.may_go_on.set()
     trackers = Trackers([("fast", lambda: sink)])
@@ -290,7 +288,7 @@ def test_without_settings_there_is_no_thread(run: Run) -> None:
 # ---------------------------------------------------------------- settings
 
 
-def test_people_are_told_where_numbers_go_without_the_password() -> None:
+def test_destinations_are_listed_without_the_password() -> None:
     config = TrackingConfig(tensorboard=Path("boards"), mlflow="https://ada:secret@track.example.org:5000/x", wandb="p")
     assert destinations(config) == (
         "TensorBoard in boards (this machine)",
@@ -317,7 +315,7 @@ def test_people_are_told_where_numbers_go_without_the_password() -> None:
         (TrackingConfig(wandb="p"), True),
     ],
 )
-def test_what_leaves_the_machine(config: TrackingConfig, leaves: bool) -> None:
+def test_remote_destinations_are_detected(config: TrackingConfig, leaves: bool) -> None:
     assert leaves_this_machine(config) is leaves
 
 
@@ -329,13 +327,13 @@ def test_what_leaves_the_machine(config: TrackingConfig, leaves: bool) -> None:
         ("wandb", TrackingConfig(wandb="p")),
     ],
 )
-def test_a_library_must_be_here_if_its_settings_are(
+def test_a_configured_library_must_be_installed(
     library: str, config: TrackingConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     check_installed(config)
     for name in [name for name in sys.modules if name.partition(".")[0] == library]:
         monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setitem(sys.modules, library, None)  # as Python remembers one that it did not find
-    with pytest.raises(ConfigError, match=rf"tracking\.{library} is set, but {library}.* is not here; pip install"):
+    monkeypatch.setitem(sys.modules, library, None)  # makes the import fail
+    with pytest.raises(ConfigError, match=rf"tracking\.{library} is set, but {library}.* is missing; pip install"):
         check_installed(config)
     check_installed(TrackingConfig())

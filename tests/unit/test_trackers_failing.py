@@ -1,4 +1,4 @@
-"""A library that fails or hangs in the midst of a run: told once, never asked again, and the others go on."""
+"""A tracking library that fails or hangs mid-run is logged once and not called again, and the others continue."""
 
 import threading
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from raflora.common.telemetry.trackers import Trackers
 
 
 class _Noting:
-    """Fails from the step that is given on."""
+    """Records steps, and fails from step `fails_from` onward."""
 
     def __init__(self, fails_from: float = float("inf")) -> None:
         self.fails_from = fails_from
@@ -25,7 +25,7 @@ class _Noting:
         self.asked.append(-1)
 
 
-def test_a_library_that_fails_is_told_of_once_and_not_asked_again() -> None:
+def test_a_failing_library_is_logged_once_and_not_called_again() -> None:
     failing, sound = _Noting(fails_from=2), _Noting()
     with capture_logs() as logged:
         trackers = Trackers([("failing", lambda: failing), ("sound", lambda: sound)])

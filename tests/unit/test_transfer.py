@@ -1,4 +1,4 @@
-"""Transfers that are cut, resumed and lied about."""
+"""Transfers that are interrupted, resumed, or differ from what was announced."""
 
 import errno
 import hashlib
@@ -35,7 +35,7 @@ def part(tmp_path: Path) -> Path:
     cuts=st.lists(st.integers(0, 400), max_size=5),
     chunk_bytes=st.integers(1, 50),
 )
-def test_wherever_a_transfer_is_cut_it_ends_with_the_same_bytes(
+def test_a_transfer_interrupted_anywhere_ends_with_the_same_bytes(
     tmp_path_factory: pytest.TempPathFactory, content: bytes, cuts: list[int], chunk_bytes: int
 ) -> None:
     folder = tmp_path_factory.mktemp("transfer")
@@ -76,7 +76,7 @@ def test_what_a_dead_process_left_is_made_durable_before_it_counts(part: Path, m
     attempt.close()
 
 
-def test_a_transfer_is_durable_before_it_is_checked_and_gets_its_name(part: Path, tmp_path: Path) -> None:
+def test_a_transfer_is_durable_before_it_is_checked_and_renamed(part: Path, tmp_path: Path) -> None:
     file, seen = PartFile(part, expected(CONTENT)), list[str]()
     file.append(0, CONTENT)
     failpoints.arm(seen.append)
@@ -90,7 +90,7 @@ def test_a_transfer_is_durable_before_it_is_checked_and_gets_its_name(part: Path
     ]
 
 
-def test_what_can_be_had_again_is_checked_as_well_but_never_waits_for_the_disk(part: Path, tmp_path: Path) -> None:
+def test_a_non_durable_transfer_is_checked_but_never_synced(part: Path, tmp_path: Path) -> None:
     file, seen = PartFile(part, expected(CONTENT), is_durable=False), list[str]()
     failpoints.arm(seen.append)
     try:
@@ -126,7 +126,7 @@ def test_a_byte_too_many_is_refused_and_not_written(part: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [CONTENT[::-1], CONTENT[:-1], b""], ids=["other bytes", "too few", "none"])
-def test_other_bytes_than_announced_get_no_name_and_are_forgotten(part: Path, content: bytes) -> None:
+def test_other_bytes_than_announced_are_discarded(part: Path, content: bytes) -> None:
     attempt = PartFile(part, expected())
     attempt.append(0, content)
     with pytest.raises(CorruptTransfer, match=f"{len(content)} bytes .* expected {len(CONTENT)}"):
@@ -138,7 +138,7 @@ def test_other_bytes_than_announced_get_no_name_and_are_forgotten(part: Path, co
     assert part.with_name("whole").read_bytes() == CONTENT
 
 
-def test_a_part_longer_than_announced_is_begun_anew(part: Path) -> None:
+def test_a_part_longer_than_announced_is_restarted(part: Path) -> None:
     part.write_bytes(CONTENT + b"of something else")
     attempt = PartFile(part, expected())
     assert attempt.committed_bytes == 0
@@ -159,7 +159,7 @@ def test_a_file_is_sent_from_any_offset(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("digest", ["", "abc", "G" * 64, "A" * 64, "0" * 65, "0" * 64 + "\n", "../" + "0" * 61])
-def test_only_a_digest_is_a_digest(digest: str) -> None:
+def test_malformed_digests_are_rejected(digest: str) -> None:
     with pytest.raises(InvalidRequest, match="client ada"):
         check_digest(digest, "client ada")
     assert check_digest("0" * 64, "client ada") == "0" * 64
@@ -176,7 +176,7 @@ def failing(number: int) -> Callable[..., None]:
 
 
 @pytest.mark.parametrize("is_durable", [True, False])
-def test_a_disk_that_is_full_when_a_transfer_gets_its_name_is_told_by_name(
+def test_a_full_disk_at_the_rename_is_reported_with_the_file_name(
     part: Path, monkeypatch: pytest.MonkeyPatch, is_durable: bool
 ) -> None:
     attempt = PartFile(part, expected(), is_durable=is_durable)
@@ -203,14 +203,14 @@ def test_bytes_that_a_full_disk_did_not_keep_are_not_counted_afterwards(
     assert part.with_name("whole").read_bytes() == CONTENT
 
 
-def test_the_disk_begins_with_a_piece_long_before_its_fsync(part: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_back_starts_long_before_the_fsync(part: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     begun: list[tuple[int, int]] = []
     monkeypatch.setattr(transfer, "WRITE_BACK_BYTES", 100)
     monkeypatch.setattr(durable, "begin_writing", lambda _, offset, size_bytes: begun.append((offset, size_bytes)))
     attempt = PartFile(part, expected())
     for start in range(0, len(CONTENT), 60):
         attempt.append(start, CONTENT[start : start + 60])
-    # Always the whole of what waits; the last bytes are left to the fsync that comes at once.
+    # Each write-back covers all pending bytes; the last bytes are left to the fsync that follows.
     assert begun == [(at, 120) for at in range(0, len(CONTENT) - 120, 120)]
     assert attempt.committed_bytes == 0
     attempt.close()
@@ -219,7 +219,7 @@ def test_the_disk_begins_with_a_piece_long_before_its_fsync(part: Path, monkeypa
 @pytest.mark.parametrize(
     ("number", "error"), [(errno.EIO, StorageFailed), (errno.ENOSPC, TooBusy), (errno.EDQUOT, TooBusy)]
 )
-def test_bytes_that_the_disk_did_not_begin_with_are_not_there(
+def test_bytes_whose_write_back_failed_are_not_committed(
     part: Path, monkeypatch: pytest.MonkeyPatch, number: int, error: type[Exception]
 ) -> None:
     monkeypatch.setattr(transfer, "WRITE_BACK_BYTES", 100)
@@ -241,7 +241,7 @@ def test_bytes_that_the_disk_did_not_begin_with_are_not_there(
     attempt.close()
 
 
-def test_what_a_kernel_does_not_know_is_not_an_error_and_a_bad_descriptor_is(tmp_path: Path) -> None:
+def test_unsupported_write_back_is_ignored_but_a_bad_descriptor_raises(tmp_path: Path) -> None:
     with (tmp_path / "file").open("wb") as file:
         file.write(CONTENT)
         file.flush()
@@ -255,9 +255,7 @@ def test_what_a_kernel_does_not_know_is_not_an_error_and_a_bad_descriptor_is(tmp
             begin_writing(-1, 0, 1)
 
 
-def test_a_part_that_cannot_be_made_durable_when_it_is_found_counts_for_nothing(
-    part: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_existing_part_that_cannot_be_synced_is_discarded(part: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     part.write_bytes(CONTENT[:300])
     with monkeypatch.context() as full:
         full.setattr(os, "fsync", failing(errno.ENOSPC))
@@ -268,7 +266,7 @@ def test_a_part_that_cannot_be_made_durable_when_it_is_found_counts_for_nothing(
     attempt.close()
 
 
-def test_nothing_is_read_again_where_the_digest_ran_along(part: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_running_digest_avoids_rereading_the_file(part: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = PartFile(part, expected())
     first.append(0, CONTENT[:400])
     first.sync()
@@ -280,7 +278,7 @@ def test_nothing_is_read_again_where_the_digest_ran_along(part: Path, monkeypatc
     assert part.with_name("whole").read_bytes() == CONTENT
 
 
-def test_a_digest_of_more_bytes_than_are_found_counts_for_nothing(part: Path) -> None:
+def test_a_running_digest_of_more_bytes_than_the_file_has_is_ignored(part: Path) -> None:
     first = PartFile(part, expected())
     first.append(0, CONTENT[:400])
     first.close()
@@ -291,7 +289,7 @@ def test_a_digest_of_more_bytes_than_are_found_counts_for_nothing(part: Path) ->
     assert part.with_name("whole").read_bytes() == CONTENT
 
 
-def test_chunks_end_at_multiples_so_that_no_number_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunks_are_aligned_so_that_no_value_is_split(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 300)
     file = tmp_path / "slice"
     file.write_bytes(CONTENT)

@@ -1,4 +1,4 @@
-"""A round that changed nothing is told, and one that changed little is not."""
+"""A round that changed no parameter logs a warning; a round with a tiny change does not."""
 
 import numpy as np
 import pytest
@@ -20,12 +20,12 @@ def plan(learning_rate: float) -> TrainingPlan:
     ("after", "learning_rate", "is_told"),
     [
         (1.0, 0.1, True),
-        (1.0, 0.0, False),  # which asks for no change
-        (1.0 + 2e-7, 0.1, False),  # of which 16 bits would show nothing
+        (1.0, 0.0, False),  # no change is expected at learning rate 0
+        (1.0 + 2e-7, 0.1, False),  # a change too small for 16 bits
     ],
 )
-def test_only_a_round_that_changed_no_number_is_told(
+def test_only_a_round_that_changed_no_parameter_logs_a_warning(
     caplog: pytest.LogCaptureFixture, after: float, learning_rate: float, is_told: bool
 ) -> None:
     warn_if_unchanged(adapter(1.0), adapter(after), plan(learning_rate), round_number=3, advice="do this")
-    assert ["round 3 changed no number" in message for message in caplog.messages] == [True] * is_told
+    assert ["round 3 changed no parameter" in message for message in caplog.messages] == [True] * is_told

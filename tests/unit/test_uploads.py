@@ -1,4 +1,4 @@
-"""Uploads: interrupted, resumed, repeated, hostile; what is complete is what was announced."""
+"""Interrupted, resumed, repeated and hostile uploads: a complete upload always matches its announcement."""
 
 import os
 import threading
@@ -37,7 +37,7 @@ def spool(tmp_path: Path) -> UploadSpool:
 
 
 def send(spool: UploadSpool, content: bytes = CONTENT, *, client_id: str = "ada", stop_at: int | None = None) -> int:
-    """Announces and streams from the committed byte, breaking off at `stop_at`; returns the committed bytes."""
+    """Announce and stream from the committed byte, stopping at `stop_at`. Return the committed bytes."""
     digest = digest_of(content)
     offset = spool.begin(client_id, digest, len(content))
     if offset == len(content):
@@ -68,7 +68,7 @@ def test_announcing_what_is_complete_says_so(spool: UploadSpool) -> None:
 
 
 @pytest.mark.parametrize("stop_at", [1, 999, 1000, 5500, SIZE - 1])
-def test_an_interrupted_upload_goes_on_after_a_restart(tmp_path: Path, stop_at: int) -> None:
+def test_an_interrupted_upload_resumes_after_a_restart(tmp_path: Path, stop_at: int) -> None:
     assert send(open_spool(tmp_path), stop_at=stop_at) == stop_at
     restarted = open_spool(tmp_path)
     assert restarted.committed_bytes("ada", DIGEST) == stop_at
@@ -135,7 +135,7 @@ def test_an_upload_that_was_not_announced_is_unknown(spool: UploadSpool) -> None
     assert spool.committed_bytes("ada", DIGEST) == 0
 
 
-def test_what_one_client_uploaded_no_other_can_claim(spool: UploadSpool) -> None:
+def test_a_client_cannot_claim_the_upload_of_another(spool: UploadSpool) -> None:
     send(spool, client_id="ada")
     for claim in (spool.completed_path, spool.commit, spool.open):
         with pytest.raises(UnknownBlob, match="client bob"):
@@ -144,7 +144,7 @@ def test_what_one_client_uploaded_no_other_can_claim(spool: UploadSpool) -> None
 
 
 @pytest.mark.parametrize("client_id", ["../../escape", "/etc/passwd", "", "a\0b", "..", "x" * 5000, "Zoë"])
-def test_a_client_id_chooses_no_path(tmp_path: Path, client_id: str) -> None:
+def test_a_client_id_cannot_control_the_path(tmp_path: Path, client_id: str) -> None:
     spool = open_spool(tmp_path / "inside")
     send(spool, client_id=client_id)
     assert spool.completed_path(client_id, DIGEST).resolve().is_relative_to(tmp_path / "inside" / "uploads")
@@ -152,7 +152,7 @@ def test_a_client_id_chooses_no_path(tmp_path: Path, client_id: str) -> None:
 
 
 @pytest.mark.parametrize("digest", ["../" + "0" * 61, "*" * 64, "", DIGEST.upper()])
-def test_a_digest_chooses_no_path(spool: UploadSpool, digest: str) -> None:
+def test_a_digest_cannot_control_the_path(spool: UploadSpool, digest: str) -> None:
     for use in (spool.open, spool.committed_bytes, spool.completed_path, spool.commit, spool.discard):
         with pytest.raises(InvalidRequest):
             use("ada", digest)
@@ -191,7 +191,7 @@ def test_announcing_the_next_upload_does_not_drop_the_complete_one(spool: Upload
     assert spool.completed_path("ada", DIGEST).read_bytes() == CONTENT
 
 
-def test_only_so_many_streams_are_open_at_once(tmp_path: Path) -> None:
+def test_the_number_of_open_streams_is_limited(tmp_path: Path) -> None:
     spool = open_spool(tmp_path, max_open=2)
     for client_id in ("ada", "bob", "cy"):
         spool.begin(client_id, DIGEST, SIZE)
@@ -211,7 +211,7 @@ def test_only_so_many_streams_are_open_at_once(tmp_path: Path) -> None:
     bob.close()
 
 
-def test_a_client_that_takes_over_from_itself_needs_no_second_place(tmp_path: Path) -> None:
+def test_a_client_that_replaces_its_own_stream_needs_no_second_slot(tmp_path: Path) -> None:
     spool = open_spool(tmp_path, max_open=1)
     spool.begin("ada", DIGEST, SIZE)
     for _ in range(3):
@@ -220,7 +220,7 @@ def test_a_client_that_takes_over_from_itself_needs_no_second_place(tmp_path: Pa
     assert newest.finish() == SIZE
 
 
-def test_a_newer_stream_takes_over_and_the_older_is_told(spool: UploadSpool) -> None:
+def test_a_newer_stream_takes_over_and_the_older_one_raises(spool: UploadSpool) -> None:
     spool.begin("ada", DIGEST, SIZE)
     older = spool.open("ada", DIGEST)
     older.append(0, CONTENT[:4000])
@@ -262,7 +262,7 @@ def test_streams_that_fight_over_one_upload_never_corrupt_it(spool: UploadSpool)
     assert spool.completed_path("ada", DIGEST).read_bytes() == CONTENT
 
 
-def test_discarding_ends_the_stream_and_frees_its_place(tmp_path: Path) -> None:
+def test_discarding_ends_the_stream_and_frees_its_slot(tmp_path: Path) -> None:
     spool = open_spool(tmp_path, max_open=1)
     spool.begin("ada", DIGEST, SIZE)
     upload = spool.open("ada", DIGEST)
@@ -284,7 +284,7 @@ def test_discarding_one_digest_leaves_the_others(spool: UploadSpool) -> None:
     spool.discard("nobody", DIGEST)
 
 
-def test_a_sweep_forgets_everybody_but_the_known(tmp_path: Path) -> None:
+def test_a_sweep_removes_the_uploads_of_unknown_clients(tmp_path: Path) -> None:
     spool = open_spool(tmp_path)
     send(spool, client_id="ada")
     send(spool, client_id="bob", stop_at=1000)
@@ -295,7 +295,7 @@ def test_a_sweep_forgets_everybody_but_the_known(tmp_path: Path) -> None:
     assert len(list((tmp_path / "uploads").iterdir())) == 1
 
 
-def test_a_sweep_asks_again_before_it_forgets_what_came_meanwhile(spool: UploadSpool) -> None:
+def test_a_sweep_rechecks_before_it_removes_a_recent_upload(spool: UploadSpool) -> None:
     for client_id in ("ada", "bob"):
         send(spool, client_id=client_id)
     spool.sweep([], expects=lambda client_id: client_id == "ada")
@@ -320,28 +320,28 @@ def test_a_sweep_leaves_an_open_stream_alone_unless_its_client_has_gone(spool: U
     assert spool.committed_bytes("ada", digest_of(OTHER)) == 0
 
 
-def test_a_complete_upload_that_changed_on_disk_is_forgotten_and_not_believed(spool: UploadSpool) -> None:
+def test_a_complete_upload_that_changed_on_disk_is_discarded(spool: UploadSpool) -> None:
     send(spool)
     assert spool.checked_path("ada", DIGEST).read_bytes() == CONTENT
     spool.completed_path("ada", DIGEST).write_bytes(OTHER)
-    os.utime(spool.completed_path("ada", DIGEST), ns=(1, 1))  # older kernels may take both writes for one moment's
+    os.utime(spool.completed_path("ada", DIGEST), ns=(1, 1))  # older kernels may give both writes the same mtime
     with pytest.raises(CorruptTransfer, match="changed on the coordinator's disk; send it again"):
         spool.checked_path("ada", DIGEST)
     assert spool.begin("ada", DIGEST, SIZE) == 0
 
 
-def test_how_far_an_upload_is_is_said_of_durable_bytes_only(spool: UploadSpool) -> None:
+def test_upload_progress_counts_only_durable_bytes(spool: UploadSpool) -> None:
     spool.begin("ada", DIGEST, SIZE)
     upload = spool.open("ada", DIGEST)
     upload.append(0, CONTENT[:1000])
     seen: list[str] = []
     failpoints.arm(seen.append)
     try:
-        assert spool.committed_bytes("ada", DIGEST) == 1000  # asked while the stream is open
+        assert spool.committed_bytes("ada", DIGEST) == 1000  # queried while the stream is open
         assert seen == ["bytes.syncing", "bytes.synced"]
         upload.append(1000, CONTENT[1000:2000])
         seen.clear()
-        assert upload.finish() == 2000  # the end of a stream that is not all of it
+        assert upload.finish() == 2000  # the stream ends before the upload is complete
         assert seen == ["bytes.syncing", "bytes.synced"]
     finally:
         failpoints.arm(None)
@@ -361,10 +361,10 @@ def test_an_upload_of_several_calls_is_hashed_as_it_comes(spool: UploadSpool, mo
     monkeypatch.delattr("hashlib.file_digest")
     assert send(spool, stop_at=3000) == 3000
     assert send(spool) == SIZE
-    assert spool.checked_path("ada", DIGEST).read_bytes() == CONTENT  # nobody has written to it since
+    assert spool.checked_path("ada", DIGEST).read_bytes() == CONTENT  # the file has not been modified since
 
 
-def test_what_somebody_wrote_to_between_two_calls_is_read_again_and_refused(spool: UploadSpool, tmp_path: Path) -> None:
+def test_a_part_modified_between_two_calls_is_reread_and_rejected(spool: UploadSpool, tmp_path: Path) -> None:
     send(spool, stop_at=3000)
     (part,) = tmp_path.rglob("*.part")
     part.write_bytes(bytes(3000))

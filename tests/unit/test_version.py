@@ -1,4 +1,4 @@
-"""Which of two releases came first."""
+"""Comparing release versions."""
 
 import pytest
 

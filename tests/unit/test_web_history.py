@@ -1,4 +1,4 @@
-"""What the page keeps of finished rounds."""
+"""The web dashboard's history of finished rounds."""
 
 import json
 
@@ -10,7 +10,7 @@ from raflora.cli.web.numbers import json_number
 SITES = clients(3)
 
 
-def test_a_round_that_was_evaluated_meanwhile_takes_the_place_of_itself() -> None:
+def test_an_evaluated_round_replaces_its_earlier_entry() -> None:
     history = History()
     history.add(finished_round(1, SITES))
     published, evaluated = finished_round(2, SITES[:2], evaluates=False), finished_round(2, SITES[:2])
@@ -29,7 +29,7 @@ def test_a_round_that_was_evaluated_meanwhile_takes_the_place_of_itself() -> Non
     assert (last.updates, last.last_round) == (1, 1)
 
 
-def test_of_a_site_the_last_evaluation_is_known_and_when_it_trained() -> None:
+def test_a_sites_total_has_its_last_evaluation_and_training_rounds() -> None:
     history = History()
     joined_late = finished_round(1, SITES)
     del joined_late.contributions[0]
@@ -55,7 +55,7 @@ def test_parts_are_found_by_round_and_by_site() -> None:
     assert list(history.parts_of_client("nobody")) == []
 
 
-def test_who_only_evaluates_has_a_part_without_an_update() -> None:
+def test_an_evaluation_only_client_has_an_entry_without_an_update() -> None:
     history, summary = History(), finished_round(1, SITES)
     summary.evaluations.add(client_id="hold-out", central=True, num_examples=50, metrics={"accuracy": 0.9})
     history.add(summary)
@@ -63,14 +63,14 @@ def test_who_only_evaluates_has_a_part_without_an_update() -> None:
     assert (part["digest"], part["train_loss"], part["examples"]) == ("", None, 50)
 
 
-def test_whose_update_was_clipped_is_shown_with_its_part() -> None:
+def test_a_clipped_update_is_shown_with_the_clipped_part() -> None:
     history, summary = History(), finished_round(1, SITES)
     summary.contributions[1].clipped, summary.contributions[1].clipped_part = 812.34567, "ranks 1-4"
     history.add(summary)
     assert [part["clipped"] for part in history.parts_of_round(1)] == [None, ["ranks 1-4", 812.35], None]
 
 
-def test_a_past_that_ends_earlier_is_another_one() -> None:
+def test_a_shorter_or_diverging_history_is_detected_as_different() -> None:
     history, other = History(), finished_round(2, SITES)
     history.add(finished_round(1, SITES))
     history.add(finished_round(2, SITES))

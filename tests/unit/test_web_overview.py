@@ -1,4 +1,4 @@
-"""What the page says of a federation, from status messages alone."""
+"""The web dashboard's overview of a federation, built only from status messages."""
 
 import math
 from pathlib import Path
@@ -14,7 +14,7 @@ from raflora.cli.web.overview import MAX_SHOWN, build_overview
 from raflora.v1 import status_pb2 as pb
 
 
-def test_whoever_needs_a_look_stands_first() -> None:
+def test_sites_that_need_attention_come_first() -> None:
     status = training()
     status.assignments.add(client_id="cyd", state=pb.ASSIGNMENT_STATE_WORKING, activity="lost")
     status.assignments.add(client_id="dan", state=pb.ASSIGNMENT_STATE_FAILED, last_failure="out of memory")
@@ -30,7 +30,7 @@ def test_whoever_needs_a_look_stands_first() -> None:
     assert seen["states"] == {"failed": 1, "lost": 1, "late": 1, "working": 1, "done": 1}
 
 
-def test_whatever_needs_a_look_has_a_colour() -> None:
+def test_every_state_that_needs_attention_has_a_color() -> None:
     style = Path(overview.__file__).with_name("page").joinpath("style.css").read_text()
     assert not [word for word in overview._NEEDS_ATTENTION if f".state.{word}::before" not in style]
 
@@ -43,26 +43,26 @@ def test_of_many_sites_the_first_hundred_are_shown_and_all_are_counted() -> None
     assert sum(seen["states"].values()) == MAX_SHOWN + 2
 
 
-def test_the_verdict_follows_from_what_needs_a_look() -> None:
+def test_the_verdict_follows_from_what_needs_attention() -> None:
     status = training()
     assert build_overview(status, [])["verdict"]["kind"] == "look"  # bob is late
     del status.warnings[:]
     assert build_overview(status, [])["verdict"] == {"kind": "well", "words": "Going well"}
     status.assignments[0].late = True
-    assert build_overview(status, [])["verdict"]["words"] == "Going on, sites are missing"
+    assert build_overview(status, [])["verdict"]["words"] == "Running with sites missing"
     status.paused = True
     assert build_overview(status, [])["verdict"]["words"] == "Paused"
     assert build_overview(finished(), [])["verdict"]["kind"] == "done"
 
 
-def test_the_time_left_is_that_of_the_last_rounds() -> None:
+def test_the_time_left_is_estimated_from_the_last_rounds() -> None:
     status = training(round=11)  # of 20, so ten are to come
     assert build_overview(status, [])["seconds_left"] is None
     assert build_overview(status, [10.0, 14.0])["seconds_left"] == 120.0
     assert build_overview(finished(), [10.0])["seconds_left"] is None
 
 
-def test_advice_stands_beside_warnings_that_have_none() -> None:
+def test_advice_is_added_to_warnings_that_have_none() -> None:
     assert "`raflora resume`" in advice_for("the federation paused itself")
     assert "site of that rank" in advice_for("ranks 9-16 were trained by nobody for 3 rounds")
     assert (
@@ -70,7 +70,7 @@ def test_advice_stands_beside_warnings_that_have_none() -> None:
     )
     assert advice_for("something new") == ""
     assert "disk space" in advice_for("round 3 is closed but not yet published: no room is left")
-    assert advice_for("round 3 is closed but not yet published: the object store s3://b/p is full: make room") == ""
+    assert advice_for("round 3 is closed but not yet published: the object store s3://b/p is full: free up space") == ""
 
 
 def test_of_many_sites_a_round_keeps_the_range() -> None:
@@ -83,13 +83,13 @@ def test_of_many_sites_a_round_keeps_the_range() -> None:
     assert curve_point(summary)["sites"] == [("lowest", 0.0, 2.0), ("middle", 0.4, 2.0), ("highest", 0.8, 2.0)]
 
 
-def test_of_entities_the_page_draws_the_f1() -> None:
+def test_the_dashboard_plots_f1_for_ner() -> None:
     found = {"f1": 0.5, "token_accuracy": 0.99, "eval_loss": 0.25}
     point = curve_point(pb.RoundSummary(round=1, federated_metrics=found))
     assert (point["measure"], point["score"], point["loss"]) == ("f1", 0.5, 0.25)
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_what_is_no_number_is_null(value: float) -> None:
+def test_non_finite_values_become_null(value: float) -> None:
     assert json_number(value) is None
     assert json_number(1 / 3) == 0.33333

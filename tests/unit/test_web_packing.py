@@ -12,7 +12,7 @@ from raflora.cli.web.server import wants_gzip
         *("gzip;q=1.0, identity;q=0.5, *;q=0", "identity;q=0, gzip", " gzip ; q = 0.3 ", "gzip, identity"),
     ],
 )
-def test_a_packed_answer_is_for_who_wants_it(accepted: str) -> None:
+def test_gzip_is_used_if_the_client_accepts_it(accepted: str) -> None:
     assert wants_gzip(accepted)
 
 
@@ -23,5 +23,5 @@ def test_a_packed_answer_is_for_who_wants_it(accepted: str) -> None:
         *("gzip;q=high", "gzip;q=2", "gzip;q=nan", "notgzip", "gzip2, deflate", ",,;q=1", "identity, gzip;q=0"),
     ],
 )
-def test_nobody_else_gets_one(accepted: str) -> None:
+def test_gzip_is_not_used_otherwise(accepted: str) -> None:
     assert not wants_gzip(accepted)

@@ -1,4 +1,4 @@
-"""A worker's papers on disk: made once, kept whole, never another's, and refused in words."""
+"""A worker's key, certificates and join token on disk: created once, stored atomically, and validated."""
 
 import json
 import stat
@@ -45,7 +45,7 @@ def issued_to(identities: Identities, key: bytes) -> IssuedCertificate:
     return IssuedCertificate(certificate, identities.authority.certificate)
 
 
-def test_the_key_is_made_once_and_is_for_its_owner_alone(folder: IdentityFolder) -> None:
+def test_the_key_is_created_once_and_readable_only_by_its_owner(folder: IdentityFolder) -> None:
     key = key_in(folder)
     assert key_in(folder) == key
     assert stat.S_IMODE((folder.path / "key.pem").stat().st_mode) == 0o600
@@ -53,7 +53,7 @@ def test_the_key_is_made_once_and_is_for_its_owner_alone(folder: IdentityFolder)
     assert not folder.is_complete
 
 
-def test_a_file_that_is_no_key_is_named_and_never_replaced(folder: IdentityFolder) -> None:
+def test_an_invalid_key_file_is_named_and_never_replaced(folder: IdentityFolder) -> None:
     folder.write("key.pem", b"half a k")
     with pytest.raises(
         ConfigError, match=r"key\.pem: the private key is not .*; delete .*identity and start with a new"
@@ -62,7 +62,7 @@ def test_a_file_that_is_no_key_is_named_and_never_replaced(folder: IdentityFolde
     assert (folder.path / "key.pem").read_bytes() == b"half a k"
 
 
-def test_a_certificate_for_this_key_is_kept_whole(identities: Identities, folder: IdentityFolder) -> None:
+def test_a_certificate_for_this_key_is_stored(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
     kept = store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     assert kept.subject == Subject(Role.WORKER, "clinic-a", "clinic-a")
@@ -71,7 +71,7 @@ def test_a_certificate_for_this_key_is_kept_whole(identities: Identities, folder
 
 
 def test_a_certificate_for_another_key_is_not_kept(identities: Identities, folder: IdentityFolder) -> None:
-    with pytest.raises(NotAuthenticated, match="for another key than this worker's"):
+    with pytest.raises(NotAuthenticated, match="for a key that is not this worker's"):
         store_certificate(folder, issued_to(identities, new_key()), key_in(folder), identities.authority.certificate)
     assert not folder.is_complete
 
@@ -87,17 +87,17 @@ def test_a_certificate_for_another_role_is_not_kept(identities: Identities, fold
         )
 
 
-def test_the_authority_that_was_spoken_to_is_not_exchanged(
+def test_a_ca_other_than_the_authenticated_one_is_rejected(
     identities: Identities, folder: IdentityFolder, tmp_path: Path
 ) -> None:
     stranger, key = Identities(tmp_path / "stranger"), key_in(folder)
     answer = IssuedCertificate(issued_to(identities, key).certificate, stranger.authority.certificate)
-    with pytest.raises(NotAuthenticated, match="another authority"):
+    with pytest.raises(NotAuthenticated, match="a CA other than the one"):
         store_certificate(folder, answer, key, identities.authority.certificate)
     assert not (folder.path / "ca.pem").exists()
 
 
-def test_a_certificate_that_does_not_fit_its_key_is_not_shown(identities: Identities, folder: IdentityFolder) -> None:
+def test_a_certificate_that_does_not_match_its_key_is_rejected(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
     store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     folder.write("key.pem", new_key())
@@ -122,7 +122,7 @@ def test_a_folder_without_a_file_says_which(identities: Identities, folder: Iden
         certificate_in(folder)
 
 
-def test_an_encrypted_key_is_refused_and_asks_nobody_for_a_password(identities: Identities, tmp_path: Path) -> None:
+def test_an_encrypted_key_is_rejected_without_a_password_prompt(identities: Identities, tmp_path: Path) -> None:
     pem = identities.worker("clinic-a")
     (tmp_path / "certificate.pem").write_bytes(pem.certificate or b"")
     (tmp_path / "key.pem").write_text(
@@ -132,10 +132,8 @@ def test_an_encrypted_key_is_refused_and_asks_nobody_for_a_password(identities: 
         check_files(Tls(None, tmp_path / "certificate.pem", tmp_path / "key.pem"))
 
 
-@pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16"])  # the others are Windows'
-def test_a_token_may_stand_in_a_file_with_its_lines_broken(
-    identities: Identities, tmp_path: Path, encoding: str
-) -> None:
+@pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16"])  # Windows tools write the last two
+def test_a_token_file_may_contain_line_breaks(identities: Identities, tmp_path: Path, encoding: str) -> None:
     token = identities.invite("clinic-a")
     file = tmp_path / "token"
     lines = "\n".join(token.text[i : i + 76] for i in range(0, len(token.text), 76)) + "\n"
@@ -146,15 +144,15 @@ def test_a_token_may_stand_in_a_file_with_its_lines_broken(
 
 
 @pytest.mark.parametrize("content", [b"", b"raflora-join-1.abc", b"\xff\xfe", b"raflora-join-1." + b"A" * 100_000])
-def test_a_token_file_with_something_else_is_named_and_not_repeated(tmp_path: Path, content: bytes) -> None:
+def test_an_invalid_token_file_is_named_but_not_echoed(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "token").write_bytes(content)
     with pytest.raises(BadJoinToken, match=r"join_token_file: .*token") as caught:
         join_token_of(CoordinatorAddress(join_token_file=tmp_path / "token"))
     assert len(str(caught.value)) < 400
 
 
-def test_two_tokens_are_one_too_many(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="leave one out"):
+def test_setting_both_token_and_token_file_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="remove one"):
         join_token_of(CoordinatorAddress(join_token="raflora-join-1.x", join_token_file=tmp_path / "token"))  # noqa: S106 - no secret
 
 
@@ -170,7 +168,7 @@ def test_a_token_is_in_no_log_and_does_not_reach_the_trainer() -> None:
     assert "join_token" not in json.loads(config.model_dump_json())["coordinator"]
 
 
-def test_an_expired_certificate_says_what_the_operator_types(identities: Identities, folder: IdentityFolder) -> None:
+def test_the_expiry_error_gives_the_operators_command(identities: Identities, folder: IdentityFolder) -> None:
     key = key_in(folder)
     certificate = store_certificate(folder, issued_to(identities, key), key, identities.authority.certificate)
     said = str(expiry_error(certificate, folder, certificate.not_after + 1))
@@ -183,13 +181,13 @@ def test_any_certificate_can_be_described(identities: Identities) -> None:
     assert described.issuer == "raflora authority of tests"
     assert described.names == ()
     assert described.not_before < time.time() < described.not_after
-    with pytest.raises(ConfigError, match="no certificate"):
+    with pytest.raises(ConfigError, match="not a certificate"):
         describe(b"\x30\x03")
 
 
-def test_a_moment_beyond_the_calendar_is_still_a_sentence() -> None:
+def test_an_out_of_range_timestamp_is_still_formatted() -> None:
     assert format_timestamp(0) == "1970-01-01 00:00 UTC"
-    assert format_timestamp(1e300) == "a time beyond all calendars"
+    assert format_timestamp(1e300) == "an out-of-range time"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Local data: every way to write it, every way to get it wrong, and a split that is always the same."""
+"""Local data: supported formats, error messages, and a deterministic split."""
 
 import csv
 import io
@@ -55,7 +55,7 @@ def as_it_is(row: Row) -> Example:
 
 
 class OneByOne:
-    """A preparation of one function."""
+    """A preparation that applies one function to each row."""
 
     def __init__(self, prepare: Callable[[Row], Example]) -> None:
         self._prepare = prepare
@@ -101,7 +101,7 @@ def test_every_kind_of_file_holds_the_same_records(tmp_path: Path, write: Any, n
     assert rows[0].where.startswith(str(tmp_path / name))
 
 
-def test_a_part_is_held_out_and_the_same_one_each_time(tmp_path: Path) -> None:
+def test_the_holdout_split_is_deterministic(tmp_path: Path) -> None:
     path = str(write_jsonl(tmp_path / "a.jsonl", ({"n": n} for n in range(50))))
     data = load(train=path, holdout=0.2)
     assert (len(data.train), len(data.test)) == (40, 10)
@@ -169,7 +169,7 @@ def test_a_csv_with_a_bad_label_names_the_row(tmp_path: Path, texts: Callable[..
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ({"body": "good", "label": 0}, "column 'text' does not exist; there are body, label"),
+        ({"body": "good", "label": 0}, "column 'text' does not exist; the columns are body, label"),
         ({"text": None, "label": 0}, "column 'text' is empty"),
         ({"text": 7, "label": 0}, "column 'text' holds 7; a text is expected"),
     ],
@@ -226,15 +226,15 @@ def test_an_image_is_the_same_however_it_is_written(tmp_path: Path, images: Prep
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (b"GIF89a", "no PNG, JPEG or TIFF"),
-        (png("L")[:40], "no PNG, JPEG or TIFF"),
+        (b"GIF89a", "not a PNG, JPEG or TIFF"),
+        (png("L")[:40], "not a PNG, JPEG or TIFF"),
         ("missing.png", "cannot be read: No such file"),
         ([[0, 256]], "whole numbers from 0 to 255"),
         ([[0.5, 0.25]], "whole numbers from 0 to 255"),
         ([[float("nan")]], "whole numbers from 0 to 255"),
-        ([[1, 2], [3]], "rows of grey values are expected"),
-        ([1, 2, 3], "rows of grey values are expected"),
-        (7, "rows of grey values are expected"),
+        ([[1, 2], [3]], "rows of gray values are expected"),
+        ([1, 2, 3], "rows of gray values are expected"),
+        (7, "rows of gray values are expected"),
     ],
 )
 def test_a_bad_image_says_where_and_why(tmp_path: Path, images: Preparation, value: Any, message: str) -> None:
@@ -242,7 +242,7 @@ def test_a_bad_image_says_where_and_why(tmp_path: Path, images: Preparation, val
         images.example(Row("a.jsonl, line 3", tmp_path, {"image": value, "label": 0}))
 
 
-def test_sixteen_bits_of_grey_are_scaled_and_not_cut_off(images: Preparation) -> None:
+def test_sixteen_bit_gray_is_scaled_and_not_clipped(images: Preparation) -> None:
     levels = np.linspace(0, 65_535, 64).reshape(8, 8)
     buffer = io.BytesIO()
     Image.fromarray(levels.astype(np.uint16)).save(buffer, "PNG")
@@ -250,7 +250,7 @@ def test_sixteen_bits_of_grey_are_scaled_and_not_cut_off(images: Preparation) ->
     np.testing.assert_allclose(pixels.numpy(), levels / 65_535 * 2 - 1, atol=1 / 127)
 
 
-def test_an_image_is_turned_as_its_camera_says(images: Preparation) -> None:
+def test_an_image_is_rotated_by_its_exif_orientation(images: Preparation) -> None:
     upright = np.arange(64, dtype=np.uint8).reshape(8, 8)
     turned, exif, buffer = Image.fromarray(np.rot90(upright)), Image.Exif(), io.BytesIO()
     exif[0x0112] = 6  # turn it by 90 degrees clockwise to see it upright
@@ -269,13 +269,13 @@ def test_images_of_a_parquet_file_are_read_as_data_sets_write_them(tmp_path: Pat
     assert data.train[0]["pixel_values"].shape == (1, 8, 8)
 
 
-def test_rows_of_grey_values_survive_a_jsonl_file(tmp_path: Path, images: Preparation) -> None:
+def test_rows_of_gray_values_survive_a_jsonl_file(tmp_path: Path, images: Preparation) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", side_images(6))
     data = load(images.example, train=str(path), test=str(path))
     assert [example["labels"] for example in data.train] == [0, 1, 0, 1, 0, 1]
 
 
-# --- data sets
+# --- datasets
 
 
 def test_a_data_set_is_read_through_datasets(
@@ -292,7 +292,7 @@ def test_a_data_set_is_read_through_datasets(
 
 
 def save_moods(folder: Path, names: list[str], numbers: list[int]) -> Path:
-    """A data set of texts as `datasets` writes it: numbers, and names in an order of its own."""
+    """Save a text dataset as `datasets` does: class numbers, and names in the dataset's own order."""
     folder.mkdir()
     features = datasets.Features({"text": datasets.Value("string"), "label": datasets.ClassLabel(names=names)})
     rows = {"text": [f"a {names[number]} film" for number in numbers], "label": numbers}
@@ -322,26 +322,29 @@ def test_a_data_set_with_other_names_is_refused(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(("split", "first"), [("train", "text 0"), ("train[50%:]", "text 2")])
-def test_the_first_record_is_that_of_the_part_that_is_trained_on(
+def test_the_first_record_comes_from_the_training_split(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, split: str, first: str
 ) -> None:
     monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
     folder = tmp_path / "set"
     folder.mkdir()
-    records = {"text": [f"text {n}" for n in range(4)], "answer": ["reject", "accept"] * 2}  # its form is the others'
+    records = {
+        "text": [f"text {n}" for n in range(4)],
+        "answer": ["reject", "accept"] * 2,
+    }  # a rejected record has the same format
     datasets.Dataset.from_dict(records).to_parquet(folder / "train.parquet")
     config = DataConfig(train=str(folder), train_split=split)
     assert read_first(config, offline=True)["text"] == first
 
 
-def test_a_data_set_that_is_nowhere_is_a_data_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_dataset_is_a_data_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
-    told = rf"nobody/nothing: neither a file that ends in .* nor a data set .* no nobody/nothing in {Path.cwd()}, and"
+    told = rf"nobody/nothing: neither a file that ends in .* nor a dataset .* no nobody/nothing in {Path.cwd()}, and"
     with pytest.raises(DataError, match=told):
         load(train="nobody/nothing")
 
 
-# ---------------------------------------------------------------- images that are prepared when they are needed
+# ---------------------------------------------------------------- lazily prepared images
 
 
 def test_a_label_or_a_header_that_is_wrong_is_found_before_any_training(images: Preparation, tmp_path: Path) -> None:
@@ -353,15 +356,13 @@ def test_a_label_or_a_header_that_is_wrong_is_found_before_any_training(images: 
             load_data(DataConfig(train=str(path), test=str(path)), images, seed=0, offline=True)
 
 
-def test_an_image_that_is_broken_behind_its_header_is_told_when_it_is_needed(
-    images: Preparation, tmp_path: Path
-) -> None:
+def test_an_image_that_is_corrupt_after_its_header_fails_on_access(images: Preparation, tmp_path: Path) -> None:
     buffer = io.BytesIO()
     Image.fromarray(np.random.default_rng(0).integers(0, 255, (8, 8)).astype(np.uint8)).save(buffer, "PNG")
     (tmp_path / "cut.png").write_bytes(buffer.getvalue()[:-30])
     path = write_jsonl(tmp_path / "a.jsonl", [{"image": "cut.png", "label": 0}] * 2)
     data = load_data(DataConfig(train=str(path), test=str(path)), images, seed=0, offline=True)
-    with pytest.raises(DataError, match=r"line 1: column 'image' is no PNG, JPEG or TIFF that can be decoded"):
+    with pytest.raises(DataError, match=r"line 1: column 'image' cannot be decoded as PNG, JPEG or TIFF"):
         _ = data.train[0]
 
 

@@ -1,4 +1,4 @@
-"""Examples that are prepared when they are needed, and kept while there is room for them."""
+"""Examples that are prepared on access and cached up to a size limit."""
 
 from pathlib import Path
 

@@ -186,7 +186,7 @@ def test_a_head_that_the_checkpoint_lacks_must_be_trained(bert: Path) -> None:
     assert load(bert, BERT_ORDER, labels=tuple("abcde")).spec.tensors[0].shape == (5,)
 
 
-def test_a_missing_head_of_several_layers_is_named_whole(tmp_path: Path) -> None:
+def test_a_missing_multi_layer_head_is_named_by_its_parent_module(tmp_path: Path) -> None:
     config = RobertaConfig(
         vocab_size=16, hidden_size=8, num_hidden_layers=1, num_attention_heads=2, intermediate_size=8,
         max_position_embeddings=16, num_labels=3,
@@ -196,7 +196,7 @@ def test_a_missing_head_of_several_layers_is_named_whole(tmp_path: Path) -> None
         load(tmp_path, BERT_ORDER, modules_to_save=())
 
 
-def test_a_missing_pooler_is_not_made_up_in_silence(tmp_path: Path) -> None:
+def test_a_missing_pooler_is_not_silently_initialized(tmp_path: Path) -> None:
     folder = save_bert(tmp_path, with_pooler=False)
     with pytest.raises(ModelError, match=r"bert.pooler.dense.*modules_to_save"):
         load(folder, BERT_ORDER)
@@ -219,7 +219,7 @@ def test_a_head_is_frozen_even_if_another_module_is_trained(tmp_path: Path) -> N
     assert load(folder, BERT_ORDER).labels == MOODS
 
 
-def test_values_of_the_checkpoint_that_the_federation_replaces_are_told(bert: Path, tmp_path: Path) -> None:
+def test_replacing_checkpoint_weights_logs_a_warning(bert: Path, tmp_path: Path) -> None:
     with capture_logs() as logs:
         load(bert, BERT_ORDER)
     (told,) = [line for line in logs if line["log_level"] == "warning"]
@@ -237,7 +237,7 @@ def test_values_of_the_checkpoint_that_the_federation_replaces_are_told(bert: Pa
         (save_bert, ["tokenizer.json", "tokenizer_config.json"], BERT_ORDER, "put the tokenizer of the base model"),
     ],
 )
-def test_what_must_lie_beside_the_weights_is_named(
+def test_missing_preprocessing_files_are_named(
     tmp_path: Path, save: Any, missing: list[str], order: ModelOrder, advice: str
 ) -> None:
     folder = save(tmp_path)
@@ -248,28 +248,26 @@ def test_what_must_lie_beside_the_weights_is_named(
         model.task.prepare(model.folder, model.base, model.labels, DataConfig(train="-"))
 
 
-def test_without_labels_the_models_own_hold(vit: Path) -> None:
+def test_the_models_own_labels_are_the_default(vit: Path) -> None:
     assert load(vit, VIT_ORDER, labels=()).labels == SIDES
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"target_modules": ("query",)}, "no layer of this ViTForImageClassification is called so.*q_proj"),
-        ({"target_modules": ("layernorm",)}, "vit.layernorm is no linear layer"),
+        ({"target_modules": ("query",)}, "no layer of this ViTForImageClassification matches.*q_proj"),
+        ({"target_modules": ("layernorm",)}, "vit.layernorm is a LayerNorm, not a linear layer"),
         ({"target_modules": ()}, "at least one is needed"),
-        ({"modules_to_save": ("score",)}, "no such module; at the top there are classifier, vit"),
+        ({"modules_to_save": ("score",)}, "no such module; the top-level modules are classifier, vit"),
     ],
 )
-def test_a_name_that_is_not_there_is_answered_with_those_that_are(
-    vit: Path, changes: dict[str, Any], message: str
-) -> None:
+def test_an_unknown_module_name_error_lists_the_existing_ones(vit: Path, changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ModelError, match=message):
         load(vit, VIT_ORDER, **changes)
 
 
-def test_an_unknown_task_is_answered_with_the_known_ones(vit: Path) -> None:
-    with pytest.raises(InvalidRequest, match="knows sequence-classification, image-classification"):
+def test_an_unknown_task_error_lists_the_known_ones(vit: Path) -> None:
+    with pytest.raises(InvalidRequest, match="supports sequence-classification, image-classification"):
         load(vit, VIT_ORDER, task="poetry")
 
 
@@ -289,7 +287,7 @@ def test_a_shard_outside_the_folder_is_refused(tmp_path: Path) -> None:
         digest_of_weights(folder)
 
 
-def test_a_model_that_is_nowhere_is_a_model_error(tmp_path: Path) -> None:
+def test_a_missing_model_is_a_model_error(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="neither a folder nor"):
         load(tmp_path / "nowhere", VIT_ORDER)
 
@@ -300,23 +298,21 @@ def test_a_device_that_is_not_there_is_named(vit: Path) -> None:
 
 
 @pytest.mark.parametrize("device", ["cuda:x", "cuda:01", "CUDA", "gpu", "mps", ""])
-def test_a_device_that_is_none_of_ours_is_refused_with_the_settings(device: str) -> None:
+def test_an_unsupported_device_is_rejected_in_the_settings(device: str) -> None:
     with pytest.raises(ValidationError, match="device"):
         ModelConfig(path="m", device=device)
 
 
-def test_the_chosen_gpu_is_the_current_one_before_anything_lies_there(
-    vit: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_chosen_gpu_is_made_current_before_any_allocation(vit: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     turned_to: list[torch.device] = []
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 64)
     monkeypatch.setattr(torch.cuda, "set_device", turned_to.append)
-    with pytest.raises((AssertionError, ModelError)):  # of a torch without CUDA, or with it: there is no such GPU
+    with pytest.raises((AssertionError, ModelError)):  # torch either lacks CUDA or has no such GPU
         load_model(ModelConfig(path=str(vit), device="cuda:63"), VIT_ORDER)
     assert turned_to == [torch.device("cuda:63")]
 
 
-def test_a_gpu_on_which_nothing_can_be_computed_is_told(vit: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unusable_gpu_is_reported(vit: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(_: torch.device) -> None:
         raise RuntimeError("CUDA error: CUDA-capable device(s) is/are busy or unavailable\nFor debugging consider")
 
@@ -334,7 +330,7 @@ def test_factors_and_heads_are_trained_in_float32_whatever_the_base(bert: Path) 
 
 
 @pytest.mark.parametrize(("has_kernels", "expected"), [(True, torch.bfloat16), (False, torch.float32)])
-def test_bfloat16_is_widened_where_it_is_only_imitated(
+def test_bfloat16_is_upcast_where_it_is_only_emulated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_kernels: bool, expected: torch.dtype
 ) -> None:
     folder = save_vit(tmp_path)
@@ -343,10 +339,10 @@ def test_bfloat16_is_widened_where_it_is_only_imitated(
     frozen = {p.dtype for p in load(folder, VIT_ORDER).live.parameters() if not p.requires_grad}
     assert frozen == {expected}
     chosen = load_model(ModelConfig(path=str(folder), dtype="bfloat16", device="cpu"), VIT_ORDER)
-    assert chosen.base.dtype == torch.bfloat16, "the site insists"
+    assert chosen.base.dtype == torch.bfloat16, "an explicit dtype is kept"
 
 
-def test_float16_is_widened_on_a_cpu_unless_the_site_insists(tmp_path: Path) -> None:
+def test_float16_is_upcast_on_a_cpu_and_rejected_if_set_explicitly(tmp_path: Path) -> None:
     folder = save_vit(tmp_path)
     AutoModelForImageClassification.from_pretrained(folder, dtype="float16").save_pretrained(folder)
     assert {p.dtype for p in load(folder, VIT_ORDER).live.parameters()} == {torch.float32}

@@ -68,7 +68,7 @@ def test_lora_alpha_is_scaling_times_rank(scaling: float, alpha: float) -> None:
         ("google/vit-base-patch16-224", "google/vit-base-patch16-224"),
     ],
 )
-def test_no_path_of_this_machine_leaves_with_the_folder(given: str, public: str) -> None:
+def test_the_exported_config_contains_no_local_path(given: str, public: str) -> None:
     assert config(base_model=given)["base_model_name_or_path"] == public
 
 
@@ -79,7 +79,7 @@ def test_the_folder_holds_two_files(tmp_path: Path) -> None:
     assert json.loads((folder / CONFIG_FILE).read_text())["target_modules"] == ["layer.0.query"]
     assert load_file(folder / WEIGHTS_FILE).keys() == to_state(ADAPTER).keys()
     modes = {path.stat().st_mode for path in folder.iterdir()}
-    assert len(modes) == 1  # whoever may read the one may read the other
+    assert len(modes) == 1  # both files have the same permissions
 
 
 def test_a_tensor_of_no_saved_module_is_refused_and_nothing_is_written(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What a site's own trackers are told of the site: everything is listed at the start, and no path is in it."""
+"""What a site sends to its own trackers: everything is logged at startup, and no local path is included."""
 
 from pathlib import Path
 

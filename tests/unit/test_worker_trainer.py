@@ -1,4 +1,4 @@
-"""What the trainer tells of its failures; the rest of it is met as a process in test_trainer_process.py."""
+"""How the trainer reports failures. test_trainer_process.py tests the rest, with the trainer as a process."""
 
 import json
 import threading
@@ -21,7 +21,7 @@ from raflora.worker.trainer_protocol import Evaluate, Failed, Load, Loaded, Trai
 pytestmark = pytest.mark.torch
 
 
-def test_torchs_own_complaint_about_memory_is_known() -> None:
+def test_torchs_own_allocation_error_is_recognized() -> None:
     with pytest.raises(RuntimeError) as raised:
         torch.empty(1 << 60, dtype=torch.uint8)
     assert is_out_of_memory(raised.value)
@@ -32,12 +32,12 @@ def test_torchs_own_complaint_about_memory_is_known() -> None:
     [
         MemoryError(),
         torch.OutOfMemoryError("CUDA out of memory"),
-        RuntimeError("CUDA driver error: out of memory"),  # of segments that expand
+        RuntimeError("CUDA driver error: out of memory"),  # raised with expandable segments
         RuntimeError("Triton Error [CUDA]: out of memory"),
         RuntimeError("CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`"),
     ],
 )
-def test_errors_of_memory_are_known_by_their_type_or_words(error: Exception) -> None:
+def test_out_of_memory_errors_are_recognized_by_type_or_message(error: Exception) -> None:
     assert is_out_of_memory(error)
 
 
@@ -53,7 +53,7 @@ def test_other_errors_are_not_about_memory(error: Exception) -> None:
         (MemoryError("/data/patients"), "out_of_memory"),
     ],
 )
-def test_what_nobody_foresaw_stays_in_the_log(
+def test_details_of_unexpected_errors_stay_in_the_local_log(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], error: Exception, reason: str
 ) -> None:
     def fails(*_: Any) -> None:
@@ -68,9 +68,7 @@ def test_what_nobody_foresaw_stays_in_the_log(
     assert "patients" in capsys.readouterr().err
 
 
-def test_a_training_that_changed_nothing_is_told_before_it_is_sent(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_unchanged_update_is_logged_before_it_is_sent(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     save_vit(tmp_path)
     (tmp_path / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(20)))
     data = DataConfig(train=str(tmp_path / "train.jsonl"))
@@ -81,11 +79,11 @@ def test_a_training_that_changed_nothing_is_told_before_it_is_sent(
     spec = AdapterSpec(tuple(ModuleShape(*m) for m in loaded.modules), tuple(TensorShape(*t) for t in loaded.tensors))
     (tmp_path / "slice").write_bytes(encode(initial_adapter(spec, 4, seed=3), WireDtype.FLOAT32))
     told = []
-    for warmup_steps in (0, 1):  # whose first step learns at the rate 0
+    for warmup_steps in (0, 1):  # with warmup, the first step has learning rate 0
         plan = replace(PLAN, local_steps=1, warmup_steps=warmup_steps)
         request = Train(str(tmp_path / "slice"), str(tmp_path / "update"), 4, 1.0, "float32", plan, round=7)
         assert isinstance(work.answer(to_line(request)), Trained)
-        told.append("round 7 changed no number of the adapter" in capsys.readouterr().err)
+        told.append("round 7 changed no parameter of the adapter" in capsys.readouterr().err)
     assert told == [False, True]
 
 
@@ -94,4 +92,4 @@ def test_a_line_of_the_trainers_log_names_federation_and_client(tmp_path: Path) 
     context = log_context(config, "intents")
     assert context.keys() == {"role", "client", "federation"}
     assert (context["role"], context["federation"]) == ("trainer", "intents")
-    assert context["client"], "a worker without a name goes by the host's"
+    assert context["client"], "an unnamed worker uses the host name"

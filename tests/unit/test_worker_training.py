@@ -78,7 +78,7 @@ def start(site: Site, rank: int = 4) -> Adapter:
     return slice_adapter(initial_adapter(site.model.spec, 8, seed=5), rank, scaling=1.0)
 
 
-def test_the_libraries_below_a_trainer_take_the_device_that_was_chosen(tmp_path: Path) -> None:
+def test_transformers_and_accelerate_use_the_chosen_device(tmp_path: Path) -> None:
     chosen = torch.device("meta")  # any that is not the CPU
     settings = {"chosen": chosen, "output_dir": str(tmp_path), "report_to": "none"}
     trainer = ExactTrainer(model=torch.nn.Linear(1, 1), args=ExactTrainer.arguments_class(**settings))
@@ -117,7 +117,7 @@ def test_an_evaluation_changes_nothing_and_repeats_itself(site: Site) -> None:
     assert first.metrics.keys() == {"accuracy", "eval_loss"}
 
 
-def test_a_batch_in_parts_is_the_same_batch(site: Site) -> None:
+def test_gradient_accumulation_gives_the_same_update(site: Site) -> None:
     whole, _ = site.trained(start(site), local_steps=1)
     parts, _ = site.trained(start(site), local_steps=1, memory_batch=3)  # 4 = 2 + 2
     for name, factors in whole.modules.items():
@@ -128,7 +128,7 @@ def test_a_batch_in_parts_is_the_same_batch(site: Site) -> None:
 
 @pytest.mark.parametrize("memory_batch", [1, 2, 3])
 @pytest.mark.parametrize(("save", "order"), [(save_bert, BERT_ORDER), (save_distilbert, DISTILBERT_ORDER)])
-def test_a_model_that_takes_any_argument_learns_the_same_from_parts(
+def test_gradient_accumulation_is_exact_for_models_that_accept_any_kwargs(
     tmp_path: Path, save: Any, order: ModelOrder, memory_batch: int
 ) -> None:
     site = site_of(save(tmp_path, dropout=0.0), order, moods(14))
@@ -144,7 +144,7 @@ def test_a_model_that_takes_any_argument_learns_the_same_from_parts(
         np.testing.assert_allclose(parts.tensors[name], tensor, atol=1e-4)
 
 
-def test_work_in_parts_is_heard_of_at_every_part(site: Site) -> None:
+def test_progress_is_reported_for_every_micro_batch(site: Site) -> None:
     seen: list[int] = []
     write_adapter(site.model, start(site), scaling=1.0)
     plan = dataclasses.replace(PLAN, local_steps=1)
@@ -183,7 +183,7 @@ def test_epochs_count_when_no_steps_are_given(site: Site) -> None:
     assert steps_of(site, local_steps=0, local_epochs=0.5)[-1] == (4, 4)
 
 
-def test_more_steps_than_data_goes_round_again(site: Site) -> None:
+def test_more_steps_than_batches_start_another_epoch(site: Site) -> None:
     assert steps_of(site, local_steps=10)[-1] == (10, 10)
 
 
@@ -236,14 +236,14 @@ def test_a_plan_with_nothing_to_do_is_refused(site: Site, plan: dict[str, Any]) 
         site.trained(start(site), **plan)
 
 
-# ---------------------------------------------------------------- what a method asks of its clients
+# ---------------------------------------------------------------- what a method requires of its clients
 
 
 def kept_lora_A(one: Adapter, other: Adapter) -> list[bool]:
     return [np.array_equal(one.modules[name].lora_A, other.modules[name].lora_A) for name in one.modules]
 
 
-def test_a_plan_that_freezes_lora_A_trains_lora_B_alone(site: Site) -> None:
+def test_a_plan_that_freezes_lora_A_trains_only_lora_B(site: Site) -> None:
     first = start(site)
     adapter, _ = site.trained(first, freezes_lora_A=True, weight_decay=0.1)
     assert all(kept_lora_A(adapter, first))
@@ -273,7 +273,7 @@ def test_a_head_is_trained_beside_a_frozen_lora_A(tmp_path: Path) -> None:
 
 
 def pruned(site: Site, pruning: Pruning | None, memory_batch: int | None = None) -> tuple[Adapter, float]:
-    """One step from an adapter that changes what the model says; the loss it started from."""
+    """Train one step from a random adapter. Return the trained adapter and the initial loss."""
     write_adapter(site.model, random_adapter(site.model.spec, 4), scaling=1.0)
     outcome = train(
         site.model,
@@ -307,7 +307,7 @@ def test_the_pruning_term_pulls_at_no_direction_that_is_kept(site: Site) -> None
     heavy, _ = pruned(site, Pruning(share=0.5, penalty=1e6))
     before = random_adapter(site.model.spec, 4)
     for name, factors in heavy.modules.items():
-        # Beside that gradient every other is nothing, so what is kept stays where it was but for AdamW's epsilon.
+        # This gradient dwarfs all others, so the kept directions move only because of AdamW's epsilon.
         np.testing.assert_allclose(factors.lora_A[:2], before.modules[name].lora_A[:2], atol=PLAN.learning_rate)
         assert (np.abs(factors.lora_A[2:]) < np.abs(before.modules[name].lora_A[2:])).mean() > 0.9
 
@@ -318,7 +318,7 @@ def test_a_rank_that_cannot_shrink_has_no_pruning_term(site: Site) -> None:
     assert encode(again) == encode(plain)
 
 
-def test_a_pruning_term_of_an_adapter_that_is_nothing_is_a_number(site: Site) -> None:
+def test_the_pruning_term_of_a_zero_adapter_is_finite(site: Site) -> None:
     write_adapter(site.model, start(site), scaling=1.0)
     outcome = train(
         site.model,

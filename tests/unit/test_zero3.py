@@ -1,4 +1,4 @@
-"""DeepSpeed's stage 3 around a frozen base, in a group of one: weights are away there, too, when they are not used."""
+"""DeepSpeed ZeRO-3 on a frozen base model, in a single-process group, which also releases unused weights."""
 
 from collections.abc import Iterator
 from importlib.util import find_spec
@@ -33,7 +33,7 @@ def group() -> Iterator[Group]:
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
     yield Group()
     distributed.destroy_process_group()
-    nn.functional.linear = plain  # DeepSpeed replaces it for a process's life
+    nn.functional.linear = plain  # DeepSpeed replaces it for the whole process
 
 
 def loaded(folder: Path, order: ModelOrder, group: Group | None, how: Zero3 = ALL_PARTED) -> AdaptedModel:
@@ -55,7 +55,7 @@ def assert_same(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor
         torch.testing.assert_close(found[name], gradient, msg=name)
 
 
-def test_a_head_that_is_computed_without_its_layer_is_there_on_the_way_back(tmp_path: Path, group: Group) -> None:
+def test_a_fused_head_is_gathered_for_the_backward_pass(tmp_path: Path, group: Group) -> None:
     tiny_llama(tmp_path)
     both = []
     for over in (None, group):
@@ -65,12 +65,14 @@ def test_a_head_that_is_computed_without_its_layer_is_there_on_the_way_back(tmp_
     assert_same(both[1], both[0])
 
 
-def test_weights_are_gathered_for_a_pass_alone_and_a_trained_head_stays(tmp_path: Path, group: Group) -> None:
+def test_weights_are_gathered_only_during_a_pass_and_a_trained_head_is_not_sharded(
+    tmp_path: Path, group: Group
+) -> None:
     save_bert(tmp_path, layers=2, dropout=0.0)
     inputs = {"input_ids": IDS, "labels": torch.tensor([1])}
     expected = gradients(loaded(tmp_path, BERT_ORDER, None), **inputs)
     model = loaded(tmp_path, BERT_ORDER, group)
-    for _ in range(3):  # the first pass records, the second and third fetch ahead
+    for _ in range(3):  # the first pass records, the second and third prefetch
         assert_same(gradients(model, **inputs), expected)
     frozen = [p for p in model.base.parameters() if hasattr(p, "ds_numel")]
     assert sum(p.numel() for p in frozen) == 0
@@ -96,7 +98,7 @@ def test_auto_is_what_transformers_makes_of_the_hidden_size(tmp_path: Path, grou
         ({"offload_param": {"devise": "cpu"}}, r"offload_param\.devise: there is no such key; did you mean device"),
     ],
 )
-def test_what_deepspeed_does_not_take_is_told_with_the_file(
+def test_invalid_deepspeed_settings_are_reported_with_the_file(
     tmp_path: Path, group: Group, said: dict[str, Any], told: str
 ) -> None:
     tiny_llama(tmp_path)
