@@ -1,4 +1,4 @@
-"""A worker that trains nothing: the agent against a scripted coordinator, and a real trainer with test data."""
+"""Evaluation-only workers: the agent against a scripted coordinator, and a real trainer with test data."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ async def evaluator_works(site: Site, policy: SitePolicy = SitePolicy(), rank: i
     await work(site.config().model_copy(update=changes), TRAINER, site.time.clock)
 
 
-async def test_an_evaluator_says_so_when_it_joins_and_evaluates(site: Site) -> None:
+async def test_an_evaluator_declares_its_role_when_it_joins_and_evaluates(site: Site) -> None:
     site.script.tasks = [evaluate(1), evaluate(2)]
 
     await evaluator_works(site)
@@ -52,7 +52,7 @@ async def test_an_evaluator_says_so_when_it_joins_and_evaluates(site: Site) -> N
     assert kinds[0]["words"].endswith("; evaluates only")
 
 
-async def test_an_ordinary_worker_does_not(site: Site) -> None:
+async def test_an_ordinary_worker_does_not_join_as_an_evaluator(site: Site) -> None:
     site.script.tasks = [evaluate(1)]
 
     await site.work()
@@ -61,7 +61,7 @@ async def test_an_ordinary_worker_does_not(site: Site) -> None:
     assert not join.profile.evaluates_only
 
 
-async def test_an_evaluator_refuses_to_train_and_lives_on(site: Site) -> None:
+async def test_an_evaluator_refuses_to_train_and_keeps_running(site: Site) -> None:
     site.script.tasks = [train(1), evaluate(2)]
 
     await evaluator_works(site)
@@ -75,13 +75,13 @@ async def test_an_evaluator_refuses_to_train_and_lives_on(site: Site) -> None:
     assert refusal["reason"] == "policy_refused"
 
 
-async def test_an_evaluator_without_a_rank_of_its_own_holds_the_whole_adapter(site: Site) -> None:
+async def test_an_evaluator_without_a_rank_gets_the_full_adapter(site: Site) -> None:
     await evaluator_works(site, rank=0)
     await evaluator_works(site, SitePolicy(max_rank=2), rank=0)
     assert [join.profile.max_rank for join in site.coordinator.joins] == [4, 2]  # the script's global rank is 4
 
 
-async def test_what_the_task_asks_reaches_the_trainer_only_within_the_policy(site: Site) -> None:
+async def test_evaluation_options_reach_the_trainer_only_within_the_policy(site: Site) -> None:
     long, short = evaluate(1), evaluate(2)
     for task, tokens in ((long, 300), (short, 200)):
         task.evaluation.CopyFrom(pb.EvaluationPlan(method="generation", max_new_tokens=tokens, match="last-number"))
@@ -94,12 +94,12 @@ async def test_what_the_task_asks_reaches_the_trainer_only_within_the_policy(sit
     told = [(f.lease_token, f.reason, f.message) for f in site.coordinator.failures]
     assert told == [
         (1, "policy_refused", "site policy: round 1 asks for new tokens 300; at most 200 is allowed here"),
-        (3, "invalid_request", "the worker's log says more"),
+        (3, "invalid_request", "see the worker's log for details"),
     ]
     assert [e.lease_token for e in site.coordinator.evaluations] == [2]
 
 
-async def test_few_examples_are_as_telling_at_an_evaluator(site: Site) -> None:
+async def test_min_examples_also_applies_to_an_evaluator(site: Site) -> None:
     with pytest.raises(PolicyRefused, match="40 test examples, but min_examples is 41"):
         await evaluator_works(site, SitePolicy(min_examples=41))
     assert site.coordinator.joins == []
@@ -170,7 +170,7 @@ def test_an_evaluator_needs_no_training_data_and_may_have_some() -> None:
 @pytest.mark.search
 @pytest.mark.torch
 @pytest.mark.timeout(300)
-async def test_its_trainer_reads_the_test_data_alone(tmp_path: Path) -> None:
+async def test_an_evaluators_trainer_reads_only_the_test_data(tmp_path: Path) -> None:
     save_vit(tmp_path)
     (tmp_path / "test.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(6)))
     config = WorkerConfig(

@@ -1,4 +1,4 @@
-"""The examples as a newcomer runs them: the tiny variants end to end, and their adapters in stock PEFT."""
+"""Run the tiny variants of the examples end to end, as a new user would, and load their adapters with stock PEFT."""
 
 import json
 import math
@@ -25,7 +25,7 @@ def run(*command: str, cwd: Path) -> str:
 
 
 def federate(folder: Path, example: str, *options: str) -> str:
-    """What `raflora local` printed, after exactly the command that the preparation tells."""
+    """Prepare the example, run the `raflora local` command that the preparation prints, and return its output."""
     told = run(str(EXAMPLES / example / "prepare.py"), "fed", "--tiny", *options, cwd=folder)
     command = next(line for line in told.splitlines() if line.strip().startswith("raflora local")).split()
     words = [str(p) for word in command[1:] for p in (sorted(folder.glob(word)) if "*" in word else [word])]
@@ -45,14 +45,14 @@ def test_gsm8k_with_a_tiny_llama(tmp_path: Path) -> None:
     assert len(re.findall(r"^round \d/3  5/5 workers  exact match", screen, re.MULTILINE)) == 3
     losses = loss_of(tmp_path / "fed" / "logs", "evaluated", "eval_loss")
     assert len(losses) == 3
-    # The base has read no answer: for an even guess among its tokens the loss would be ln 512.
+    # The base model has seen no answers. A uniform guess over its tokens would have a loss of ln 512.
     assert losses[-1] < losses[0] < math.log(512)
     assert losses[-1] < losses[0] - 0.1
     assert answers_of(tmp_path / "fed")
 
 
 def answers_of(folder: Path) -> bool:
-    """Whether stock transformers and PEFT load model and adapter, and the adapter changes what the model says."""
+    """Load the model and adapter with stock transformers and PEFT, and return whether the adapter lowers the loss."""
     import torch  # noqa: PLC0415
     from peft import PeftModel  # noqa: PLC0415
     from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415
@@ -76,7 +76,7 @@ def test_cifar100_with_a_tiny_vit(tmp_path: Path) -> None:
     screen = federate(tmp_path, "vit-cifar100")
     accuracies = [float(found) for found in re.findall(r"accuracy ([\d.]+) %", screen)]
     assert len(accuracies) >= 5  # it may stop early: patience 4
-    assert accuracies[-1] > 40  # of ten classes that are about as frequent
+    assert accuracies[-1] > 40  # there are ten roughly balanced classes
     names = json.loads((tmp_path / "fed" / "adapter" / "adapter_config.json").read_text())
     assert names["modules_to_save"] == ["classifier"]
 
@@ -103,7 +103,7 @@ def test_the_edge_services_are_units_that_systemd_understands(role: str, setting
 @pytest.mark.search
 @pytest.mark.parametrize("task", ["entities", "texts"])
 def test_a_pretrained_model_at_five_sites(task: str, tmp_path: Path) -> None:
-    """The whole script, with a tiny model in the place of the hub's and requests of four words."""
+    """Run the whole script with a tiny model instead of the Hub model, and with very short texts."""
     save_distilbert(tmp_path / "model", layers=6, width=64)  # rank 64 must fit
     texts = [("good film", "praise"), ("bad book", "blame")]
     records = [
@@ -128,9 +128,9 @@ def test_a_pretrained_model_at_five_sites(task: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("task", "file"), [("pictures", "cifar10/images.zip"), ("json", "snips/train.jsonl")])
-def test_an_example_without_its_data_says_where_to_have_them(task: str, file: str, tmp_path: Path) -> None:
+def test_an_example_without_its_data_explains_how_to_create_it(task: str, file: str, tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / "pretrained" / "run.py"), task, "--data", str(tmp_path)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
-    assert f"{tmp_path / file} is not there; the section Data of docs/results.md says how to make it" in done.stderr
+    assert f"{tmp_path / file} does not exist; see docs/how-to/datasets.md for how to create it" in done.stderr
     assert not list(tmp_path.iterdir())

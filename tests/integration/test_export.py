@@ -1,6 +1,6 @@
-"""What `raflora export` writes, loaded back: every kind of folder of four kinds of model says what the federation says.
+"""Every form of `raflora export`, for several model types, loads back and reproduces the federation's logits.
 
-The printed lines run in a Python of their own that cannot import raflora and, for merged models, cannot import PEFT.
+The printed loading code runs in a separate interpreter that cannot import raflora or, for merged models, PEFT.
 """
 
 import io
@@ -48,7 +48,7 @@ CASES = [(name, form) for name in KINDS for form in FLAGS]
 
 @dataclass(frozen=True)
 class Made:
-    """Every export of every model: folders, what was printed, and what each folder answered elsewhere."""
+    """Every export of every model: its folder, the printed text, and its outputs in the separate interpreter."""
 
     models: dict[str, Trained]
     folders: dict[Case, Path]
@@ -63,7 +63,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
     folders = {(name, form): around / f"{name}-{form}" for name, form in CASES}
     told = {}
     for name, form in CASES:
-        # All but the first are made of the first's folder, when no coordinator runs any more.
+        # All other forms are exported from the adapter folder, after the coordinator has stopped.
         source: tuple[object, ...] = ("--from", folders[name, "adapter"])
         base: tuple[object, ...] = ("--model", models[name].base, "--offline") if "--merged" in FLAGS[form] else ()
         if form == "adapter":
@@ -76,7 +76,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
 
 
 def export(folder: Path, *flags: object) -> str:
-    """What a successful export printed."""
+    """Run an export that must succeed, and return what it printed."""
     said = io.StringIO()
     with redirect_stdout(said):
         assert main(["export", str(folder), *map(str, flags)]) == 0
@@ -84,7 +84,7 @@ def export(folder: Path, *flags: object) -> str:
 
 
 def elsewhere(around: Path, models: dict[str, Trained], told: dict[Case, str]) -> dict[Case, dict[str, Any]]:
-    """What the models that the printed lines load answer there; base models are named relative to `around`."""
+    """Run the printed loading code in a separate interpreter. Base model paths are relative to `around`."""
     cases = sorted(told, key=lambda case: "merged" not in case[1])  # PEFT cannot be hidden once it is loaded
     jobs = [
         {
@@ -112,14 +112,14 @@ def elsewhere(around: Path, models: dict[str, Trained], told: dict[Case, str]) -
 
 
 @pytest.mark.parametrize(("name", "form"), CASES)
-def test_the_printed_lines_load_what_the_federation_has(name: str, form: str, made: Made) -> None:
+def test_the_printed_code_reproduces_the_federations_logits(name: str, form: str, made: Made) -> None:
     expected = made.models[name].logits(CUT if "cut" in form else RANK)
     np.testing.assert_allclose(made.answers[name, form]["logits"], expected, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_the_cut_and_the_base_alone_say_something_else(name: str, made: Made) -> None:
-    """Or the test above could not fail."""
+def test_truncating_or_removing_the_adapter_changes_the_logits(name: str, made: Made) -> None:
+    """Control: without these differences, the test above could not fail."""
     model = made.models[name]
     whole, cut = model.logits(), model.logits(CUT)
     none = replace(model, adapter=model.without_update()).logits()
@@ -128,7 +128,7 @@ def test_the_cut_and_the_base_alone_say_something_else(name: str, made: Made) ->
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_merged_cut_is_the_base_plus_the_truncated_product(name: str, made: Made) -> None:
+def test_a_truncated_merge_is_the_base_plus_the_truncated_product(name: str, made: Made) -> None:
     model = made.models[name]
     auto_class = model.model.task.auto_class
     base, merged = (
@@ -153,7 +153,7 @@ def test_a_merged_classifier_knows_its_classes(name: str, form: str, made: Made)
 
 
 @pytest.mark.parametrize("form", FLAGS)
-def test_a_classifier_that_was_made_to_write_pads_as_in_training(form: str, made: Made) -> None:
+def test_a_classifier_built_on_a_causal_model_pads_as_in_training(form: str, made: Made) -> None:
     assert made.answers["gpt2-classifier", form]["padding"] == EOS
     assert np.shape(made.answers["gpt2-classifier", form]["logits"]) == (len(TWO_TEXTS), len(MOODS))
 
@@ -184,7 +184,7 @@ def test_every_folder_has_a_card_and_a_record_and_nothing_else_of_ours(made: Mad
     assert names_in(made.folders["llama", "adapter"]) == common | {CONFIG_FILE, WEIGHTS_FILE}
     merged = {"config.json", "generation_config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"}
     modes = {path.stat().st_mode for path in made.folders["llama", "merged"].iterdir()}
-    assert len(modes) == 1  # whoever may read the one may read the other
+    assert len(modes) == 1  # all files have the same permissions
     assert names_in(made.folders["llama", "merged"]) == common | merged | {"chat_template.jinja"}
     assert not [path for path in made.folders["llama", "merged"].parent.iterdir() if path.name.startswith(".")]
 
@@ -193,14 +193,14 @@ def names_in(folder: Path) -> set[str]:
     return {path.name for path in folder.iterdir()}
 
 
-def test_the_card_tells_the_story_and_names_nobody(made: Made) -> None:
+def test_the_model_card_describes_the_training_without_client_names(made: Made) -> None:
     for form in ("adapter", "merged-cut"):
         folder = made.folders["bert", form]
         card = (folder / "README.md").read_text(encoding="utf-8")
-        assert "Trained by 2 clients" in card
-        assert "| round | 2 of 2 |" in card
+        assert "fine-tuned by 2 clients" in card
+        assert "| Round | 2 of 2 |" in card
         assert "| 2 | 1 | 200 | 2 |" in card  # rank, clients, examples of the last round, updates
-        assert "| clients' own data | 70.0 % | 0.250 |" in card
+        assert "| Clients (federated) | 70.0 % | 0.250 |" in card
         assert made.models["bert"].model.base_model_digest in card
         assert "hospital" not in card
         assert "hospital" not in (folder / "raflora.json").read_text()
@@ -235,17 +235,17 @@ def test_a_base_of_other_weights_is_refused_with_both_digests(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_quantised_base_is_refused(made: Made, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_quantized_base_is_refused(made: Made, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     base = tmp_path / "base"
     base.mkdir()
     config = json.loads((made.models["llama"].base / "config.json").read_text())
     (base / "config.json").write_text(json.dumps(config | {"quantization_config": {"load_in_4bit": True}}))
     flags = ("--from", made.folders["llama", "adapter"], "--merged", "--model", base)
     assert main(["export", str(tmp_path / "merged"), *map(str, flags)]) == 2
-    assert "its weights are quantised" in capsys.readouterr().err
+    assert "its weights are quantized" in capsys.readouterr().err
 
 
-def test_an_adapter_may_take_the_place_of_a_merged_model(made: Made, tmp_path: Path) -> None:
+def test_an_adapter_can_overwrite_a_merged_model(made: Made, tmp_path: Path) -> None:
     folder, source = tmp_path / "model", made.folders["llama", "adapter"]
     export(folder, "--from", source, "--merged", "--model", made.models["llama"].base)
     (folder / "mine.txt").write_text("mine")
@@ -285,13 +285,11 @@ def test_a_layer_that_shares_its_weights_is_not_merged_into(tmp_path: Path) -> N
         tmp_path / "adapter", Adapter({"lm_head": factors}, {}), scaling=1.0, base_model="b", task="causal-lm",
         modules_to_save=[],
     )  # fmt: skip
-    with pytest.raises(
-        ModelError, match=r"lm_head\.weight and model\.embed_tokens\.weight are one and the same tensor"
-    ):
+    with pytest.raises(ModelError, match=r"lm_head\.weight and model\.embed_tokens\.weight are the same tensor"):
         merge.merge(order_of(base, tmp_path / "adapter"), tmp_path)
 
 
-def test_a_gpu_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merging_does_not_use_the_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     base, into = tmp_path / "base", tmp_path / "merged"
     config = LlamaConfig(
         vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2
@@ -323,8 +321,8 @@ def test_a_merged_model_that_loads_as_another_one_is_refused(tmp_path: Path) -> 
     order = order_of(base, tmp_path / "adapter")
     written = merge._write_merged(order, base, into)
     merge._check_written(order, into, written)
-    shutil.copyfile(base / "model.safetensors", into / "model.safetensors")  # as if the sum had got lost
-    with pytest.raises(ModelError, match=rf"another one from its files: 1 tensors differ \({layer}.weight\)"):
+    shutil.copyfile(base / "model.safetensors", into / "model.safetensors")  # as if the merged weights were lost
+    with pytest.raises(ModelError, match=rf"a different model from it: 1 tensors differ \({layer}.weight\)"):
         merge._check_written(order, into, written)
 
 
@@ -339,7 +337,7 @@ def order_of(base: Path, adapter: Path) -> merge.MergeRequest:
     )
 
 
-def test_an_adapter_of_which_peft_takes_a_part_is_not_merged(tmp_path: Path) -> None:
+def test_an_adapter_that_peft_loads_only_partly_is_not_merged(tmp_path: Path) -> None:
     base = tmp_path / "base"
     config = LlamaConfig(
         vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2
@@ -358,7 +356,9 @@ def test_an_adapter_of_which_peft_takes_a_part_is_not_merged(tmp_path: Path) -> 
     assert list(into.iterdir()) == []
 
 
-def test_vllm_is_told_how(made: Made, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_export_for_vllm_prints_the_serve_command(
+    made: Made, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     said = export(
         tmp_path / "served", "--from", made.folders["llama", "adapter"], "--for", "vllm", "--model", "org/llama"
     )
@@ -371,6 +371,6 @@ def test_vllm_is_told_how(made: Made, tmp_path: Path, capsys: pytest.CaptureFixt
 
 
 def test_a_rank_that_the_folder_lacks_is_refused(made: Made, tmp_path: Path) -> None:
-    for source in ("adapter", "padded"):  # zeros are no directions
+    for source in ("adapter", "padded"):  # zero padding does not count toward the rank
         flags = ["--from", str(made.folders["bert", source]), "--rank", "5"]
         assert main(["export", str(tmp_path / "cut"), *flags]) == 3

@@ -1,9 +1,10 @@
-"""`raflora export --push-to`: what reaches a hub, and what is said when nothing can.
+"""`raflora export --push-to`: the files that reach the Hub, and the errors when the upload is not possible.
 
-The hub is a canned one, with real HTTP; the library reads its address and the login when it is imported, so each export
-is a process of its own. No test has ever spoken to the real hub.
+The tests use a fake Hub over real HTTP, never the real Hub. huggingface_hub reads its endpoint and token at import,
+so each export runs in a separate process.
 """
 
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -52,30 +53,33 @@ def test_the_folder_reaches_the_hub_and_nothing_else_does(private: bool, tmp_pat
 
 
 @pytest.mark.parametrize("status", [401, 403, 500])
-def test_a_hub_that_refuses_leaves_the_folder_and_one_sentence(status: int, tmp_path: Path) -> None:
+def test_a_rejected_upload_keeps_the_folder_and_prints_one_line(status: int, tmp_path: Path) -> None:
     with serving_hub(CannedHub(status=status)) as address:
         ended = push(tmp_path / "adapter", HF_ENDPOINT=address, HF_TOKEN=TOKEN)
     assert ended.returncode == 1
     assert len(ended.stderr.strip().splitlines()) == 1, ended.stderr
-    assert "--push-to ada/moods: the hub did not take it: " in ended.stderr
+    assert "--push-to ada/moods: the upload failed: " in ended.stderr
     assert "`hf upload ada/moods" in ended.stderr
     assert TOKEN not in ended.stderr
     assert (tmp_path / "adapter" / "adapter_model.safetensors").is_file()
 
 
-def test_a_hub_that_is_not_there_is_said_in_one_sentence(tmp_path: Path) -> None:
-    ended = push(tmp_path / "adapter", HF_ENDPOINT="http://127.0.0.1:9", HF_TOKEN=TOKEN)
+def test_an_unreachable_hub_is_reported_in_one_line(tmp_path: Path) -> None:
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
+        ended = push(tmp_path / "adapter", HF_ENDPOINT=f"http://127.0.0.1:{reserved.getsockname()[1]}", HF_TOKEN=TOKEN)
     assert ended.returncode == 1
     assert len(ended.stderr.strip().splitlines()) == 1, ended.stderr
-    assert "the hub did not take it" in ended.stderr
+    assert "the upload failed" in ended.stderr
 
 
 @pytest.mark.parametrize(
     ("environment", "said"),
-    [({}, "nobody is logged in here; run `hf auth login`"), ({"HF_HUB_OFFLINE": "1"}, "HF_HUB_OFFLINE is set")],
+    [({}, "not logged in; run `hf auth login`"), ({"HF_HUB_OFFLINE": "1"}, "HF_HUB_OFFLINE is set")],
 )
-def test_without_a_login_or_a_network_nothing_is_made(environment: dict[str, str], said: str, tmp_path: Path) -> None:
-    ended = push(tmp_path / "adapter", **environment)
+def test_nothing_is_exported_when_logged_out_or_offline(environment: dict[str, str], said: str, tmp_path: Path) -> None:
+    with serving_hub(CannedHub()) as address:
+        ended = push(tmp_path / "adapter", HF_ENDPOINT=address, **environment)
     assert ended.returncode == 1
     assert said in ended.stderr
     assert not (tmp_path / "adapter").exists()

@@ -1,4 +1,4 @@
-"""`raflora export` from a real coordinator, from its export_dir, and from a folder of its own: the same adapter."""
+"""`raflora export` gives the same adapter from a real coordinator, from its export_dir and from an earlier export."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from raflora.worker.peft_format import read_peft_folder
 
 @dataclass(frozen=True)
 class Federation:
-    """One that has finished and still answers."""
+    """A finished federation whose coordinator is still running."""
 
     address: str
     export_dir: Path
@@ -54,7 +54,7 @@ def export(folder: Path, *flags: object) -> int:
 
 
 def product(folder: Path, rank: int) -> np.ndarray:
-    """scaling lora_B lora_A of one layer, of the first directions."""
+    """Return scaling * lora_B @ lora_A for one layer, truncated to `rank`."""
     adapter, scaling = read_peft_folder(folder)
     factors = adapter.modules["encoder.0.query"]
     return scaling * factors.lora_B[:, :rank] @ factors.lora_A[:rank]
@@ -80,13 +80,14 @@ def test_the_best_adapter_is_one_of_a_round_that_was_evaluated(federation: Feder
     assert origin.adapter_digest
     assert origin.measured is not None
     assert origin.measured.round == 1
-    assert [group.updates for group in origin.groups] == [1, 1, 1], "what came later is no part of it"
+    assert [group.updates for group in origin.groups] == [1, 1, 1], "later updates are not counted"
 
 
-def test_the_card_has_the_story_of_both_rounds(federation: Federation, tmp_path: Path) -> None:
+def test_the_model_card_covers_both_rounds(federation: Federation, tmp_path: Path) -> None:
     assert export(tmp_path / "adapter", "--coordinator", federation.address) == 0
     card = (tmp_path / "adapter" / "README.md").read_text()
-    assert "| round | 2 of 2 |" in card
+    assert "| Round | 2 of 2 |" in card
+    assert "## Training clients" in card
     for line in ("| 2 | 1 | 10 | 2 |", "| 4 | 1 | 20 | 2 |", "| 8 | 1 | 30 | 2 |"):
         assert line in card
     origin = read_origin(tmp_path / "adapter")
@@ -96,21 +97,21 @@ def test_the_card_has_the_story_of_both_rounds(federation: Federation, tmp_path:
     assert not {"ada", "bob", "eve"} & set(card.split())
 
 
-def test_the_coordinators_own_folder_says_where_it_comes_from(federation: Federation, tmp_path: Path) -> None:
+def test_the_coordinators_export_dir_records_its_origin(federation: Federation, tmp_path: Path) -> None:
     origin = read_origin(federation.export_dir)
     assert (origin.federation, origin.round, origin.global_rank) == ("digits", 2, 8)
     assert export(tmp_path / "adapter", "--from", federation.export_dir) == 0
-    assert "Who trained it" not in (tmp_path / "adapter" / "README.md").read_text()
+    assert "Training clients" not in (tmp_path / "adapter" / "README.md").read_text()
 
 
-def test_a_folder_knows_how_many_of_its_directions_are_zeros(federation: Federation, tmp_path: Path) -> None:
+def test_a_padded_folder_records_its_unpadded_rank(federation: Federation, tmp_path: Path) -> None:
     assert export(tmp_path / "cut", "--from", federation.export_dir, "--rank", 2, "--pad-to", 16) == 0
     assert export(tmp_path / "again", "--from", tmp_path / "cut") == 0
     assert read_peft_folder(tmp_path / "again")[0].rank == 2
     assert export(tmp_path / "more", "--from", tmp_path / "cut", "--rank", 3) == 3
 
 
-def test_a_folder_may_be_made_of_itself(federation: Federation, tmp_path: Path) -> None:
+def test_an_export_can_overwrite_its_source(federation: Federation, tmp_path: Path) -> None:
     assert export(tmp_path / "one", "--from", federation.export_dir) == 0
     assert export(tmp_path / "one", "--from", tmp_path / "one", "--rank", 2, "--overwrite") == 0
     assert read_peft_folder(tmp_path / "one")[0].rank == 2

@@ -1,4 +1,4 @@
-"""Requests that come twice, late or in another order, and answers that nobody hears: everything counts once."""
+"""Duplicated, late or reordered requests and lost responses: every request takes effect exactly once."""
 
 import asyncio
 import random
@@ -25,7 +25,7 @@ UNKNOWN_FIELD = b"\xc2\x3e\x03new"
 
 
 async def undisturbed(folder: Path) -> list[str]:
-    """The adapters of a federation to which nothing happened."""
+    """Return the adapter digests of a federation that runs without faults."""
     config = two_rounds(folder)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(work(client) for client in clients))
@@ -43,7 +43,7 @@ async def adapters(observer) -> list[str]:
 
 
 async def work(client: NumpyClient) -> None:
-    """Until the end; what was accepted before its answer was lost is a duplicate."""
+    """Work until the federation finishes. A result that was accepted but whose response was lost is a duplicate."""
     while True:
         polled = await client.rpc.poll_task(30.0)
         for task in polled.tasks:
@@ -53,7 +53,7 @@ async def work(client: NumpyClient) -> None:
             return
 
 
-# ---------------------------------------------------------------- one answer
+# ---------------------------------------------------------------- one response
 
 
 async def test_joining_a_hundred_times_makes_one_client_and_no_event(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ async def test_an_update_whose_acknowledgement_was_lost_gets_the_same_receipt_an
             task = await ada.fetch_task()
             content = await ada.train(task)
             line.lose_answers[method] = 1
-            if method == "UploadAdapter":  # a stream is not repeated by gRPC but by who holds the file
+            if method == "UploadAdapter":  # gRPC does not retry a stream; the caller that holds the file does
                 with pytest.raises(Unavailable):
                     await ada.upload(task, content)
             assert await ada.upload(task, content) == len(content)
@@ -135,7 +135,7 @@ async def test_a_submission_that_overtakes_and_one_that_comes_after_the_next_lea
         await ada.upload(older, content)
         line.hold["SubmitUpdate"] = held = asyncio.Event()
         late = asyncio.create_task(ada.submit(older, content))
-        again = NumpyClient(address, ada.client_id, ada.rank, ada.num_examples)  # it was started once more
+        again = NumpyClient(address, ada.client_id, ada.rank, ada.num_examples)  # the same worker, restarted
         newer = await again.fetch_task()
         assert not await again.rpc.heartbeat(older.lease_token, Progress("training"))
         held.set()
@@ -150,37 +150,37 @@ async def test_a_worker_with_an_older_lease_cannot_drop_the_upload_of_its_succes
     async with serving(config_of(tmp_path)) as address, clients_of(address, RANKS) as (ada, _, _):
         older = await ada.fetch_task()
         content = await ada.train(older)
-        another = Blob(digest_of(bytes(len(content))), len(content))  # as long, and other bytes
+        another = Blob(digest_of(bytes(len(content))), len(content))  # same length, different bytes
         await ada.rpc.begin_upload(older.lease_token, another)
-        again = NumpyClient(address, ada.client_id, ada.rank, ada.num_examples)  # it was started once more
+        again = NumpyClient(address, ada.client_id, ada.rank, ada.num_examples)  # the same worker, restarted
         newer = await again.fetch_task()
         assert await again.upload(newer, content) == len(content)
-        with pytest.raises(LeaseSuperseded, match=f"'ada': lease {older.lease_token} was followed by"):
+        with pytest.raises(LeaseSuperseded, match=f"'ada': lease {older.lease_token} was superseded by"):
             await ada.rpc.begin_upload(older.lease_token, another)
         assert await again.submit(newer, content) is Outcome.ACCEPTED
         await again.rpc.close()
 
 
-async def test_nobody_uploads_under_a_lease_that_was_never_given(tmp_path: Path) -> None:
+async def test_an_upload_under_a_lease_that_was_never_issued_is_rejected(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, clients_of(address, RANKS) as (ada, bob, _):
         task = await ada.fetch_task()
         content = await ada.train(task)
         blob = Blob(digest_of(content), len(content))
-        with pytest.raises(UnknownTask, match=f"'ada': lease {task.lease_token + 1} was never given"):
+        with pytest.raises(UnknownTask, match=f"'ada': lease {task.lease_token + 1} was never issued"):
             await ada.rpc.begin_upload(task.lease_token + 1, blob)
-        with pytest.raises(UnknownTask, match="'bob': lease 0 was never given"):
-            await bob.rpc.begin_upload(0, blob)  # and has fetched nothing
+        with pytest.raises(UnknownTask, match="'bob': lease 0 was never issued"):
+            await bob.rpc.begin_upload(0, blob)  # bob has not fetched a task
         assert await ada.upload(task, content) == len(content)
 
 
-async def test_a_lease_of_a_round_that_was_opened_anew_is_over(tmp_path: Path) -> None:
+async def test_reopening_a_round_invalidates_its_leases(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, clients_of(address, RANKS) as (ada, _, _):
         older = await ada.fetch_task()
         content = await ada.train(older)
         async with grpc.aio.insecure_channel(address) as channel:
             admin = admin_pb2_grpc.AdminServiceStub(channel)
             await admin.AbortRound(admin_pb2.AbortRoundRequest(round=older.round))
-        for _ in range(2):  # nobody has fetched the new task yet; then ada has
+        for _ in range(2):  # before and after ada fetches the new task
             with pytest.raises(LeaseSuperseded, match=f"'ada': lease {older.lease_token} .*; drop this task"):
                 await ada.upload(older, content)
             newer = await ada.fetch_task()

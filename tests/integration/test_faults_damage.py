@@ -1,4 +1,4 @@
-"""A flipped byte anywhere on the coordinator's disk: refused by name, or the adapter of the undisturbed run.
+"""A flipped byte anywhere on the coordinator's disk causes a specific error, or leaves the final adapter unchanged.
 
 `tests/faults/flip_bytes.py` does the same a thousand times, with any seed.
 """
@@ -32,19 +32,19 @@ def test_no_flipped_byte_makes_a_wrong_adapter_in_silence(ruin: Ruin, tmp_path: 
     made = list(trials(ruin, SEED, TRIALS, tmp_path))
     assert [str(trial) for trial in made if not trial.is_good] == []
     ended = Counter((trial.file.split("/")[0], trial.ended) for trial in made)
-    assert ended[("journal.sqlite-wal", "refused")] >= TRIALS // len(KINDS) - 2  # but for bytes that mean nothing
+    assert ended[("journal.sqlite-wal", "refused")] >= TRIALS // len(KINDS) - 2  # except for unused bytes
     assert ended[("blobs", "refused")] > 0
-    assert ended[("journal.sqlite-shm", "identical")] == TRIALS // len(KINDS)  # SQLite makes it anew
+    assert ended[("journal.sqlite-shm", "identical")] == TRIALS // len(KINDS)  # SQLite rebuilds this file
 
 
 # ---------------------------------------------------------------- bytes that arrived and were not submitted yet
 
 
-async def test_a_half_upload_that_rots_is_sent_again(tmp_path: Path) -> None:
+async def test_a_corrupted_partial_upload_is_sent_again(tmp_path: Path) -> None:
     await _finishes_in_spite_of_a_rotten_upload(tmp_path, stop_at=700)
 
 
-async def test_a_complete_upload_that_rots_before_it_is_submitted_is_sent_again(tmp_path: Path) -> None:
+async def test_a_complete_upload_corrupted_before_submission_is_sent_again(tmp_path: Path) -> None:
     await _finishes_in_spite_of_a_rotten_upload(tmp_path, stop_at=None)
 
 

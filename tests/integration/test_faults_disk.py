@@ -1,6 +1,6 @@
-"""A disk that is full, broken or held by somebody else, at each write: nothing acknowledged is lost or done twice.
+"""A full, failing or locked disk at each write: nothing that was acknowledged is lost or applied twice.
 
-Full and held are waited out, by workers and by the coordinator itself; broken is the end of the process, at once.
+Workers and the coordinator wait and retry while the disk is full or locked. An I/O error stops the process at once.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ WRITES = frozenset(
     {"part.writing", "file.writing", "file.renaming", "bytes.syncing", "shard.making", "blob.linking"}
     | {"upload.announcing", "journal.committing", "journal.checkpointing", "head.writing"}
 )
-WATCHERS = 2  # every one of them must hear it
+WATCHERS = 2  # every health watcher must be notified
 T = TypeVar("T")
 
 
@@ -63,7 +63,7 @@ def config_for(folder: Path, **changes: object) -> CoordinatorConfig:
 
 
 async def insist(call: Callable[[], Awaitable[T]]) -> T:
-    """As a worker does: what is too busy or unavailable is tried again."""
+    """Retry on TooBusy and Unavailable, as a worker does."""
     while True:
         try:
             return await call()
@@ -77,7 +77,7 @@ async def send(client: NumpyClient, task: Task, content: bytes) -> Outcome:
 
 
 async def work(client: NumpyClient) -> None:
-    """To the end of the federation, by a client that never gives up."""
+    """Work until the federation finishes, and never give up."""
     await insist(client.join)
     while True:
         polled = await insist(lambda: client.rpc.poll_task(30.0))
@@ -89,12 +89,12 @@ async def work(client: NumpyClient) -> None:
 
 async def do(client: NumpyClient, task: Task) -> None:
     outcome = await send(client, task, await client.train(task))
-    # Of an answer that did not come, the repetition finds what became of it.
+    # If a response was lost, the retry reports the outcome of the first attempt.
     assert outcome in (Outcome.ACCEPTED, Outcome.DUPLICATE, Outcome.STALE)
 
 
 async def play(config: CoordinatorConfig) -> str:
-    """A whole round; the digest of its adapter."""
+    """Run one round and return the digest of its adapter."""
     async with serving(config) as address, observing(address) as observer:
         clients = [NumpyClient(address, name, rank, 10 * (i + 1)) for i, (name, rank) in enumerate(RANKS.items())]
         await insist(clients[0].join)  # in this order
@@ -136,7 +136,7 @@ async def play_on_a_disk_that_fills(config: CoordinatorConfig, fails: Callable[[
         while True:
             try:
                 return await play(config), refused
-            except (TooBusy, OSError) as error:  # at the start: whoever supervises the process starts it again
+            except (TooBusy, OSError) as error:  # during startup; a process supervisor would restart the coordinator
                 if not isinstance(error, TooBusy) and not is_disk_full(error):
                     raise
     finally:
@@ -152,7 +152,7 @@ async def test_every_kind_of_write_finds_the_disk_full_at_first_and_every_fourth
     def fails(step: str, _: int) -> bool:
         is_first = step not in seen
         seen.add(step)
-        return is_first or random.random() < 0.25  # not by turns: a start of several writes would never get through
+        return is_first or random.random() < 0.25  # not periodic: startup needs several successful writes in a row
 
     config = config_for(tmp_path / "full")
     digest, refused = await play_on_a_disk_that_fills(config, fails)
@@ -170,7 +170,7 @@ async def test_the_disk_is_full_for_a_while_from_the_kth_write_on(tmp_path: Path
     check_once_each(config)
 
 
-async def test_a_round_that_cannot_be_published_waits_for_room_and_says_so(tmp_path: Path, expected: str) -> None:
+async def test_a_round_that_cannot_be_published_warns_and_waits_for_space(tmp_path: Path, expected: str) -> None:
     is_full = False
 
     def watch(step: str) -> None:
@@ -196,14 +196,14 @@ async def test_a_round_that_cannot_be_published_waits_for_room_and_says_so(tmp_p
 async def until(
     observer: Observer, holds: Callable[[status_pb2.FederationStatus], bool]
 ) -> status_pb2.FederationStatus:
-    """The status as soon as it holds; the calls themselves are the pause."""
+    """Poll until the status satisfies `holds`, and return it. The calls themselves pace the loop."""
     async with asyncio.timeout(60):
         while not holds(status := await observer.see()):
             pass
     return status
 
 
-# ---------------------------------------------------------------- full, to the byte
+# ---------------------------------------------------------------- a file system that is really full
 
 
 def fill_at(wanted: str, folder: Path, step: str) -> None:
@@ -229,7 +229,7 @@ async def test_on_a_disk_without_a_byte_nothing_is_lost_and_everything_goes_on_w
             assert status.phase == status_pb2.PHASE_TRAINING  # readable
             assert entries_of(config) == before
             filler.unlink()
-            # Full again when the round has closed: its adapter finds no room.
+            # Fill the disk again once the round has closed, so that there is no space for its adapter.
             failpoints.arm(partial(fill_at, "adapter.merged", disk))
             assert await insist(lambda: send(bob, tasks[1], contents[1])) is Outcome.ACCEPTED
             await until(observer, lambda status: any("not yet published" in line for line in status.warnings))
@@ -246,7 +246,7 @@ async def test_uploads_that_would_not_fit_are_refused_before_their_first_byte(tm
             task = await ada.fetch_task()
             content = await ada.train(task)
             (disk / "filler").write_bytes(bytes(2 << 20))
-            with pytest.raises(TooBusy, match=r"no room for this upload: the disk has .* keeps 2.0 MiB free"):
+            with pytest.raises(TooBusy, match=r"no space for this upload: the disk has .* keeps 2.0 MiB free"):
                 await ada.upload(task, content)
             status = await observer.see()
             assert any(line.startswith("uploads are refused: the disk has") for line in status.warnings)
@@ -261,7 +261,7 @@ async def test_uploads_that_would_not_fit_are_refused_before_their_first_byte(tm
 
 
 class BreakingFsync:
-    """The kth fsync fails; which file it was for, and which files were synced afterwards."""
+    """Fails the kth fsync, and records its file and the files that were synced afterward."""
 
     def __init__(self, kth: int) -> None:
         self._left = kth
@@ -296,7 +296,7 @@ async def test_a_failed_fsync_is_the_end_and_is_never_asked_again(
     except StorageFailed as failure:
         ended = failure
     monkeypatch.undo()
-    monkeypatch.setattr(durable, "_lost", set())  # what follows stands for a new process
+    monkeypatch.setattr(durable, "_lost", set())  # simulate a new process
     assert bool(ended) == bool(fsync.failed)
     assert fsync.failed not in fsync.synced_after
     accepted = [e.body for e in entries_of(config) if e.kind == "UpdateAccepted"]
@@ -312,7 +312,7 @@ async def _play_until_it_ends(config: CoordinatorConfig, acknowledged: list[str]
         either: set[asyncio.Future[Any]] = {running, listening}
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if listening.done():
-            with suppress(RafloraError):  # of any call, as soon as the coordinator has ended
+            with suppress(RafloraError):  # any call can fail once the coordinator has stopped
                 await _play_with(await listening, acknowledged)
     finally:
         running.cancel()
@@ -366,10 +366,10 @@ async def test_a_broken_disk_ends_the_process_with_a_status_and_health_says_so_b
             assert await asyncio.to_thread(process.wait) == 1
     finally:
         process.close()
-    assert any("did not keep what it was given" in line for line in process.output)
+    assert any("the disk failed to persist a write" in line for line in process.output)
 
 
-# ---------------------------------------------------------------- held by somebody else
+# ---------------------------------------------------------------- locked by another process
 
 
 async def test_a_database_that_another_process_locks_is_waited_out(

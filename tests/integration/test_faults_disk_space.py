@@ -1,4 +1,4 @@
-"""A federation whose coordinator has no room for a while goes on by itself, however long that takes."""
+"""A federation resumes automatically after its coordinator runs out of disk space, however long that lasts."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from raflora.worker.messages import Outcome, Task
 
 
 async def insist(client: NumpyClient, task: Task, content: bytes) -> Outcome:
-    """As a worker does: what finds no room is tried again."""
+    """Retry while there is no disk space, as a worker does."""
     while True:
         try:
             await client.upload(task, content)
@@ -57,7 +57,7 @@ async def test_a_round_waits_for_room_and_counts_against_nobody(tmp_path: Path) 
             assert (await observer.finished()).last_round.attempts == 1
 
 
-async def test_what_came_for_an_attempt_that_was_given_up_leaves_the_disk(tmp_path: Path) -> None:
+async def test_updates_of_an_abandoned_attempt_are_deleted(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__min_clients=2, rounds__quorum=2, rounds__round_deadline_seconds=2.0)
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 4}) as (ada, _):
         task = await ada.fetch_task()
@@ -74,11 +74,11 @@ async def test_what_came_for_an_attempt_that_was_given_up_leaves_the_disk(tmp_pa
     ("word", "message", "is_upload", "is_excused"),
     [
         ("time_limit", "nobody took it", True, True),
-        ("time_limit", "upload took longer than 60 s", False, True),  # as workers up to 0.2 say it
+        ("time_limit", "upload took longer than 60 s", False, True),  # the wording of workers up to 0.2
         ("time_limit", "train took longer than 60 s", False, False),
     ],
 )
-async def test_an_upload_that_is_given_up_for_want_of_room_counts_against_nobody(
+async def test_an_upload_that_fails_for_lack_of_space_does_not_count_against_the_client(
     tmp_path: Path, word: str, message: str, is_upload: bool, is_excused: bool
 ) -> None:
     config = config_of(tmp_path, limits__disk_bytes=1, rounds__min_clients=1)

@@ -1,4 +1,4 @@
-"""Two workers with one identity: the newer one goes on, the older one ends, and the operator hears of it."""
+"""Two workers with one identity: the newer one continues, the older one stops, and the operator is warned."""
 
 import asyncio
 import shutil
@@ -14,13 +14,13 @@ from raflora.coordinator.membership.sessions import ALARM_SECONDS, REMEMBERED_SE
 from raflora.worker.messages import Outcome, Progress
 
 RANKS = {"ada": 2, "bob": 4}
-ALARM = "two workers speak as 'ada'"
+ALARM = "two workers act as 'ada'"
 
 
 # ---------------------------------------------------------------- the rule
 
 
-def test_of_two_sessions_the_one_that_was_heard_first_later_is_the_newer() -> None:
+def test_the_session_that_appears_later_is_the_newer_one() -> None:
     sessions = Sessions()
     sessions.hear("ada", "one", 0.0)
     sessions.hear("ada", "two", 1.0)
@@ -40,7 +40,7 @@ def test_a_worker_that_is_restarted_again_and_again_raises_no_alarm() -> None:
     assert list(sessions.alarms(100.0)) == []
 
 
-def test_an_alarm_is_told_for_an_hour_and_clients_do_not_mix() -> None:
+def test_an_alarm_lasts_an_hour_and_is_per_client() -> None:
     sessions = Sessions()
     for client_id in ("ada", "bob"):
         sessions.hear(client_id, "one", 0.0)
@@ -51,7 +51,7 @@ def test_an_alarm_is_told_for_an_hour_and_clients_do_not_mix() -> None:
     assert list(sessions.alarms(3.0 + ALARM_SECONDS)) == []
 
 
-def test_who_gives_no_session_is_left_alone() -> None:
+def test_requests_without_a_session_raise_no_alarm() -> None:
     sessions = Sessions()
     for session in ("one", "", "two", ""):
         sessions.hear("ada", session, 0.0)
@@ -79,7 +79,7 @@ async def test_a_poll_that_is_still_waiting_takes_no_task_from_the_successor_of_
         clients_of(address, {"ada": 2}) as (ada,),
     ):
         forgotten = asyncio.create_task(ada.rpc.poll_task(30.0))
-        await ada.rpc.heartbeat(0, Progress("waiting"))  # after it, on the same connection, the poll has arrived
+        await ada.rpc.heartbeat(0, Progress("waiting"))  # same connection, so the poll has arrived when this returns
         successor = NumpyClient(address, "ada", 2)
         polling = asyncio.create_task(successor.rpc.poll_task(30.0))
         await successor.rpc.heartbeat(0, Progress("waiting"))
@@ -102,7 +102,7 @@ async def test_a_copied_state_folder_ends_the_older_worker_and_the_newer_one_fin
                     pass
                 shutil.copytree(older / "state", newer / "state")
                 async with working(address, newer, "ada") as second:
-                    with pytest.raises(IdentityConflict, match="a newer worker speaks with the same name"):
+                    with pytest.raises(IdentityConflict, match="a newer worker uses the same name"):
                         await first
                     await second
             status = await observer.finished()

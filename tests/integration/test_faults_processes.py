@@ -1,4 +1,4 @@
-"""Processes that die, freeze and are told to end in the middle of something: real ones, with real signals."""
+"""Real processes that are killed, frozen or terminated by real signals in the middle of their work."""
 
 import asyncio
 import json
@@ -78,7 +78,7 @@ async def test_a_trainer_killed_in_training_costs_its_task_and_the_same_round_co
     assert (kinds.count("TaskFailed"), kinds.count("RoundOpened")) == (1, 1)
 
 
-# ---------------------------------------------------------------- an orderly end
+# ---------------------------------------------------------------- graceful shutdown
 
 
 async def test_a_coordinator_told_to_end_finishes_the_upload_and_takes_it_up_after_its_restart(start: Start) -> None:
@@ -95,14 +95,14 @@ async def test_a_coordinator_told_to_end_finishes_the_upload_and_takes_it_up_aft
         half = len(content) // 2
         await call.write(federation_pb2.UploadAdapterRequest(data=content[:half]))
         async with asyncio.timeout(START_SECONDS):
-            while not (await observer.see()).uploads_open:  # a call that is not taken up yet would be refused
+            while not (await observer.see()).uploads_open:  # a call that has not started yet would be rejected
                 pass
         signalled(process, signal.SIGTERM)
         await asyncio.to_thread(until_said, process, "stopping")
         await until_refused(address)
         await call.write(federation_pb2.UploadAdapterRequest(data=content[half:]))
         await call.done_writing()
-        assert (await call).committed_bytes == len(content), "what was under way came to its end"
+        assert (await call).committed_bytes == len(content), "the upload in progress completed"
     assert await asyncio.to_thread(process.wait) == 0, process.output
     process = start()
     async with clients_of(process.wait_until_listening(), RANKS) as (ada, _, _):
@@ -111,7 +111,7 @@ async def test_a_coordinator_told_to_end_finishes_the_upload_and_takes_it_up_aft
 
 
 async def until_refused(address: str) -> None:
-    """Until nobody new is let in: the listener closes a moment after the coordinator said that it stops."""
+    """Wait until new connections fail. The listener closes shortly after the coordinator logs that it is stopping."""
     async with asyncio.timeout(START_SECONDS):
         while True:
             async with observing(address) as late:
@@ -124,7 +124,7 @@ async def until_refused(address: str) -> None:
 
 
 def until_said(process: CoordinatorProcess, event: str) -> None:
-    """Reads its log up to this event."""
+    """Read the process's log up to this event."""
     while True:
         line = process._lines.get(timeout=START_SECONDS)
         assert line, process.output
@@ -138,7 +138,7 @@ def until_said(process: CoordinatorProcess, event: str) -> None:
 async def test_a_coordinator_that_slept_while_another_took_its_journal_records_nothing_and_ends(
     tmp_path: Path, start: Start
 ) -> None:
-    """As on PostgreSQL: the journal is shared, so no lock of a folder keeps the second one out; the sequence does."""
+    """The journal is shared, as on PostgreSQL, so its sequence numbers fence the old coordinator, not a folder lock."""
     journal = f"sqlite:///{tmp_path / 'shared.sqlite'}"
     old = start(store__journal=journal)
     async with clients_of(old.wait_until_listening(), RANKS) as (ada, bob, _):
@@ -159,9 +159,9 @@ async def test_a_coordinator_that_slept_while_another_took_its_journal_records_n
             with pytest.raises(RafloraError):
                 await ada.submit(ada_task, content)
             assert await asyncio.to_thread(old.wait) != 0
-            assert entries_in(journal) == before, "the old one's commit has changed nothing"
+            assert entries_in(journal) == before, "the old coordinator's commit changed nothing"
             assert any("another coordinator writes to this journal" in line for line in old.output)
-            assert (await newer_bob.rpc.poll_task(0.0)).tasks == (), "the new one goes on"
+            assert (await newer_bob.rpc.poll_task(0.0)).tasks == (), "the new coordinator continues"
 
 
 def entries_in(journal: str) -> list[Any]:

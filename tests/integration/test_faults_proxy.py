@@ -1,6 +1,7 @@
-"""The fault proxies themselves: what the tests of faults stand on must break exactly as it says."""
+"""The fault proxy injects exactly the faults that it documents; the other fault tests rely on that."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 
 import pytest
@@ -10,7 +11,7 @@ CONTENT = bytes(range(256)) * 1000
 
 
 class Echo:
-    """Sends back what it gets, and ends when the other side has ended."""
+    """An echo server that closes the connection when the client does."""
 
     def __init__(self) -> None:
         self.received = b""
@@ -45,7 +46,7 @@ async def line(echo: Echo) -> AsyncIterator[FaultProxy]:
 
 
 class Caller:
-    """A client's end."""
+    """The client side of a connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -86,7 +87,7 @@ async def test_a_reset_comes_after_exactly_that_byte(line: FaultProxy, echo: Ech
     with pytest.raises(ConnectionError):
         await asyncio.gather(caller.says(CONTENT), caller.hears())
     await echo.ended.wait()
-    assert len(echo.received) <= size, "a reset may also take along what was on its way"
+    assert len(echo.received) <= size, "a reset may also discard data in flight"
     assert line.sent[Way.UP] == size
     caller.close()
 
@@ -100,7 +101,7 @@ async def test_an_orderly_end_comes_after_exactly_that_byte(line: FaultProxy, si
     caller.close()
 
 
-async def test_a_cut_is_made_once_and_the_next_connection_is_whole(line: FaultProxy) -> None:
+async def test_a_cut_affects_only_one_connection(line: FaultProxy) -> None:
     line.cut_after(Way.DOWN, 10, Cut.END)
     for expected in (b"0123456789", b"0123456789abc"):
         caller = await Caller.to(line)
@@ -109,7 +110,7 @@ async def test_a_cut_is_made_once_and_the_next_connection_is_whole(line: FaultPr
         caller.close()
 
 
-async def test_what_is_held_comes_after_the_partition(line: FaultProxy, echo: Echo) -> None:
+async def test_held_data_arrives_after_the_partition(line: FaultProxy, echo: Echo) -> None:
     line.hold(Way.DOWN)
     caller = await Caller.to(line)
     await caller.says(b"are you there?")
@@ -120,7 +121,7 @@ async def test_what_is_held_comes_after_the_partition(line: FaultProxy, echo: Ec
     caller.close()
 
 
-async def test_what_is_lost_never_comes_and_is_counted(line: FaultProxy) -> None:
+async def test_lost_data_never_arrives_and_is_counted(line: FaultProxy) -> None:
     line.lose(Way.DOWN)
     caller = await Caller.to(line)
     await caller.says(b"acknowledge this", ends=False)
@@ -131,9 +132,9 @@ async def test_what_is_lost_never_comes_and_is_counted(line: FaultProxy) -> None
     caller.close()
 
 
-async def test_nobody_connects_while_it_refuses(line: FaultProxy) -> None:
+async def test_connections_fail_while_the_proxy_refuses_them(line: FaultProxy) -> None:
     line.refuse()
-    caller = await Caller.to(line)  # the kernel has said yes before the proxy can say no
+    caller = await Caller.to(line)  # the kernel accepts the connection before the proxy can reject it
     with pytest.raises(ConnectionError):
         await caller.hears()
     caller.close()
@@ -145,7 +146,7 @@ async def test_nobody_connects_while_it_refuses(line: FaultProxy) -> None:
     assert line.connections == 1
 
 
-async def test_a_thin_line_changes_no_byte(line: FaultProxy) -> None:
+async def test_a_bandwidth_limit_preserves_the_data(line: FaultProxy) -> None:
     line.limit(Way.DOWN, bytes_per_second=100e6)
     caller = await Caller.to(line)
     saying = asyncio.create_task(caller.says(CONTENT))
@@ -154,7 +155,7 @@ async def test_a_thin_line_changes_no_byte(line: FaultProxy) -> None:
     caller.close()
 
 
-async def test_a_long_line_changes_no_byte_and_no_order(line: FaultProxy) -> None:
+async def test_latency_preserves_the_data_and_its_order(line: FaultProxy) -> None:
     line.delay(0.02)
     caller = await Caller.to(line)
     saying = asyncio.create_task(caller.says(CONTENT))
@@ -164,7 +165,7 @@ async def test_a_long_line_changes_no_byte_and_no_order(line: FaultProxy) -> Non
     caller.close()
 
 
-async def test_no_more_is_under_way_than_may_be_and_the_sender_waits(line: FaultProxy) -> None:
+async def test_data_in_flight_is_bounded_and_the_sender_waits(line: FaultProxy) -> None:
     line.delay(3600.0, Way.UP)
     caller = await Caller.to(line)
     saying = asyncio.create_task(caller.says(CONTENT * 100))
@@ -180,7 +181,7 @@ async def test_no_more_is_under_way_than_may_be_and_the_sender_waits(line: Fault
     caller.close()
 
 
-async def test_what_is_under_way_when_the_line_heals_stays_ahead_of_what_comes_after(line: FaultProxy) -> None:
+async def test_data_in_flight_stays_in_order_when_the_link_recovers(line: FaultProxy) -> None:
     line.delay(0.05, Way.UP)
     caller = await Caller.to(line)
     await caller.says(b"first, ", ends=False)
@@ -191,9 +192,11 @@ async def test_what_is_under_way_when_the_line_heals_stays_ahead_of_what_comes_a
     caller.close()
 
 
-async def test_a_target_that_is_not_there_is_a_reset() -> None:
-    async with FaultProxy("127.0.0.1:1") as line:
-        caller = await Caller.to(line)
-        with pytest.raises(ConnectionError):
-            await caller.hears()
-        caller.close()
+async def test_an_unreachable_target_resets_the_connection() -> None:
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
+        async with FaultProxy(f"127.0.0.1:{reserved.getsockname()[1]}") as line:
+            caller = await Caller.to(line)
+            with pytest.raises(ConnectionError):
+                await caller.hears()
+            caller.close()

@@ -1,6 +1,6 @@
-"""Partitions, stragglers and clocks: hours pass by the federation's clock, which the test moves.
+"""Network partitions, stragglers and clock jumps. The tests advance the federation's clock to simulate hours.
 
-One test waits: the line is held until a lease as short as may be, a second, has really expired.
+One test waits in real time: it stalls the connection until the shortest allowed lease, one second, has expired.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ SHORTEST_LEASE_SECONDS = 1.0
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Monotonic]:
-    """The coordinators of this test run on this machine's clock."""
+    """Make the test's coordinators use a monotonic clock that the test controls."""
     clock = Monotonic()
     engine = partial(Engine, clock=lambda at: FederationClock(at, clock))
     monkeypatch.setattr(raflora.coordinator.service, "Engine", engine)
@@ -52,9 +52,9 @@ async def federation(folder: Path, **changes: Any) -> AsyncIterator[tuple[Observ
 
 
 async def pass_time(machine: Monotonic, seconds: float, observer: Observer) -> status_pb2.FederationStatus:
-    """Moves the clock, and wakes the engine as the next caller or the end of its nap would."""
+    """Advance the clock and wake the engine, as the next request or its idle timeout would."""
     machine.seconds += seconds
-    for _ in range(3):  # silence is looked for after what a batch asked
+    for _ in range(3):  # the engine checks for silent clients after it has handled a batch of requests
         await observer.admin.Resume(admin_pb2.ResumeRequest())
     return await observer.see()
 
@@ -102,7 +102,7 @@ async def test_a_result_of_a_lease_that_somebody_took_over_during_the_partition_
 
 
 async def test_a_client_whose_line_is_held_beyond_its_lease_comes_back_and_its_round_closes(tmp_path: Path) -> None:
-    """On the real clock and a real line: what ada says is under way all the time, and arrives when it heals."""
+    """With the real clock and a real connection: ada's heartbeat stays in flight until the connection recovers."""
     rounds = {"rounds__num_rounds": 1, "rounds__quorum": 3, "rounds__lease_ttl_seconds": SHORTEST_LEASE_SECONDS}
     config = config_of(tmp_path, rounds__round_deadline_seconds=DEADLINE_SECONDS, **rounds)
     async with (
@@ -131,7 +131,7 @@ async def test_a_client_whose_line_is_held_beyond_its_lease_comes_back_and_its_r
 
 
 async def silent_for_its_lease(observer: Observer, client_id: str) -> None:
-    """Returns once the coordinator calls the client lost; the test's own limit bounds it."""
+    """Wait until the coordinator marks the client as lost. The test's timeout bounds the wait."""
     async for _ in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=60):
         if await membership(observer, client_id) == "lost":
             return
@@ -153,7 +153,7 @@ async def test_a_straggler_after_the_deadline_is_told_what_became_of_its_round(
         assert await cem.submit(late_task, late) is Outcome.STALE
         for client in (ada, bob):
             await client.rpc.heartbeat(0, Progress("waiting"))
-        assert (await cem.fetch_task()).round == 2, "and it goes on with the next round"
+        assert (await cem.fetch_task()).round == 2, "the straggler continues with the next round"
 
 
 # ---------------------------------------------------------------- no quorum
@@ -190,14 +190,16 @@ async def test_when_everybody_is_gone_the_federation_says_why_and_goes_on_when_t
             await client.fetch_task()
         for _ in range(3 * 2):  # each deadline, and its extension
             status = await pass_time(machine, DEADLINE_SECONDS + 1, observer)
-        assert status.explanation.startswith("waiting for clients: 0 of 3 are here; round 1 was given up: only 0 of 2")
-        assert any("too few clients are left (ada, bob, cem gone)" in warning for warning in status.warnings)
-        assert not status.paused, "who is not there fails no attempt"
+        assert status.explanation.startswith(
+            "waiting for clients: 0 of 3 are active; round 1 was abandoned: only 0 of 2"
+        )
+        assert any("too few clients are left (ada, bob, cem unavailable)" in warning for warning in status.warnings)
+        assert not status.paused, "absent clients do not count as failed attempts"
         await asyncio.gather(*(client.work() for client in clients))
         await observer.finished()
 
 
-async def test_who_falls_silent_after_the_end_has_done_its_work(tmp_path: Path, machine: Monotonic) -> None:
+async def test_a_client_that_goes_silent_after_the_end_is_done_and_not_lost(tmp_path: Path, machine: Monotonic) -> None:
     with capture_logs() as logs:
         async with federation(tmp_path, metrics__listen="127.0.0.1:0") as (observer, clients):
             await asyncio.gather(*(client.work() for client in clients))
@@ -211,7 +213,7 @@ async def test_who_falls_silent_after_the_end_has_done_its_work(tmp_path: Path, 
     assert told == dict.fromkeys(RANKS, "client done")
 
 
-async def test_who_was_lost_before_the_end_stays_lost_since_then(tmp_path: Path, machine: Monotonic) -> None:
+async def test_a_client_that_was_lost_before_the_end_stays_lost(tmp_path: Path, machine: Monotonic) -> None:
     changes = {"rounds__min_clients": 2}
     async with federation(tmp_path, **changes) as (observer, (ada, bob, _)):
         await pass_time(machine, HOUR, observer)
@@ -232,19 +234,19 @@ async def test_who_was_lost_before_the_end_stays_lost_since_then(tmp_path: Path,
 async def test_a_wall_clock_that_jumps_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, jump: float
 ) -> None:
-    """On either side: both are in this process. Leases and deadlines count seconds, not dates."""
+    """The jump affects both sides, which share this process. Leases and deadlines use durations, not dates."""
     real, config = time.time, config_of(tmp_path)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         tasks = [await client.fetch_task() for client in clients]
         before = await observer.see()
-        # gRPC's Python makes a date of every time-out and its core takes it back: a real jump hits both.
+        # gRPC's Python layer converts each timeout to a date and its C core converts it back; a real jump affects both.
         monkeypatch.setattr(grpc.aio._utils, "time", SimpleNamespace(time=real))
         monkeypatch.setattr(time, "time", lambda: real() + jump)
         for client, task in zip(clients, tasks, strict=True):
             assert await client.rpc.heartbeat(task.lease_token, Progress("training"))
         after = await observer.see()
         assert after.clients_connected == before.clients_connected == len(RANKS)
-        # What passed is what the test took, and never the jump.
+        # Only the test's running time has elapsed, not the jump.
         assert before.deadline_seconds - abs(jump) / 2 < after.deadline_seconds <= before.deadline_seconds
         for client, task in zip(clients, tasks, strict=True):
             assert await client.do(task) is Outcome.ACCEPTED

@@ -1,4 +1,4 @@
-"""Slices and updates over a line that breaks: the right bytes arrive, and hardly any of them twice."""
+"""Slices and updates over an unreliable connection: the correct bytes arrive, and few of them are sent twice."""
 
 import asyncio
 import random
@@ -33,7 +33,7 @@ BOUNDARIES = [
 
 
 async def accepted(client: WideClient, task: Task, update: bytes) -> None:
-    """The coordinator holds exactly these bytes: it has checked their digest, and takes them."""
+    """Send the update and assert that the coordinator, which verifies its digest, accepts it."""
     blob = await client.send(task, update)
     assert await client.submit(task, blob) is Outcome.ACCEPTED
 
@@ -61,11 +61,11 @@ async def test_a_fetch_that_is_cut_at_random_bytes_is_resumed_and_checked(tmp_pa
         assert digest_of(path.read_bytes()) == task.adapter.digest
         assert len(path.read_bytes()) == len(CONTENT)
         again = line.sent[Way.DOWN] - len(CONTENT)
-        assert again <= (len(cuts) + 1) * CHUNK_BYTES, "no more than the chunk that was cut comes twice"
+        assert again <= (len(cuts) + 1) * CHUNK_BYTES, "only the interrupted chunk is sent twice"
 
 
 async def test_a_slice_that_changed_on_the_way_is_not_used(tmp_path: Path) -> None:
-    """The bytes of a worker's part file are nobody's word: the digest is looked at when it is whole, before its use."""
+    """A worker does not trust its partial file: it verifies the digest of the complete download before using it."""
     async with (
         serving(wide_config(tmp_path)) as address,
         beside(address, tmp_path),
@@ -75,14 +75,14 @@ async def test_a_slice_that_changed_on_the_way_is_not_used(tmp_path: Path) -> No
         task = await ada.task()
         part = ada.folder / "slices" / f"{task.adapter.digest}.part"
         part.parent.mkdir()
-        part.write_bytes(bytes(2 * CHUNK_BYTES))  # what a bad disk made of two chunks
+        part.write_bytes(bytes(2 * CHUNK_BYTES))  # two chunks corrupted by a bad disk
         assert digest_of((await ada.fetch(task)).read_bytes()) == task.adapter.digest
 
 
 # ---------------------------------------------------------------- uploads
 
 
-@pytest.mark.parametrize("is_abrupt", [True, False], ids=["the line breaks", "the answer is lost"])
+@pytest.mark.parametrize("is_abrupt", [True, False], ids=["the connection breaks", "the response is lost"])
 async def test_an_upload_cut_at_each_chunk_boundary_goes_on_at_the_durable_offset(
     tmp_path: Path, is_abrupt: bool
 ) -> None:
@@ -144,7 +144,7 @@ async def test_a_short_partition_in_the_middle_of_an_upload_goes_unnoticed(tmp_p
 
 
 async def adapter_of_a_round(folder: Path, line_seconds: float) -> str:
-    """Ada's whole round over a line so long, each way, and bob's beside it; the digest of what they made."""
+    """Run a round with this one-way latency for ada and none for bob, and return the adapter's digest."""
     async with (
         serving(wide_config(folder, rounds__num_rounds=1)) as address,
         observing(address) as observer,
@@ -159,7 +159,7 @@ async def adapter_of_a_round(folder: Path, line_seconds: float) -> str:
             task = await client.task()
             assert digest_of((await client.fetch(task)).read_bytes()) == task.adapter.digest
             await accepted(client, task, content(number))
-        assert line.connections == 1, "far away is not lost"
+        assert line.connections == 1, "high latency does not drop the connection"
         return (await observer.finished()).adapter_digest
 
 
@@ -169,7 +169,7 @@ async def test_a_round_over_a_line_of_a_tenth_of_a_second_each_way_makes_the_sam
 
 
 async def observe_nothing(line: FaultProxy) -> None:
-    """Some turns of the loop in which nothing comes through."""
+    """Assert that no bytes pass during several iterations of the event loop."""
     before = dict(line.sent)
     for _ in range(50):
         await asyncio.sleep(0)
@@ -180,12 +180,12 @@ async def observe_nothing(line: FaultProxy) -> None:
 
 
 STREAMS = 8
-SMALL_WINDOWS = [("grpc.http2.bdp_probe", 0)]  # 64 KiB a stream, whatever the line could carry
+SMALL_WINDOWS = [("grpc.http2.bdp_probe", 0)]  # 64 KiB per stream, regardless of the link's capacity
 
 
 @asynccontextmanager
 async def deaf(address: str, task: Task) -> AsyncIterator[list[grpc.aio.UnaryStreamCall]]:
-    """Downloads of ada's that have begun, by somebody who pings but reads nothing more and sets no deadline."""
+    """Start downloads as ada, from a caller that answers pings but reads nothing more and sets no deadline."""
     who = {"client_id": "ada", "enrol_key": "key-of-ada"}
     request = federation_pb2.DownloadAdapterRequest(**who, digest=task.adapter.digest)
     async with grpc.aio.insecure_channel(address, options=SMALL_WINDOWS) as channel:
@@ -197,7 +197,7 @@ async def deaf(address: str, task: Task) -> AsyncIterator[list[grpc.aio.UnaryStr
 
 
 class Streams:
-    """The coordinator's end of the downloads: how many have ended there."""
+    """Counts the download streams that have ended on the coordinator."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.ended = asyncio.Semaphore(0)
@@ -222,7 +222,7 @@ class Streams:
 async def test_a_slow_reader_is_ended_by_keepalive_or_by_age_and_memory_stays_flat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stuck: bool
 ) -> None:
-    """One direction is stuck, pings and all; or a caller answers pings for ever and never reads its streams."""
+    """Either one direction is stalled, including pings, or the caller answers pings but never reads its streams."""
     quick = replace(Keepalive().scaled(1 / 60), connection_seconds=600.0)
     aging = replace(Keepalive(), connection_seconds=2.0, connection_grace_seconds=0.1)
     monkeypatch.setattr(raflora.coordinator.server, "Keepalive", lambda: quick if is_stuck else aging)
@@ -240,7 +240,7 @@ async def test_a_slow_reader_is_ended_by_keepalive_or_by_age_and_memory_stays_fl
             if is_stuck:
                 line.hold(Way.DOWN)
             await streams.all_ended()
-            assert (await observer.see()).bytes_sent <= STREAMS * 2 * CHUNK_BYTES, "no more than is under way"
+            assert (await observer.see()).bytes_sent <= STREAMS * 2 * CHUNK_BYTES, "only the chunks in flight"
         line.heal()
         assert digest_of((await ada.fetch(task)).read_bytes()) == task.adapter.digest
 
@@ -248,7 +248,7 @@ async def test_a_slow_reader_is_ended_by_keepalive_or_by_age_and_memory_stays_fl
 async def test_answers_that_never_come_are_a_lost_coordinator_and_not_an_endless_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One direction: what the worker says arrives, what it is told does not."""
+    """Only one direction fails: the worker's requests arrive, but the responses do not."""
 
     def quick(address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> grpc.aio.Channel:
         return client_channel(address, tls, keepalive.scaled(1 / 30))

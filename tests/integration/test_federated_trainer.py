@@ -1,4 +1,4 @@
-"""raflora.federate around a Trainer that somebody has already: a loss of its own, beside a site with a plain loop."""
+"""`raflora.federate` with an existing Trainer that has a custom loss, alongside a site with a plain training loop."""
 
 from functools import partial
 from pathlib import Path
@@ -36,7 +36,7 @@ def plain_loop(settings: Path, model: Any) -> None:
             round.submit(metrics={"train_loss": loss.item()})
 
 
-async def test_a_trainer_with_its_own_loss_takes_part(tmp_path: Path) -> None:
+async def test_a_trainer_with_a_custom_loss_takes_part(tmp_path: Path) -> None:
     base = save_bert(tmp_path / "base")
     config = custom_federation(
         tmp_path,
@@ -58,7 +58,7 @@ async def test_a_trainer_with_its_own_loss_takes_part(tmp_path: Path) -> None:
     [evaluation] = last.evaluations  # bob has nothing to evaluate on
     assert (evaluation.client_id, evaluation.num_examples) == ("ada", 10)
     assert trainer.evaluate()["eval_loss"] == pytest.approx(evaluation.metrics["eval_loss"], abs=1e-5)
-    assert evaluation.metrics["eval_loss"] < 0.5  # 1.1 for who guesses
+    assert evaluation.metrics["eval_loss"] < 0.5  # random guessing gives 1.1
     assert trainer.state.max_steps == 40
     assert (trainer.args.seed, trainer.args.per_device_train_batch_size) == (7, 3)  # as they were
     trainer.save_model(str(tmp_path / "kept"))
@@ -66,7 +66,7 @@ async def test_a_trainer_with_its_own_loss_takes_part(tmp_path: Path) -> None:
 
 
 class Small(Weighted):
-    """On a device that holds two examples."""
+    """Simulates a device with memory for two examples."""
 
     def compute_loss(self, model: Any, inputs: Any, return_outputs: bool = False, **more: Any) -> Any:
         if len(inputs["labels"]) > 2:
@@ -74,7 +74,7 @@ class Small(Weighted):
         return super().compute_loss(model, inputs, return_outputs, **more)
 
 
-async def test_a_trainer_that_finds_its_batch_still_takes_the_federation_s(
+async def test_auto_find_batch_size_keeps_the_federations_batch_size(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     base = save_bert(tmp_path / "base")
@@ -94,7 +94,7 @@ async def test_a_trainer_that_finds_its_batch_still_takes_the_federation_s(
     async with serving(config) as address:
         await beside(partial(raflora.federate, trainer, site_file(tmp_path, "ada", address, 4)))
     assert seen == [(8, 3), (8, 3)]
-    assert "in the place of this trainer's seed=7; a round has 3 steps of 8" in caplog.text
+    assert "overrides this trainer's seed=7; a round has 3 steps of 8" in caplog.text
 
 
 class StopsItself(TrainerCallback):
@@ -108,20 +108,20 @@ class OwnRate(Weighted):
         return self.optimizer
 
 
-async def test_what_makes_a_round_another_one_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_deviations_from_the_training_plan_are_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     usual = trainer_of(save_bert(tmp_path / "base"), tmp_path / "out")
     trainer = OwnRate(model=usual.model, args=usual.args, train_dataset=usual.train_dataset, callbacks=[StopsItself()])
     config = custom_federation(tmp_path, adapter=HEAD, rounds__min_clients=1, rounds__evaluate_every=0)
     async with serving(config) as address:
         await beside(partial(raflora.federate, trainer, site_file(tmp_path, "ada", address, 4)))
-    assert caplog.text.count("optimizer learns at the rate 0.7 and not at the federation's 0.05") == 1
+    assert caplog.text.count("optimizer uses learning rate 0.7, not the federation's 0.05") == 1
     assert "round 2 ended after 2 of its 3 steps" in caplog.text
 
 
-def test_a_trainer_that_cannot_take_part_is_told_why(tmp_path: Path) -> None:
+def test_an_unsuitable_trainer_is_rejected_with_the_reason(tmp_path: Path) -> None:
     base = save_bert(tmp_path / "base")
     model = model_in(base)
-    with pytest.raises(InvalidRequest, match="Linear is no Trainer"):
+    with pytest.raises(InvalidRequest, match="Linear is not a transformers or trl Trainer"):
         raflora.federate(torch.nn.Linear(1, 1), "worker.toml")
     with pytest.raises(InvalidRequest, match="has no length"):
         raflora.federate(trainer_of(base, tmp_path, train_dataset=None), "worker.toml")
@@ -139,5 +139,5 @@ def test_a_trainer_that_cannot_take_part_is_told_why(tmp_path: Path) -> None:
         ("eval_" + 70 * "a", 63 * "a"),
     ],
 )
-def test_metrics_get_names_that_a_coordinator_takes(given: str, sent: str) -> None:
+def test_metrics_get_names_that_a_coordinator_accepts(given: str, sent: str) -> None:
     assert metric_name(given) == sent

@@ -1,4 +1,4 @@
-"""A whole federation over real gRPC: what is published is what the method says, computed densely beside it."""
+"""A complete federation over real gRPC: the published adapters match a dense reference implementation."""
 
 import asyncio
 from collections.abc import Sequence
@@ -49,7 +49,7 @@ def assert_is_raflora(published: Adapter, previous: Adapter, clients: Sequence[N
         (WireDtype.BFLOAT16, "alpha_over_sqrt_rank", 8),
     ],
 )
-async def test_every_round_publishes_what_the_dense_reference_says(
+async def test_every_published_adapter_matches_the_dense_reference(
     tmp_path: Path, dtype: WireDtype, scaling: str, global_rank: int
 ) -> None:
     config = config_of(
@@ -95,7 +95,7 @@ async def test_the_first_slices_are_nested_and_seeded_by_the_coordinator(tmp_pat
     assert slices == {rank: encode(slice_adapter(start, rank, scaling=1.0)) for rank in RANKS.values()}
 
 
-async def test_the_bytes_do_not_depend_on_who_is_first(tmp_path: Path) -> None:
+async def test_the_adapter_does_not_depend_on_the_order_of_submissions(tmp_path: Path) -> None:
     digests = []
     for order in ([0, 1, 2], [2, 0, 1]):
         config = config_of(tmp_path / str(order), rounds__num_rounds=1)

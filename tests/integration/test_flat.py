@@ -1,4 +1,4 @@
-"""Memory and handles stay flat: benchmarks/load in small, against a coordinator process. Linux only."""
+"""A coordinator's memory and handles stay bounded under load: a small version of benchmarks/load. Linux only."""
 
 import asyncio
 import sys
@@ -17,13 +17,13 @@ from raflora.worker.messages import Task
 
 pytestmark = [
     pytest.mark.search,
-    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="asks /proc"),
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc"),
 ]
 
 SPEC = layers_of(1, 4096)
 RANK = 48  # 1.5 MiB a client: two chunks
-PLACES = 64  # server.max_uploads as it comes
-STATUS_SECONDS = 60.0  # the deadline of a status call; stalled uploads last for ever
+PLACES = 64  # the default of server.max_uploads
+STATUS_SECONDS = 60.0  # the deadline of a status call; stalled uploads last forever
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ async def flap(coordinator: Coordinator, number: int) -> None:
 
 
 async def usage_at_most(coordinator: Coordinator, bound: Usage) -> Usage:
-    """What the process holds as soon as that is no more than the bound. Nobody tells when it has closed a socket."""
+    """Poll until the process's usage is within the bound. There is no notification when it closes a socket."""
     async with asyncio.timeout(60):
         while True:
             now = usage_of(coordinator.pid)
@@ -61,7 +61,7 @@ async def test_eight_uploads_at_once_cost_less_memory_than_one_of_their_files(tm
 
 
 async def test_clients_that_come_and_go_leave_neither_handles_nor_threads(coordinator: Coordinator) -> None:
-    for number in range(10):  # the first ones found the federation and fill the thread pools
+    for number in range(10):  # the first clients initialize the federation and fill the thread pools
         await flap(coordinator, number)
     before = usage_of(coordinator.pid)
     await asyncio.gather(*(flap(coordinator, number) for number in range(10, 60)))
@@ -81,7 +81,7 @@ async def test_stalled_uploads_leave_the_status_answering_and_the_next_one_is_re
         assert len(status.assignments) == PLACES + 2
         with pytest.raises(TooBusy):
             await clients[PLACES].begin_upload(tasks[PLACES].lease_token, payload.blob)
-        calls[0].cancel()  # its place is free again for the one that was refused
+        calls[0].cancel()  # frees an upload slot for the client that was rejected
         async with asyncio.timeout(60):
             await place_of(clients[PLACES], tasks[PLACES], payload)
         for call in calls:
@@ -89,7 +89,7 @@ async def test_stalled_uploads_leave_the_status_answering_and_the_next_one_is_re
 
 
 async def place_of(client: StandIn, task: Task, payload: Payload) -> None:
-    """Waits for a place as a worker does: it asks again, and the calls themselves are the pause."""
+    """Retry until an upload slot is free, as a worker does. The calls themselves pace the loop."""
     while True:
         try:
             await client.begin_upload(task.lease_token, payload.blob)

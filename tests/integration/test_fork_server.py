@@ -1,4 +1,4 @@
-"""Processes that a nursery forks are like those that start by themselves (common/system/fork_server.py)."""
+"""Processes forked by the fork server behave like directly started ones (common/system/fork_server.py)."""
 
 import os
 import signal
@@ -15,14 +15,14 @@ from raflora.common.system.fork_server import via_fork_server
 
 SECONDS = 60
 ROOT = Path(__file__).parents[2]
-NURSERY = """
+SERVER_PROGRAM = """
 import os, signal, socket, sys, time
 from raflora.common.system.fork_server import serve
 from raflora.common.settings import read_at_import
 environment = read_at_import()
 LOADED = os.getpid()
-born(socket.socket(fileno=int(sys.argv[1])), environment)
-signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b"heard\\n"))  # it may come within a print
+serve(socket.socket(fileno=int(sys.argv[1])), environment)
+signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b"heard\\n"))  # the signal may arrive during a print
 print(os.getpid() != LOADED, os.getcwd(), os.environ.get("COLOUR"), sys.argv, flush=True)
 print("on stderr", file=sys.stderr)
 for line in sys.stdin:
@@ -37,15 +37,15 @@ for line in sys.stdin:
 COMMAND = (sys.executable, "-c", "print('by itself')", "-m", "a.module", "an argument")
 
 
-class Place:
-    """A nursery and its socket."""
+class ForkServer:
+    """A fork server process and its socket."""
 
     def __init__(self, folder: Path) -> None:
-        self.path = folder / "nursery"
+        self.path = folder / "socket"
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(self.path))
             listener.listen()
-            command = (sys.executable, "-c", NURSERY, str(listener.fileno()))
+            command = (sys.executable, "-c", SERVER_PROGRAM, str(listener.fileno()))
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, pass_fds=(listener.fileno(),), cwd=ROOT, start_new_session=True
             )
@@ -57,24 +57,24 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    place = Place(tmp_path_factory.mktemp("place"))
-    yield place
-    place.process.communicate(timeout=SECONDS)  # its input ends
-    assert place.process.returncode == 0
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
+    server = ForkServer(tmp_path_factory.mktemp("server"))
+    yield server
+    server.process.communicate(timeout=SECONDS)  # closes its standard input
+    assert server.process.returncode == 0
 
 
-def test_a_child_has_the_arguments_pipes_folder_and_environment_of_whom_it_stands_for(
-    place: Place, tmp_path: Path
+def test_a_child_has_the_arguments_pipes_folder_and_environment_of_its_client(
+    server: ForkServer, tmp_path: Path
 ) -> None:
-    with place.start(cwd=tmp_path, env={**os.environ, "COLOUR": "blue"}) as process:
+    with server.start(cwd=tmp_path, env={**os.environ, "COLOUR": "blue"}) as process:
         said, complained = process.communicate("exit 7\n", timeout=SECONDS)
     assert said == f"True {tmp_path} blue ['a.module', 'an argument']\n"
     assert (complained, process.returncode) == ("on stderr\n", 7)
 
 
-def test_a_signal_reaches_the_child_and_its_death_comes_back(place: Place) -> None:
-    with place.start() as process:
+def test_signals_reach_the_child_and_its_exit_status_is_returned(server: ForkServer) -> None:
+    with server.start() as process:
         assert process.stdout is not None
         process.stdout.readline()
         os.killpg(process.pid, signal.SIGUSR1)
@@ -83,8 +83,8 @@ def test_a_signal_reaches_the_child_and_its_death_comes_back(place: Place) -> No
     assert process.returncode == -signal.SIGSEGV
 
 
-def test_a_kill_ends_the_child_and_what_it_started(place: Place) -> None:
-    with place.start() as process:
+def test_a_kill_ends_the_child_and_what_it_started(server: ForkServer) -> None:
+    with server.start() as process:
         assert process.stdin is not None
         assert process.stdout is not None
         process.stdout.readline()
@@ -92,38 +92,38 @@ def test_a_kill_ends_the_child_and_what_it_started(place: Place) -> None:
         process.stdin.flush()
         assert process.stdout.readline() == "two\n"
         os.killpg(process.pid, signal.SIGKILL)
-        assert process.stdout.read() == ""  # ends when nobody has the pipe any more
+        assert process.stdout.read() == ""  # returns once no process holds the pipe
     assert process.returncode == -signal.SIGKILL
 
 
-def test_who_is_gone_before_its_order_harms_nobody(place: Place) -> None:
+def test_a_client_that_disconnects_before_its_request_does_no_harm(server: ForkServer) -> None:
     with socket.socket(socket.AF_UNIX) as line:
-        line.connect(str(place.path))
+        line.connect(str(server.path))
         assert line.recv(1) == READY
-    with place.start() as process:
+    with server.start() as process:
         process.communicate("exit 3\n", timeout=SECONDS)
     assert process.returncode == 3
 
 
-def test_who_has_another_environment_for_libraries_starts_by_itself(place: Place) -> None:
-    with place.start(env={**os.environ, "HF_HUB_OFFLINE": "only here"}) as process:
+def test_a_process_with_different_library_variables_starts_directly(server: ForkServer) -> None:
+    with server.start(env={**os.environ, "HF_HUB_OFFLINE": "only here"}) as process:
         assert process.communicate(timeout=SECONDS) == ("by itself\n", "")
 
 
-def test_without_a_nursery_a_process_starts_by_itself(tmp_path: Path) -> None:
+def test_without_a_fork_server_a_process_starts_directly(tmp_path: Path) -> None:
     command = via_fork_server(tmp_path / "nobody", COMMAND)
     assert subprocess.run(command, capture_output=True, timeout=SECONDS, check=True).stdout == b"by itself\n"
     assert via_fork_server(None, COMMAND) == COMMAND
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_nobody_outlives_the_nursery(tmp_path: Path, is_killed: bool) -> None:
-    place = Place(tmp_path)
-    with place.start() as process:
+def test_no_child_outlives_the_fork_server(tmp_path: Path, is_killed: bool) -> None:
+    server = ForkServer(tmp_path)
+    with server.start() as process:
         assert process.stdout is not None
         process.stdout.readline()
         if is_killed:
-            place.process.kill()
-        place.process.communicate(timeout=SECONDS)
+            server.process.kill()
+        server.process.communicate(timeout=SECONDS)
         assert process.stdout.read() == ""
     assert process.returncode == -signal.SIGKILL

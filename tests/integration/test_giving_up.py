@@ -1,4 +1,4 @@
-"""A site that cannot take part is seen by the operator, with as much of the reason as may leave the site."""
+"""The operator sees when a site cannot take part, with as much of the reason as may leave the site."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,7 +16,7 @@ from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.run import work
 from raflora.worker.supervision.process import TaskFailed
 
-LOG = "the worker's log says more"
+LOG = "see the worker's log for details"
 
 
 @pytest.fixture
@@ -28,17 +28,12 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 @pytest.mark.parametrize(
     ("mishap", "told"),
     [
-        ("load_fails", f"data_error: {LOG}"),  # which names a file
+        ("load_fails", f"data_error: {LOG}"),  # the full error names a file
         ("load_too_large", "out_of_memory: the base model does not fit"),
-        (
-            "load_crashes",
-            f"trainer_died: trainer ended with exit code 7; {LOG.replace('says more', 'has its last words')}",
-        ),
+        ("load_crashes", "trainer_died: trainer ended with exit code 7; the worker's log has its last output"),
     ],
 )
-async def test_a_worker_that_cannot_load_says_why_without_a_word_of_its_data(
-    site: Site, mishap: str, told: str
-) -> None:
+async def test_a_worker_that_cannot_load_reports_why_without_revealing_data(site: Site, mishap: str, told: str) -> None:
     site.mishaps(mishap)
     with pytest.raises(RafloraError):
         await site.work()
@@ -46,13 +41,13 @@ async def test_a_worker_that_cannot_load_says_why_without_a_word_of_its_data(
     assert told in (site.state_dir / "egress.jsonl").read_text()
 
 
-async def test_what_a_policy_allows_elsewhere_is_nobody_s_business(site: Site) -> None:
+async def test_a_refusal_does_not_reveal_the_allowed_federations(site: Site) -> None:
     with pytest.raises(PolicyRefused, match="stroke-2026"):
         await site.work(SitePolicy(allowed_federations=("stroke-2026",)))
     assert site.coordinator.reasons == [f"policy_refused: {LOG}"]
 
 
-async def test_the_status_says_who_gave_up_before_it_had_joined_until_it_is_here(site: Site, tmp_path: Path) -> None:
+async def test_the_status_names_a_worker_that_failed_to_join_until_it_joins(site: Site, tmp_path: Path) -> None:
     async with serving(config_of(tmp_path / "fed")) as address, observing(address) as observer:
         where = CoordinatorAddress(address=address)
         site.state_dir.mkdir()
@@ -66,7 +61,7 @@ async def test_the_status_says_who_gave_up_before_it_had_joined_until_it_is_here
             assert not (await observer.see()).warnings
 
 
-async def test_who_gives_up_after_it_had_joined_has_left_with_the_reason(tmp_path: Path) -> None:
+async def test_a_worker_that_gives_up_after_joining_is_listed_with_the_reason(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
         async with clients_of(address, {"ada": 2}) as (ada,):
             await ada.rpc.handshake()
@@ -80,7 +75,7 @@ async def test_a_worker_that_ends_while_it_loads_is_not_waited_for(tmp_path: Pat
         ada = NumpyClient(address, "ada", 2)
         await ada.rpc.handshake()
         assert "preparing" in (await observer.see()).explanation
-        with pytest.raises(RafloraError):  # it is nobody's client
+        with pytest.raises(RafloraError):  # ada has not joined
             await ada.rpc.leave(30.0)
         await ada.rpc.close()
         assert "preparing" not in (await observer.see()).explanation

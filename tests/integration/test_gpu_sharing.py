@@ -1,4 +1,4 @@
-"""Several federations at one site, whose device has room for one trainer: a second one at the same time would die."""
+"""Several federations at one site share a device that fits one trainer. A second concurrent trainer would crash."""
 
 import asyncio
 import os
@@ -76,7 +76,7 @@ async def test_three_federations_share_a_device_and_all_end(sites: dict[str, Sit
     assert "no room" not in trainers(sites["lungs"])
 
 
-async def test_a_near_deadline_goes_first_and_everybody_can_see_who_has_the_device(sites: dict[str, Site]) -> None:
+async def test_a_near_deadline_goes_first_and_the_device_holder_is_reported(sites: dict[str, Site]) -> None:
     lungs, eyes, skin = sites.values()
     lungs.mishaps("wait_at_gate")
     os.mkfifo(lungs.folder / "gate")
@@ -103,7 +103,7 @@ async def test_a_near_deadline_goes_first_and_everybody_can_see_who_has_the_devi
         (lungs.folder / "gate").write_bytes(b"")
     order = [(site.folder / "pid").read_text() for site in (lungs, skin, eyes)]
     assert trainers(lungs)[-3:] == order
-    assert check.found.startswith(f"CPU: the worker in {lungs.state_dir} (of federation scripted, ")
+    assert check.found.startswith(f"CPU: in use by the worker in {lungs.state_dir} (federation scripted, ")
     assert "; 2 workers waiting: " in check.found
     assert list(numbers["raflora_device_held_seconds"]) == [("CPU", "scripted")]
     assert numbers["raflora_device_waiting"] == {("CPU",): 2}
@@ -122,7 +122,7 @@ async def test_a_killed_worker_frees_the_device_as_soon_as_its_trainer_is_gone(s
     [device] = await devices_of(sharing(eyes))
     agent.kill()
     await agent.wait()
-    holder = device.queue.holder()  # this trainer does not notice that nobody listens any more
+    holder = device.queue.holder()  # this trainer does not notice that its agent has exited
     os.kill(int((lungs.folder / "pid").read_text()), signal.SIGKILL)
     assert holder is not None
     assert holder.pid == agent.pid
@@ -138,7 +138,7 @@ async def test_with_nobody_waiting_the_model_stays_loaded(sites: dict[str, Site]
     assert len(trainers(lungs)) == 1
 
 
-async def test_a_task_that_is_taken_back_waits_no_longer(sites: dict[str, Site]) -> None:
+async def test_a_canceled_task_leaves_the_queue(sites: dict[str, Site]) -> None:
     eyes = sites["eyes"]
     [device] = await devices_of(sharing(eyes))
     eyes.script.finishes = False
@@ -146,7 +146,7 @@ async def test_a_task_that_is_taken_back_waits_no_longer(sites: dict[str, Site])
         group.create_task(run(eyes))
         await eyes.coordinator.polled.wait()
         other = Ticket(device.queue, Claim("another worker", "lungs", os.getpid(), since=0))
-        await asyncio.to_thread(until, lambda: other.is_called(now=1))  # the loaded model goes for whoever waits
+        await asyncio.to_thread(until, lambda: other.is_called(now=1))  # eyes unloads its model for the waiting worker
         eyes.script.tasks = [train()]
         await eyes.coordinator.heard_of[WAITING].wait()
         eyes.script.directive = pb.LEASE_DIRECTIVE_STOP

@@ -1,4 +1,4 @@
-"""A group of processes behind one trainer: it goes on or ends as one, whatever happens to one of them."""
+"""A trainer that is a process group continues or exits as a unit, whatever happens to one of its processes."""
 
 import asyncio
 import os
@@ -43,12 +43,12 @@ def pids(folder: Path) -> list[int]:
 
 
 def environments(folder: Path) -> list[str]:
-    """What each process's libraries could take for a group."""
+    """Return each process's environment variables that libraries could interpret as a process group."""
     return [path.read_text() for path in sorted(folder.glob("environment-*"))]
 
 
 def have_ended(folder: Path) -> bool:
-    """Looks until the group's processes are gone; one that was adopted may lie unburied."""
+    """Poll until the group's processes have exited. A reparented process may remain as a zombie."""
     deadline = time.monotonic() + LONGEST_END_SECONDS
     while time.monotonic() < deadline:
         if not [pid for pid in pids(folder) if lives(pid)]:
@@ -72,7 +72,7 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def trainer(environment: None) -> AsyncIterator[TrainerProcess]:
-    """Of two processes, when it has loaded."""
+    """A trainer that starts two processes when it loads."""
     trainer = TrainerProcess(60, MEMBER, LaunchConfig(processes=2))
     try:
         yield trainer
@@ -161,7 +161,7 @@ async def test_accelerate_launches_a_group_that_shards_and_says_why_it_ends(tmp_
         assert environments(tmp_path) == ["", ""]
         assert (await ask(trainer, "well")).num_examples == 3
         with pytest.raises(
-            TaskFailed, match="process 1 of 2: MemoryError; with a sharded base the group ends"
+            TaskFailed, match="process 1 of 2: MemoryError; with a sharded base model this stops all processes"
         ) as failed:
             await ask(trainer, "out_of_memory_in_a_pass@1")
         assert failed.value.word == "out_of_memory"
@@ -170,15 +170,13 @@ async def test_accelerate_launches_a_group_that_shards_and_says_why_it_ends(tmp_
         await trainer.stop()
 
 
-async def test_a_launcher_that_ends_at_once_says_so(tmp_path: Path) -> None:
+async def test_a_launcher_that_exits_at_once_is_reported(tmp_path: Path) -> None:
     trainer = TrainerProcess(60, MEMBER, LaunchConfig(command=("false",)))
     with pytest.raises(TrainerDied, match="exit code 1"):
         await trainer.load(load(tmp_path))
 
 
-async def test_a_launcher_of_ones_own_that_does_not_say_who_is_who(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+async def test_a_custom_launcher_must_set_the_world_size(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     trainer = TrainerProcess(60, MEMBER, LaunchConfig(command=("env", "RANK=0")))
     with pytest.raises(TrainerDied):
         await trainer.load(load(tmp_path))

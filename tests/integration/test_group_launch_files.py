@@ -1,4 +1,4 @@
-"""What an accelerate file says of FSDP and DeepSpeed is done, and the factors are those of one process all the same."""
+"""The FSDP and DeepSpeed options of an accelerate file are applied, and the factors match a single process's."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def launched_by(config: WorkerConfig, path: Path, **content: object) -> WorkerCo
 
 
 FSDP: Mapping[str, tuple[Mapping[str, object], tuple[int, int]]] = {
-    # what the file says; units, and how many processes share a weight
+    # name: (file content, (number of FSDP units, number of processes that share a weight))
     "by class, gathered until the backward pass": (
         {
             "fsdp_config": {
@@ -75,7 +75,7 @@ async def check(bench: Bench) -> None:
 
 
 @pytest.mark.search
-async def test_what_a_file_says_of_fsdp_is_done(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_the_fsdp_options_of_a_launch_file_are_applied(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     texts = site(tmp_path / "texts", LLAMA_ORDER, batch_size=3)  # so one process makes more passes when it evaluates
     alone = Alone.found(texts, LLAMA_ORDER, [(RANK, PLANS[1]), (OTHER_RANK, PLANS[1])])
     trainer = TrainerProcess(600, launch=LaunchConfig(processes=2))
@@ -87,7 +87,7 @@ async def test_what_a_file_says_of_fsdp_is_done(tmp_path: Path, capfd: pytest.Ca
             said = re.findall(r"is sharded +by=fully_shard .* of=(\d+) .* units=(\d+) weights_here=(\d+)", shown)
             assert [(int(of), int(cut), int(of) / int(here)) for of, cut, here in said] == [(BASE, units, sharers)] * 2
         await check_that_the_trainers_take_it(trainer, texts.model_copy(update={"batch_size": None}), tmp_path, alone)
-        assert capfd.readouterr().err.count("the optimizer's state is not divided") == 1, "process 0 alone says it"
+        assert capfd.readouterr().err.count("the optimizer's state is not divided") == 1, "only process 0 logs it"
     finally:
         await trainer.stop()
 
@@ -95,7 +95,7 @@ async def test_what_a_file_says_of_fsdp_is_done(tmp_path: Path, capfd: pytest.Ca
 async def check_that_the_trainers_take_it(
     trainer: TrainerProcess, config: WorkerConfig, folder: Path, alone: Alone
 ) -> None:
-    """What the file fills in, and worker.toml leaves open, reaches the processes that train."""
+    """Check that settings from the launch file reach the training processes if worker.toml leaves them unset."""
     own = folder / "stage-2.json"
     own.write_text(json.dumps({"zero_optimization": {"stage": 2}, "train_micro_batch_size_per_gpu": 1}))
     block = {"deepspeed_config_file": str(own)}
@@ -105,7 +105,7 @@ async def check_that_the_trainers_take_it(
 
 
 @pytest.mark.skipif(find_spec("deepspeed") is None, reason="DeepSpeed is not installed: make test-deepspeed")
-async def test_stage_3_of_deepspeed_divides_the_frozen_base(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_stage_3_of_deepspeed_shards_the_frozen_base(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     texts = site(tmp_path / "texts", LLAMA_ORDER, batch_size=3)  # so one process makes more passes when it evaluates
     alone = Alone.found(texts, LLAMA_ORDER, [(RANK, PLANS[0]), (RANK, PLANS[1]), (OTHER_RANK, PLANS[1])])
     checkpointing = texts.model_copy(update={"model": texts.model.model_copy(update={"gradient_checkpointing": True})})

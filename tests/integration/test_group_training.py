@@ -1,4 +1,4 @@
-"""A group of two real trainers teaches and measures what one does, and takes part in a federation like one."""
+"""A group of two real trainer processes trains, evaluates and takes part in a federation like a single process."""
 
 import os
 import re
@@ -25,8 +25,8 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.search
-async def test_two_processes_teach_and_measure_what_one_does(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    # 3 at once does not divide a share of 2 or 4: 2 or 1 are taken
+async def test_two_processes_train_and_evaluate_like_one(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    # A micro-batch of 3 does not divide a per-process batch of 2 or 4, so 2 or 1 is used.
     images, texts = (site(tmp_path / order.task, order, batch_size=3) for order in (VIT_ORDER, LLAMA_ORDER))
     sharded = texts.model_copy(update={"launch": LaunchConfig(processes=2, shard_base=True)})
     trainer = TrainerProcess(600, launch=LaunchConfig(processes=2))
@@ -81,5 +81,5 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
         await work(ada)
         rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
     assert len(rounds) == 2
-    assert all(summary.energy > 0 for summary in rounds), "something was learnt"
+    assert all(summary.energy > 0 for summary in rounds), "the adapter was trained"
     assert [[one.num_examples for one in summary.contributions] for summary in rounds] == [[21], [21]]

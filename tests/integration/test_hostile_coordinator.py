@@ -1,7 +1,7 @@
-"""A coordinator that wants more than it may have gets nothing out of a worker: the real agent, a real trainer process.
+"""A malicious coordinator gets nothing extra from a worker. The tests use the real agent and a real trainer process.
 
-After every case nothing was heard but what the policy allows, nothing was written outside the state folder, and the
-worker ended or gave the task back with a typed reason. Time is a clock that jumps, so an hour of pauses is no wait.
+In every case the worker sends only what the policy allows, writes nothing outside its state folder, and exits or fails
+the task with a typed reason. The clock is simulated, so long pauses take no time.
 """
 
 import asyncio
@@ -73,7 +73,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         welcome(global_rank=0),
     ],
 )
-async def test_what_cannot_be_meant_ends_the_worker_before_it_loads(site: WatchedSite, said: Says) -> None:
+async def test_an_invalid_handshake_stops_the_worker_before_it_loads(site: WatchedSite, said: Says) -> None:
     site.hostile.says["Handshake"] = said
 
     with pytest.raises(InvalidRequest, match=r"^handshake: ") as refusal:
@@ -99,7 +99,7 @@ async def test_what_cannot_be_meant_ends_the_worker_before_it_loads(site: Watche
         (welcome(modules_to_save=["pre_classifier"]), LAYERS, "modules_to_save 'pre_classifier'"),
     ],
 )
-async def test_what_the_site_does_not_allow_ends_the_worker_before_it_loads(
+async def test_a_handshake_against_the_policy_stops_the_worker_before_it_loads(
     site: WatchedSite, said: Says, policy: SitePolicy, sentence: str
 ) -> None:
     site.hostile.says["Handshake"] = said
@@ -111,7 +111,7 @@ async def test_what_the_site_does_not_allow_ends_the_worker_before_it_loads(
 
 
 def assert_only_the_handshake_was_heard(site: WatchedSite, *reasons: str) -> None:
-    """And that this worker ends, with a word for the reason and no sentence."""
+    """Also assert that the worker leaves with a reason code and without details."""
     (refusal,) = map(json.loads, site.refusals().splitlines())
     assert refusal["reason"] in reasons
     request, *farewells = site.hostile.heard
@@ -122,11 +122,11 @@ def assert_only_the_handshake_was_heard(site: WatchedSite, *reasons: str) -> Non
         "client_id",
     }
     assert not (site.folder / "pid").exists(), "no trainer was started"
-    if refusal["reason"] == "protocol_unsupported":  # then nobody there would understand it
+    if refusal["reason"] == "protocol_unsupported":  # the coordinator would not understand a Leave request
         assert site.hostile.calls == {"Handshake": 1}
         return
     assert site.hostile.calls == {"Handshake": 1, "Leave": 1}
-    told = f"{refusal['reason']}: the worker's log says more"
+    told = f"{refusal['reason']}: see the worker's log for details"
     assert [pb.LeaveRequest.FromString(farewell).reason for farewell in farewells] == [told]
     (left,) = map(json.loads, (site.state_dir / "egress.jsonl").read_text().splitlines())
     assert (left["kind"], left["words"]) == ("failure", told)
@@ -136,9 +136,7 @@ def assert_only_the_handshake_was_heard(site: WatchedSite, *reasons: str) -> Non
     "base_model",
     ["/etc/passwd", "https://evil.example/model", "evil/auto_map --trust_remote_code", "../../model", TERMINAL],
 )
-async def test_a_base_model_is_a_name_for_people_and_nothing_is_loaded_by_it(
-    site: WatchedSite, base_model: str
-) -> None:
+async def test_the_coordinators_base_model_name_is_never_loaded(site: WatchedSite, base_model: str) -> None:
     site.hostile.says["Handshake"] = welcome(base_model=base_model)
     with capture_logs() as logs:
         await site.work()
@@ -154,7 +152,7 @@ def sent_to_the_trainer(site: WatchedSite) -> str:
 # --- between loading and the first task
 
 
-async def test_a_join_tells_the_documented_profile_and_nothing_else(site: WatchedSite) -> None:
+async def test_a_join_sends_the_documented_profile_and_nothing_else(site: WatchedSite) -> None:
     await site.work()
 
     (join,) = site.hostile.joins
@@ -189,7 +187,7 @@ async def test_a_join_tells_the_documented_profile_and_nothing_else(site: Watche
         place(wire_dtype="pickle"),
     ],
 )
-async def test_a_place_that_cannot_be_meant_ends_the_worker(site: WatchedSite, said: Says) -> None:
+async def test_an_invalid_join_response_stops_the_worker(site: WatchedSite, said: Says) -> None:
     site.hostile.says["Join"] = said
 
     with pytest.raises(InvalidRequest, match=r"^join: "):
@@ -211,7 +209,7 @@ async def test_a_site_with_too_few_examples_does_not_even_join(site: WatchedSite
     assert site.hostile.calls == {"Handshake": 1, "Leave": 1}
 
 
-async def test_no_sentence_reaches_the_log_as_it_came(site: WatchedSite) -> None:
+async def test_status_messages_are_sanitized_before_they_are_logged(site: WatchedSite) -> None:
     sentence = TERMINAL * 1000
     site.hostile.says["Join"] = place(status_sentence=sentence)
     site.hostile.says["PollTask"] = lambda *_: pb.PollTaskResponse(finished=True, status_sentence=sentence)
@@ -222,7 +220,7 @@ async def test_no_sentence_reaches_the_log_as_it_came(site: WatchedSite) -> None
     assert max(map(len, words)) <= MAX_TEXT_CHARACTERS + len("...")
 
 
-async def test_the_words_of_an_error_are_cleaned_too(site: WatchedSite) -> None:
+async def test_error_messages_are_sanitized(site: WatchedSite) -> None:
     site.hostile.says["PollTask"] = lambda _, context: refuse(context, Evicted(TERMINAL))
 
     with pytest.raises(Evicted) as evicted:
@@ -230,7 +228,7 @@ async def test_the_words_of_an_error_are_cleaned_too(site: WatchedSite) -> None:
     assert str(evicted.value).isprintable()
 
 
-async def test_a_coordinator_that_never_answers_is_asked_with_patience(site: WatchedSite) -> None:
+async def test_an_unresponsive_coordinator_is_retried_with_pauses(site: WatchedSite) -> None:
     silent, honest = asyncio.Event(), welcome()
 
     async def twice_nothing(*_: object) -> Any:
@@ -249,7 +247,7 @@ async def test_a_coordinator_that_never_answers_is_asked_with_patience(site: Wat
     assert len(site.time.pauses) >= 2
 
 
-async def test_a_protocol_of_the_future_says_so(site: WatchedSite) -> None:
+async def test_a_newer_protocol_is_reported_with_both_versions(site: WatchedSite) -> None:
     site.hostile.says["Handshake"] = welcome(protocol=2)
     with pytest.raises(ProtocolTooOld, match="protocol 2, but this worker speaks 1 to 1"):
         await site.work()

@@ -1,4 +1,4 @@
-"""A coordinator that has promised to learn sums alone, and asks for a single update."""
+"""A coordinator that announced secure aggregation cannot get an individual update from a worker."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,7 +16,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         yield made
 
 
-async def test_no_training_is_too_short_for_its_sum_whatever_was_said_before(site: Site) -> None:
+async def test_training_that_is_too_short_for_secure_aggregation_is_refused(site: Site) -> None:
     few_steps, one_batch = train(1), train(2)
     one_batch.plan.batch_size, one_batch.plan.local_steps = 1_000, 10
     for task in (few_steps, one_batch):
@@ -40,5 +40,6 @@ async def test_an_update_never_leaves_without_its_mask(site: Site) -> None:
 
     assert [failure.reason for failure in site.coordinator.failures] == ["policy_refused"] * 2
     assert "an update that is not masked" in site.coordinator.failures[0].message
-    assert "a sum of 1 organisations; this federation was joined for sums of 3" in site.coordinator.failures[1].message
+    refusal = site.coordinator.failures[1].message
+    assert "a sum of 1 organizations; this worker joined for secure aggregation with sums of 3" in refusal
     assert not site.coordinator.updates

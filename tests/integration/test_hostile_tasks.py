@@ -1,7 +1,7 @@
-"""Tasks, slices and streams of a coordinator that wants more than it may have: the real agent, a real trainer process.
+"""Tasks, slices and streams from a malicious coordinator. The tests use the real agent and a real trainer process.
 
-Each task that is out of bounds is given back with a typed reason, nothing is fetched for it, and worker and trainer
-live on; whatever never ends is bounded. Time is a clock that jumps, so an hour of pauses is no wait.
+Each out-of-bounds task fails with a typed reason, nothing is downloaded for it, and the worker and trainer keep
+running. Endless streams and loops are bounded. The clock is simulated, so long pauses take no time.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ Change = Callable[[pb.Task], None]
 
 
 def of(**changes: object) -> Change:
-    """Changes fields of the task; `plan__batch_size` is one of its plan."""
+    """Return a function that sets fields of a task. `plan__batch_size` names a field of its plan."""
 
     def change(task: pb.Task) -> None:
         for name, value in changes.items():
@@ -86,7 +86,7 @@ REFUSED: list[tuple[Change, str]] = [
 ]
 
 
-async def test_each_task_out_of_bounds_is_given_back_and_the_next_one_is_done(site: WatchedSite) -> None:
+async def test_each_task_out_of_bounds_fails_and_the_next_one_is_done(site: WatchedSite) -> None:
     tasks = [train(token) for token in range(1, len(REFUSED) + 2)]
     for task, (change, _) in zip(tasks, REFUSED, strict=False):
         change(task)
@@ -122,7 +122,7 @@ async def test_extremes_that_mean_nothing_to_a_worker_change_nothing(site: Watch
     assert set(site.hostile.uploads) == {TRAINED_DIGEST}
 
 
-async def test_a_kind_of_task_that_nobody_knows_ends_the_worker(site: WatchedSite) -> None:
+async def test_an_unknown_task_kind_stops_the_worker(site: WatchedSite) -> None:
     site.script.tasks = [pb.Task.FromString(b"\x08\x07")]
     with pytest.raises(InvalidRequest, match="kind 7 is unknown"):
         await site.work()
@@ -136,7 +136,7 @@ def filled(start: bytes) -> bytes:
     return start[: len(SLICE)] + bytes(len(SLICE) - len(start[: len(SLICE)]))
 
 
-# Whoever unpickles it opens a file for writing: the mark that the test looks for.
+# Unpickling this creates a file, which the test checks for.
 PICKLED = f"cbuiltins\nopen\n(S'{CANARY}-unpickled'\nS'w'\ntR.".encode()
 SLICES = {
     "not a number": SLICE[:HEADER_BYTES] + b"\xff\xff\xff\x7f" + SLICE[HEADER_BYTES + 4 :],
@@ -201,7 +201,7 @@ async def test_a_stream_that_is_not_the_slice_ends_within_bounds(site: WatchedSi
     site.script.tasks = [train(1)]
     site.hostile.says["DownloadAdapter"] = says
 
-    # Only a stream that would never end may meet the limit: the others say what they are, however slow the machine.
+    # Only an endless stream may hit the time limit. The others must fail with their own reason, even on a slow machine.
     await site.work(SitePolicy(max_task_seconds=0.5 if reason == "time_limit" else 60.0))
 
     (failure,) = site.hostile.failures
@@ -215,7 +215,7 @@ async def test_a_stream_that_is_not_the_slice_ends_within_bounds(site: WatchedSi
 
 
 @pytest.mark.parametrize("committed_bytes", [len(TRAINED) + 1, (1 << 64) - 1])
-async def test_more_committed_bytes_than_there_are_make_nothing_leave(site: WatchedSite, committed_bytes: int) -> None:
+async def test_nothing_is_uploaded_if_committed_bytes_exceed_the_size(site: WatchedSite, committed_bytes: int) -> None:
     site.script.tasks = [train(1)]
     site.hostile.says["BeginUpload"] = lambda *_: pb.BeginUploadResponse(committed_bytes=committed_bytes)
 
@@ -240,7 +240,7 @@ async def test_an_offset_that_goes_back_and_forth_is_not_followed_for_ever(site:
     assert site.hostile.calls["BeginUpload"] < 10
 
 
-async def test_an_outcome_that_nobody_knows_is_given_back_with_a_reason(site: WatchedSite) -> None:
+async def test_an_unknown_outcome_fails_the_task_with_a_reason(site: WatchedSite) -> None:
     site.script.tasks = [train(1)]
     site.hostile.says["SubmitUpdate"] = lambda *_: pb.SubmitUpdateResponse.FromString(b"\x08\x4d")
 
@@ -249,11 +249,11 @@ async def test_an_outcome_that_nobody_knows_is_given_back_with_a_reason(site: Wa
     assert [failure.reason for failure in site.hostile.failures] == ["invalid_request"]
 
 
-# --- for ever
+# --- endless loops
 
 
 def until(site: WatchedSite, seconds: float, says: Says) -> Says:
-    """Says it until so many seconds have passed on the worker's clock, and then that all is over."""
+    """Respond with `says` until `seconds` have passed on the worker's clock, then report the federation as finished."""
 
     def answer(request: object, context: object) -> object:
         return pb.PollTaskResponse(finished=True) if site.time.seconds >= seconds else says(request, context)
@@ -299,7 +299,7 @@ async def test_tasks_that_are_all_refused_do_not_keep_a_worker_busy(site: Watche
     assert site.hostile.calls["PollTask"] <= 60
 
 
-async def test_evaluations_in_an_endless_row_end_with_the_sites_budget_and_so_they_do_after_a_restart(
+async def test_max_evaluations_limits_evaluations_across_restarts(
     site: WatchedSite,
 ) -> None:
     policy = SitePolicy(max_evaluations=2)
@@ -314,13 +314,13 @@ async def test_evaluations_in_an_endless_row_end_with_the_sites_budget_and_so_th
     assert len(site.hostile.evaluations) == 2
 
 
-async def test_trainings_in_an_endless_row_end_with_the_sites_budget(site: WatchedSite) -> None:
+async def test_max_updates_limits_the_number_of_updates(site: WatchedSite) -> None:
     site.hostile.says["PollTask"] = until_refused(site, train(1))
 
     await site.work(SitePolicy(max_updates=3))
 
     assert len(site.hostile.updates) == 3
-    assert "3 train results have left; 3 are allowed in all" in site.refusals()
+    assert "3 train results were sent; 3 are allowed in total" in site.refusals()
 
 
 async def test_a_site_that_sends_no_metrics_sends_none_at_all(site: WatchedSite) -> None:

@@ -1,4 +1,4 @@
-"""Nothing compiled is fetched from a model hub: a package `kernels` stands in that tells on whoever imports it."""
+"""No compiled code is fetched from a model hub. A fake `kernels` package records whether it is imported."""
 
 import json
 import os
@@ -24,7 +24,7 @@ SWITCH = "USE_HUB_KERNELS"
 
 @pytest.fixture
 def kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Begins to exist when the package is imported."""
+    """The path of a file that is created when the package is imported."""
     told, package = tmp_path / "imported", tmp_path / "packages" / "kernels"
     package.mkdir(parents=True)
     (package / "__init__.py").write_text(f"open({str(told)!r}, 'w').close()\nraise ImportError('only looked at')\n")
@@ -36,7 +36,7 @@ def kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return told
 
 
-def test_the_trainer_has_no_use_for_it_whatever_the_environment_says(kernels: Path, tmp_path: Path) -> None:
+def test_the_trainer_never_imports_kernels_whatever_the_environment(kernels: Path, tmp_path: Path) -> None:
     save_vit(tmp_path)
     data = tmp_path / "train.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in side_images(20)))
@@ -53,13 +53,13 @@ def test_the_trainer_has_no_use_for_it_whatever_the_environment_says(kernels: Pa
 
 
 @pytest.mark.parametrize("modules", [run_processes._LOADED, ("raflora.simulation.check_adapter", "peft")])
-def test_nor_have_the_processes_of_a_simulation_and_the_demo(kernels: Path, modules: tuple[str, ...]) -> None:
+def test_simulation_and_demo_processes_never_import_kernels(kernels: Path, modules: tuple[str, ...]) -> None:
     loads = "".join(f"import {module}\n" for module in modules)
     subprocess.run([sys.executable, "-c", loads], check=True, timeout=250)
     assert not kernels.exists()
 
 
-def test_a_script_of_one_s_own_may_choose(tmp_path: Path) -> None:
+def test_a_custom_script_may_enable_hub_kernels(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(f"import os\nprint(os.environ[{SWITCH!r}])\n")
     command = [sys.executable, "-P", "-m", "raflora.worker.trainer.script", str(script)]
@@ -70,18 +70,18 @@ def test_a_script_of_one_s_own_may_choose(tmp_path: Path) -> None:
 
 
 class Kernelized(torch.nn.Linear):
-    """As transformers 5.26 and later load a model: its first training would fetch kernels, unless they are reset."""
+    """A model as transformers 5.26 and later load it: its first training would fetch kernels unless they are reset."""
 
     def __init__(self, kernel_config: Any = None) -> None:
         super().__init__(1, 1)
         self.use_kernels, self.kernel_config = True, kernel_config
 
     def reset_kernels(self) -> None:
-        """Is there, which tells those versions from older ones."""
+        """The presence of this method distinguishes those versions from older ones."""
 
 
-def test_a_model_that_was_loaded_before_goes_without(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(SWITCH, "")  # so that it is put back
+def test_hub_kernels_are_disabled_by_default_on_a_loaded_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SWITCH, "")  # so that monkeypatch restores the variable
     monkeypatch.delenv(SWITCH)
     chosen = Kernelized(kernel_config="mine")
     disable_model_hub_kernels(torch.nn.Sequential(chosen))

@@ -1,4 +1,4 @@
-"""Taking part with a token and a file: what is asked, shown, written and refused. Real TLS, real files."""
+"""Joining with a token and a data file: prompts, output, written settings and errors, with real TLS and files."""
 
 import os
 import pty
@@ -25,7 +25,7 @@ NOTES = "id;note;urgent\n1;Chest pain since noon;yes\n2;Asks for a copy of a let
 
 @pytest.fixture
 async def token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
-    """Of a federation that runs; the working directory holds the site's notes."""
+    """A join token of a running federation. The working directory holds the site's notes."""
     identities = Identities(tmp_path / "authority")
     (tmp_path / "site").mkdir()
     monkeypatch.chdir(tmp_path / "site")
@@ -66,19 +66,19 @@ async def test_a_token_and_a_file_become_settings_that_are_shown_and_kept(
     assert token_file.stat().st_mode & 0o777 == 0o600
 
     assert await ensure_settings(joining(token), ()) == file
-    assert "is there already: this site takes part as it says" in capsys.readouterr().out
+    assert "already exists; joining with the settings in that file" in capsys.readouterr().out
 
 
-async def test_a_token_of_another_federation_does_not_lead_into_the_first(tmp_path: Path, token: str) -> None:
+async def test_a_token_of_another_federation_does_not_reuse_existing_settings(tmp_path: Path, token: str) -> None:
     file = await ensure_settings(joining(token), ())
     before = {path: path.read_bytes() for path in (file, Path("clinic-a.token"))}
-    others = token_at(Identities(tmp_path / "another-authority"), "127.0.0.1:1")
-    with pytest.raises(ConfigError, match="takes part in another federation than this token is for"):
+    others = token_at(Identities(tmp_path / "another-authority"), parse_join_token(token).address)
+    with pytest.raises(ConfigError, match="belongs to a different federation than this token"):
         await ensure_settings(joining(others), ())
     assert {path: path.read_bytes() for path in before} == before
 
 
-async def test_where_all_sites_train_alike_no_rank_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_rank_is_written_for_the_core_method(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     identities = Identities(tmp_path / "authority")
     monkeypatch.chdir(tmp_path)
     write_notes(NOTES)
@@ -88,8 +88,8 @@ async def test_where_all_sites_train_alike_no_rank_is_written(tmp_path: Path, mo
     assert settings_of(WorkerConfig, file).rank == 0
 
 
-async def test_nothing_is_written_where_nobody_can_say_yes(token: str) -> None:
-    with pytest.raises(ConfigError, match="if it is, add --yes"):
+async def test_nothing_is_written_without_confirmation(token: str) -> None:
+    with pytest.raises(ConfigError, match="if the summary is correct, add --yes"):
         await ensure_settings(joining(token, yes=False), ())
     assert not is_written()
 
@@ -112,12 +112,12 @@ def test_a_token_whose_site_is_a_path_is_damaged() -> None:
         parse_join_token(JoinToken("localhost:7070", "../../clinic-a", "", "", "").text)
 
 
-def test_ctrl_c_at_the_question_ends_it_at_once() -> None:
+def test_ctrl_c_at_the_prompt_exits_at_once() -> None:
     program = """
 import asyncio
-from raflora.cli.joining.join import JoinOptions, _ask
+from raflora.cli.joining.join import JoinOptions, _confirm
 async def ask():
-    _ask(Joining())
+    _confirm(JoinOptions())
 asyncio.run(ask())
 """
     master, terminal = pty.openpty()
@@ -126,7 +126,7 @@ asyncio.run(ask())
         while b"[y/N]" not in said:
             said += os.read(master, 1024)
         while Path(f"/proc/{asking.pid}/stat").read_text().rpartition(")")[2].split()[0] != "S":
-            pass  # it has asked, and does not listen yet
+            pass  # the prompt is printed, but the process is not reading yet
         asking.send_signal(signal.SIGINT)
         try:
             assert asking.wait(60) == -signal.SIGINT
@@ -136,20 +136,20 @@ asyncio.run(ask())
     os.close(master)
 
 
-async def test_a_model_that_only_the_operator_knows_is_asked_for(token: str) -> None:
-    with pytest.raises(ConfigError, match="it calls 'tiny': say where yours is with --model"):
+async def test_a_base_model_that_is_not_a_hub_id_needs_the_model_flag(token: str) -> None:
+    with pytest.raises(ConfigError, match="base model 'tiny' is not a Hub ID: pass its location with --model"):
         await ensure_settings(joining(token, model=None), ())
 
 
 @pytest.mark.parametrize(
     ("given", "says"),
     [
-        (".", "names a folder"),
-        ("clinic.token", "names no file that is here"),
+        (".", "is a folder"),
+        ("clinic.token", "is neither an existing file nor a join token"),
         ("raflora-join-1.cut", "this join token is damaged"),
     ],
 )
-async def test_what_is_no_token_says_what_it_is(given: str, says: str) -> None:
+async def test_an_invalid_token_gets_a_specific_error(given: str, says: str) -> None:
     with pytest.raises(BadJoinToken, match=says):
         await ensure_settings(joining(given), ())
 
@@ -163,13 +163,11 @@ async def test_a_file_without_records_costs_no_token(token: str) -> None:
     assert is_written()
 
 
-async def test_where_sites_train_with_code_of_their_own_no_settings_are_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_no_settings_are_written_for_a_custom_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write_notes(NOTES)
     identities = Identities(tmp_path / "authority")
     async with serving(federation(tmp_path, identities, model__task="custom", model__labels=[])) as address:
-        with pytest.raises(ConfigError, match="every site trains with code of its own"):
+        with pytest.raises(ConfigError, match="every site needs a custom training script"):
             await ensure_settings(joining(token_at(identities, address)), ())
     assert not is_written()

@@ -1,6 +1,6 @@
-"""Keepalive: a frozen peer is noticed, and whoever pings politely is left alone.
+"""Keepalive detects a frozen peer, and does not disconnect a client that pings at the permitted rate.
 
-Each claim has a control beside it: the same story with one option as it is widely copied, which goes wrong.
+Each claim has a control: the same scenario fails when one option is set as in widely copied examples.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ import pytest
 from raflora.common.transport.channel import Keepalive, Options, client_options, server_options
 from raflora.v1 import status_pb2, status_pb2_grpc
 
-pytestmark = pytest.mark.search  # it waits for the patience of connections to end
+pytestmark = pytest.mark.search  # these tests wait for keepalive timeouts
 
 # This gRPC pings at most once a second, so a faster tempo would only look faster.
 # An answer to a ping may take a busy machine three seconds.
@@ -27,7 +27,7 @@ PING_INTERVAL = "grpc.http2.min_ping_interval_without_data_ms"
 
 
 class Silent(status_pb2_grpc.StatusServiceServicer):
-    """Answers once and then says nothing more."""
+    """Sends at most one message and then stays silent."""
 
     async def GetStatus(
         self, _request: status_pb2.GetStatusRequest, _context: grpc.ServicerContext
@@ -58,7 +58,7 @@ async def serve_until_killed() -> None:
 
 @pytest.fixture
 def frozen_soon() -> Iterator[subprocess.Popen[str]]:
-    """A real server in a process of its own, which the test freezes."""
+    """A real server in a separate process, which the test freezes."""
     process = subprocess.Popen([sys.executable, __file__], stdout=subprocess.PIPE, text=True)
     with process:
         yield process
@@ -75,7 +75,7 @@ def without(options: Options, *names: str) -> Options:
 async def watching(
     port: int, options: Options, deadline_seconds: float
 ) -> AsyncIterator[grpc.aio.UnaryStreamCall[status_pb2.WatchStatusRequest, status_pb2.WatchStatusResponse]]:
-    """A call that has heard its first and only message and waits for the next."""
+    """Yield a call that has received its only message and is waiting for another."""
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=options) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
         call = stub.WatchStatus(status_pb2.WatchStatusRequest(), timeout=deadline_seconds)
@@ -124,9 +124,9 @@ async def test_control_without_ping_timeout_a_frozen_server_goes_unnoticed(
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_a_client_that_waits_and_pings_is_left_alone() -> None:
+async def test_a_client_that_waits_and_pings_stays_connected() -> None:
     server, port = await start_server(server_options(TEMPO))
-    seconds = 5 * TEMPO.client_ping_seconds  # the controls are thrown out at the third ping
+    seconds = 5 * TEMPO.client_ping_seconds  # the controls are disconnected at the third ping
     async with watching(port, client_options(TEMPO), seconds) as call:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call.read()
@@ -139,7 +139,7 @@ async def test_a_client_that_waits_and_pings_is_left_alone() -> None:
     [(PING_INTERVAL, 60_000), ("grpc.http2.min_recv_ping_interval_without_data_ms", 100)],
     ids=["interval above the client's", "the name that does nothing"],
 )
-async def test_control_a_client_that_pings_too_often_is_thrown_out(interval: tuple[str, int]) -> None:
+async def test_control_a_client_that_pings_too_often_is_disconnected(interval: tuple[str, int]) -> None:
     options = [*without(server_options(TEMPO), PING_INTERVAL), interval]
     server, port = await start_server(options)
     async with watching(port, client_options(TEMPO), LONG_SECONDS) as call:

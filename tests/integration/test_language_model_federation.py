@@ -22,7 +22,7 @@ SECONDS = 300.0  # a bound, not an expectation
 
 
 def site(folder: Path, rank: int, model: Path, address: str, data: dict[str, Any]) -> Path:
-    """The worker.toml of a worker that is not running yet; it is called what its folder is called."""
+    """Write a worker's data and worker.toml. The worker is named after its folder."""
     folder.mkdir()
     records: list[Any] = word_problems(40, seed=rank)
     if data.get("format") == "messages":
@@ -48,7 +48,7 @@ def turns(row: dict[str, str]) -> list[dict[str, str]]:
 
 @asynccontextmanager
 async def working(*files: Path) -> AsyncIterator[None]:
-    """A real `raflora worker` for each file; none is left behind."""
+    """Run a real `raflora worker` for each file, and stop them all on exit."""
     processes = []
     for file in files:
         with file.with_name("log").open("wb") as log:
@@ -66,7 +66,7 @@ async def working(*files: Path) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("kind", ["instructions", pytest.param("chat", marks=pytest.mark.search)])
-async def test_two_workers_of_unequal_rank_teach_a_language_model(tmp_path: Path, kind: str) -> None:
+async def test_two_workers_of_different_ranks_train_a_language_model(tmp_path: Path, kind: str) -> None:
     model = tiny_llama(tmp_path / "llama", chat_template=kind == "chat")
     columns = {"prompt_column": "question", "response_column": "answer", "prompt_template": "Q: {prompt}\nA: "}
     # In the chat federation one site has messages and the other questions and answers, which are the same turns.
@@ -94,13 +94,13 @@ async def test_two_workers_of_unequal_rank_teach_a_language_model(tmp_path: Path
             *(sys.executable, "-m", "raflora.cli.main", "export", str(tmp_path / "exported"), "--coordinator", address)
         )
         assert await asyncio.wait_for(export.wait(), SECONDS) == 0
-    # Records are the weight, also of a site that packs several into one sequence.
+    # Sites are weighted by their number of records, even if they pack several into one sequence.
     joined = {client.client_id: client.num_examples for client in clients}
     assert all({c.client_id: c.num_examples for c in summary.contributions} == joined for summary in rounds)
-    assert len(set(joined.values())) == 1  # both sites were given as many
+    assert len(set(joined.values())) == 1  # both sites have the same number of records
     losses = [{e.client_id: e.metrics["eval_loss"] for e in summary.evaluations} for summary in rounds]
     assert losses[0].keys() == losses[1].keys() == {"ada", "bob"}
-    untrained = torch.log(torch.tensor(400.0))  # of a model that thinks all tokens equally likely
+    untrained = torch.log(torch.tensor(400.0))  # the loss of a uniform distribution over the tokens
     assert all(losses[1][name] < losses[0][name] < untrained for name in losses[0])
 
     tokenizer = AutoTokenizer.from_pretrained(model)

@@ -1,4 +1,4 @@
-"""The operator's limits and the bounds of the code over the wire: a reason, a line in the log, nothing changed."""
+"""A request over a configured or built-in limit is rejected with a reason, is logged, and changes nothing."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,7 +25,7 @@ KEYS = {"bob": "key-of-bob"}
 
 @asynccontextmanager
 async def bob_at(folder: Path, **changes: Any) -> AsyncIterator[tuple[CoordinatorConfig, Observer, NumpyClient]]:
-    """A federation that bob has joined, with a round of his own."""
+    """A federation in which bob is the only client."""
     changes = {"rounds__min_clients": 1, "rounds__num_rounds": 1} | changes
     config = config_of(folder, **changes)
     async with (
@@ -37,7 +37,7 @@ async def bob_at(folder: Path, **changes: Any) -> AsyncIterator[tuple[Coordinato
 
 
 async def reason_of(call: Any) -> tuple[str, str]:
-    """The reason and the sentence of a refusal."""
+    """Return the reason code and the message of a rejected call."""
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await call
     trailing = dict(refused.value.trailing_metadata() or ())
@@ -51,7 +51,7 @@ def times(content: bytes, factor: float, rank: int) -> bytes:
     return encode(Adapter(modules, adapter.tensors))
 
 
-async def test_who_claims_too_many_examples_does_not_even_get_a_place(tmp_path: Path) -> None:
+async def test_a_client_that_claims_too_many_examples_cannot_join(tmp_path: Path) -> None:
     config = config_of(tmp_path, limits__max_examples=9)
     async with serving(config) as address:
         with capture_logs() as lines, pytest.raises(TooManyExamples, match=r"num_examples 10, .* at most 9"):
@@ -79,7 +79,7 @@ async def test_a_limit_that_became_lower_refuses_the_submission(tmp_path: Path) 
         await bob.rpc.close()
 
 
-async def test_an_update_that_is_too_large_is_forgotten_and_a_smaller_one_taken(tmp_path: Path) -> None:
+async def test_an_oversized_update_is_discarded_and_a_smaller_one_accepted(tmp_path: Path) -> None:
     async with bob_at(tmp_path, limits__max_partition_norm=3.0) as (_, _, bob):
         task = await bob.fetch_task()
         good = await bob.train(task)
@@ -92,7 +92,7 @@ async def test_an_update_that_is_too_large_is_forgotten_and_a_smaller_one_taken(
         assert await bob.submit(task, good) is Outcome.ACCEPTED
 
 
-async def test_a_day_s_bytes_outlast_a_restart(tmp_path: Path) -> None:
+async def test_the_daily_upload_quota_survives_a_restart(tmp_path: Path) -> None:
     size = Layout(SPEC, 4).size_bytes
     limits = {"limits__upload_bytes_per_day": 2 * size, "rounds__num_rounds": 5}
     async with bob_at(tmp_path, **limits) as (_, _, bob):
@@ -107,8 +107,8 @@ async def test_a_day_s_bytes_outlast_a_restart(tmp_path: Path) -> None:
 
 
 async def test_a_process_that_cannot_look_at_an_update_costs_that_update_alone(tmp_path: Path) -> None:
-    """A time that is too short for any process: refused by name, and the coordinator goes on."""
-    limits = {"limits__inspection_seconds": 1e-6, "limits__max_partition_norm": 1e6}  # norms are a process's business
+    """If the inspection times out, the update is rejected with a specific reason and the coordinator continues."""
+    limits = {"limits__inspection_seconds": 1e-6, "limits__max_partition_norm": 1e6}  # norms need a subprocess
     async with bob_at(tmp_path, **limits) as (config, observer, bob):
         task = await bob.fetch_task()
         content = await bob.train(task)
@@ -121,11 +121,11 @@ async def test_a_process_that_cannot_look_at_an_update_costs_that_update_alone(t
         assert [line["client"] for line in lines if line["event"] == "inspection failed"] == ["bob"]
         assert len(entries_of(config)) == before
         assert (await observer.see()).phase == status_pb2.PHASE_TRAINING
-        # The bytes are forgotten, so it may send them again.
+        # The upload was discarded, so the client may send it again.
         assert await bob.rpc.begin_upload(task.lease_token, _blob(content)) == 0
 
 
-async def test_a_spec_that_would_fill_the_memory_founds_nothing(tmp_path: Path) -> None:
+async def test_an_oversized_spec_does_not_initialize_the_federation(tmp_path: Path) -> None:
     config = config_of(tmp_path, limits__adapter_bytes=1000)
     async with serving(config) as address, observing(address) as observer:
         module = pb.ModuleShape(name="a", out_features=1 << 24, in_features=12)
@@ -170,7 +170,9 @@ def join_request(**changes: Any) -> pb.JoinRequest:
         ({"enrol_key": "k" * 201}, "1 to 200 visible"),
     ],
 )
-async def test_a_join_beyond_the_bounds_of_the_code(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
+async def test_a_join_beyond_the_built_in_limits_is_rejected(
+    tmp_path: Path, changes: dict[str, Any], says: str
+) -> None:
     async with bob_at(tmp_path) as (config, observer, _):
         before = entries_of(config)
         reason, sentence = await reason_of(observer.federation.Join(join_request(**changes)))
@@ -179,8 +181,8 @@ async def test_a_join_beyond_the_bounds_of_the_code(tmp_path: Path, changes: dic
 
 
 @pytest.mark.parametrize("seconds", [float("nan"), float("inf"), float("-inf")])
-async def test_a_wait_that_is_no_number_is_refused(tmp_path: Path, seconds: float) -> None:
-    """A timer at NaN would be overdue for ever, and put the event loop's others out of order."""
+async def test_a_non_finite_wait_is_refused(tmp_path: Path, seconds: float) -> None:
+    """A timer at NaN would be overdue forever, and would break the order of the event loop's other timers."""
     async with bob_at(tmp_path) as (_, observer, _):
         request = pb.PollTaskRequest(client_id="bob", enrol_key="key-of-bob", wait_seconds=seconds)
         assert (await reason_of(observer.federation.PollTask(request, timeout=30)))[0] == "invalid_request"
@@ -197,7 +199,7 @@ async def test_a_wait_that_is_no_number_is_refused(tmp_path: Path, seconds: floa
         {"training_seconds": 1e10},
     ],
 )
-async def test_numbers_that_no_training_brings_about(tmp_path: Path, changes: dict[str, Any]) -> None:
+async def test_implausible_metrics_and_durations_are_rejected(tmp_path: Path, changes: dict[str, Any]) -> None:
     async with bob_at(tmp_path) as (config, observer, bob):
         task = await bob.fetch_task()
         before = entries_of(config)
@@ -211,7 +213,7 @@ async def test_numbers_that_no_training_brings_about(tmp_path: Path, changes: di
         assert entries_of(config) == before
 
 
-async def test_what_others_write_reaches_the_status_and_the_log_as_one_plain_line(tmp_path: Path) -> None:
+async def test_untrusted_text_reaches_the_status_and_the_log_as_one_plain_line(tmp_path: Path) -> None:
     escape = "\x1b]0;owned\x07\n\u202e" + "x" * 5000
     async with bob_at(tmp_path) as (_, observer, bob):
         profile = pb.RankProfile(max_rank=4, num_examples=10, device=escape)
@@ -237,7 +239,7 @@ async def test_what_others_write_reaches_the_status_and_the_log_as_one_plain_lin
 
 @pytest.mark.parametrize("raw", [b"\xff", b"\x0a\xff\xff\xff\xff\x0f", b"\x0b" * 200])
 @pytest.mark.parametrize("method", ["Join", "SubmitUpdate", "UploadAdapter", "DownloadAdapter"])
-async def test_bytes_that_are_no_message_are_the_caller_s_fault(tmp_path: Path, method: str, raw: bytes) -> None:
+async def test_an_undecodable_message_is_an_invalid_request(tmp_path: Path, method: str, raw: bytes) -> None:
     async with bob_at(tmp_path) as (_, observer, bob):
         path = f"/raflora.v1.FederationService/{method}"
         if method == "UploadAdapter":
@@ -256,11 +258,11 @@ async def test_bytes_that_are_no_message_are_the_caller_s_fault(tmp_path: Path, 
         else:
             call = observer.channel.unary_unary(path)(raw)
         reason, sentence = await reason_of(call)
-        assert (reason, "not the message of this call" in sentence) == ("invalid_request", True)
+        assert (reason, "not a valid request for this method" in sentence) == ("invalid_request", True)
 
 
 async def test_a_name_of_kilobytes_is_refused_with_its_reason(tmp_path: Path) -> None:
-    """A sentence that quotes it whole would be too long for gRPC's trailers, and the reason would be lost."""
+    """A message that quoted the whole name would be too long for gRPC's trailers, and the reason would be lost."""
     async with bob_at(tmp_path) as (_, observer, _):
         for name in ("x" * 60_000, "ü" * 30_000):
             request = pb.HeartbeatRequest(client_id=name, enrol_key="?")
@@ -268,7 +270,7 @@ async def test_a_name_of_kilobytes_is_refused_with_its_reason(tmp_path: Path) ->
             assert (reason, len(sentence) <= 600) == ("unknown_client", True)
 
 
-def test_a_table_of_limits_that_cannot_be_meant_ends_the_start(tmp_path: Path) -> None:
+def test_a_limit_that_can_never_apply_is_a_config_error(tmp_path: Path) -> None:
     from coordinators import settings_of, to_toml  # noqa: PLC0415
 
     from raflora.common.settings import load_settings  # noqa: PLC0415 - beside its only use
@@ -276,5 +278,5 @@ def test_a_table_of_limits_that_cannot_be_meant_ends_the_start(tmp_path: Path) -
     file = tmp_path / "federation.toml"
     row = '[[limits.organisations]]\norganisation = "a"\nmax_uploads = 1\n'
     file.write_text(to_toml(settings_of(tmp_path)) + row * 2)
-    with pytest.raises(ConfigError, match="never counts"):
+    with pytest.raises(ConfigError, match="never applies"):
         load_settings(CoordinatorConfig, file)

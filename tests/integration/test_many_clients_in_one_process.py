@@ -1,4 +1,4 @@
-"""Clients that share a process do not share a connection: who waits for work keeps nobody out who brings it."""
+"""Clients in one process use separate connections, so long polls do not block other clients' calls."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -12,10 +12,10 @@ from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import JoinDetails, RankProfile
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
-PATIENCE_SECONDS = 30.0  # a bound, below the wait of the polls
+PATIENCE_SECONDS = 30.0  # an upper bound, shorter than the long polls
 
 
-async def test_more_clients_wait_than_a_connection_takes_calls_and_one_more_is_answered(tmp_path: Path) -> None:
+async def test_more_long_polls_than_one_connection_allows_do_not_block_another_client(tmp_path: Path) -> None:
     count = MAX_CALLS_PER_CONNECTION + 1
     config = config_of(tmp_path / "federation", rounds__min_clients=count + 2)
     async with serving(config) as address, AsyncExitStack() as stack:
@@ -29,7 +29,7 @@ async def test_more_clients_wait_than_a_connection_takes_calls_and_one_more_is_a
 
         polls = [asyncio.create_task(client.poll_task()) for client in clients[:-1]]
         async with asyncio.timeout(PATIENCE_SECONDS):
-            # Its polls are answered at once, but only if they get to the coordinator.
+            # The last client's polls return at once, but only if they reach the coordinator.
             for _ in range(MAX_CALLS_PER_CONNECTION):
                 assert not (await clients[-1].poll_task(wait_seconds=0.0)).tasks
 

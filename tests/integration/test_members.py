@@ -1,4 +1,4 @@
-"""What one authenticated member can do to a coordinator: not fill its journal, nor its log, nor stay when revoked."""
+"""An authenticated member cannot flood the coordinator's journal or log, or stay after it is revoked."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -49,7 +49,7 @@ async def eve_at(folder: Path, **changes: Any) -> AsyncIterator[tuple[Coordinato
 
 
 async def until_refused(attempt: Any) -> int:
-    """How often it was let through; ten times the burst at most."""
+    """Return the number of attempts that succeeded before a rejection, at most ten times the burst size."""
     for count in range(10 * BURST):
         try:
             await attempt(count)
@@ -58,7 +58,7 @@ async def until_refused(attempt: Any) -> int:
     return 10 * BURST
 
 
-async def test_a_profile_that_changes_all_the_time_is_recorded_for_a_while_only(tmp_path: Path) -> None:
+async def test_profile_changes_are_rate_limited(tmp_path: Path) -> None:
     async with eve_at(tmp_path) as (config, eve):
 
         async def join(count: int) -> None:
@@ -73,7 +73,7 @@ async def test_a_profile_that_changes_all_the_time_is_recorded_for_a_while_only(
         assert (await eve.fetch_task()).round == 1, "and it may still work"
 
 
-async def test_leaving_and_joining_in_turn_is_recorded_for_a_while_only(tmp_path: Path) -> None:
+async def test_leaving_and_rejoining_is_rate_limited(tmp_path: Path) -> None:
     async with eve_at(tmp_path) as (config, eve):
 
         async def turn(_: int) -> None:
@@ -94,7 +94,7 @@ async def test_asking_for_the_same_task_again_records_nothing(tmp_path: Path) ->
         assert await eve.do(first) is Outcome.ACCEPTED
 
 
-async def test_a_new_process_for_every_question_is_given_a_lease_for_a_while_only(tmp_path: Path) -> None:
+async def test_new_leases_for_a_restarting_worker_are_rate_limited(tmp_path: Path) -> None:
     async with eve_at(tmp_path) as (_, eve):
         tokens: list[int] = []
 
@@ -103,16 +103,16 @@ async def test_a_new_process_for_every_question_is_given_a_lease_for_a_while_onl
             tokens.append((await eve.fetch_task()).lease_token)
 
         assert await until_refused(poll) < 2 * BURST
-        assert sorted(set(tokens)) == tokens, "each fences off the one before"
+        assert sorted(set(tokens)) == tokens, "each lease supersedes the previous one"
 
 
-async def test_rounds_faster_than_the_pace_are_not_slowed(tmp_path: Path) -> None:
+async def test_the_rate_limit_does_not_slow_fast_rounds(tmp_path: Path) -> None:
     async with eve_at(tmp_path, rounds__num_rounds=BURST + 5) as (_, eve):
         await eve.work()
         assert len(eve.sent) == BURST + 5
 
 
-async def test_a_lease_that_is_not_held_leaves_no_word_of_the_sender_in_the_log(tmp_path: Path) -> None:
+async def test_a_failure_under_a_lease_that_is_not_held_is_not_logged(tmp_path: Path) -> None:
     async with eve_at(tmp_path) as (_, eve):
         task = await eve.fetch_task()
         with capture_logs() as lines:
@@ -124,7 +124,7 @@ async def test_a_lease_that_is_not_held_leaves_no_word_of_the_sender_in_the_log(
         assert [line["failure"] for line in lines if line["event"] == "task failed"] == ["out_of_memory: rank 4"]
 
 
-async def test_refusals_in_ever_other_words_make_one_line_a_minute(tmp_path: Path) -> None:
+async def test_refusals_with_varying_messages_are_logged_once_a_minute(tmp_path: Path) -> None:
     async with eve_at(tmp_path) as (_, eve):
         task = await eve.fetch_task()
         with capture_logs() as lines:
@@ -147,7 +147,7 @@ async def house_of(folder: Path, **changes: Any) -> AsyncIterator[House]:
 
 @asynccontextmanager
 async def member_of(house: House, site: str) -> AsyncIterator[NumpyClient]:
-    """The one worker of a site that was just added, joined."""
+    """Add a site, and yield its only worker after it has joined."""
     pem = await house.enrol(house.identities.joining(site), new_key())
     client = NumpyClient(house.address, site, 4)
     await client.rpc.close()
@@ -180,7 +180,7 @@ def contributions_in(config: CoordinatorConfig) -> set[str]:
 
 
 async def huge_update(client: NumpyClient) -> str:
-    """Submits one that nobody could overlook in an adapter; its digest."""
+    """Submit an update that would be obvious in an adapter, and return its digest."""
     task = await client.fetch_task()
     trained = decode(await client.train(task), Layout(SPEC, task.lora_rank), client.client_id)
     modules = {name: Factors(f.lora_A, np.full_like(f.lora_B, 999.0)) for name, f in trained.modules.items()}
@@ -205,7 +205,7 @@ async def test_a_revoked_site_leaves_the_open_round_without_another_call(
         house.identities.registry.revoke_site("dan")
         async with asyncio.timeout(30):
             while (await membership_of(observer, "dan"))[0] != "revoked":
-                pass  # each look is a call that waits for its answer
+                pass  # each check waits for a response, which paces the loop
         assert await membership_of(observer, "dan") == ("revoked", REVOKED)
         assert (await observer.see()).clients_known == 2
         for client in (ada, bob):
@@ -218,10 +218,10 @@ async def test_a_revoked_site_leaves_the_open_round_without_another_call(
         assert [e.kind for e in entries_of(house.config)].count("ClientRevoked") == 1
 
 
-async def test_a_round_that_closes_at_once_after_it_is_merged_without_the_site(
+async def test_a_round_that_closes_right_after_a_revocation_excludes_the_revoked_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(revocation, "_CHECK_SECONDS", 1e6)  # only the look before the merge is left
+    monkeypatch.setattr(revocation, "_CHECK_SECONDS", 1e6)  # only the check before aggregation remains
     async with (
         house_of(tmp_path, rounds__min_clients=2) as house,
         member_of(house, "ada") as ada,
@@ -231,7 +231,7 @@ async def test_a_round_that_closes_at_once_after_it_is_merged_without_the_site(
             revoked = await huge_update(dan)
             house.identities.registry.revoke_site("dan")
             assert await ada.do(await ada.fetch_task()) is Outcome.ACCEPTED
-        async with member_of(house, "dan") as dan:  # the operator lets it in again: another key, the same name
+        async with member_of(house, "dan") as dan:  # the operator enrolls dan again, with the same name and a new key
             assert (await membership_of(observer, "dan"))[0] == "active"
             task = await dan.fetch_task()
             assert (task.round, task.attempt) == (1, 2)
@@ -241,7 +241,7 @@ async def test_a_round_that_closes_at_once_after_it_is_merged_without_the_site(
         assert len(contributions_in(house.config)) == 2
 
 
-async def test_nobody_renews_without_end(tmp_path: Path) -> None:
+async def test_certificate_renewals_are_rate_limited(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         key = new_key()
         pem = await house.enrol(house.identities.joining("eve"), key)
@@ -254,7 +254,7 @@ async def test_nobody_renews_without_end(tmp_path: Path) -> None:
         assert len([line for line in lines if line["event"] == "certificate renewed"]) == renewed
 
 
-async def test_a_site_that_prepares_is_named_until_it_is_here(tmp_path: Path) -> None:
+async def test_a_site_that_prepares_is_named_until_it_joins(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
         ada, prober = NumpyClient(address, "ada", 2), NumpyClient(address, "prober", 2)
         await prober.rpc.handshake(is_joining=False)
@@ -269,7 +269,7 @@ async def test_a_site_that_prepares_is_named_until_it_is_here(tmp_path: Path) ->
             await client.rpc.close()
 
 
-async def test_why_a_site_stays_away_is_told_to_people_and_to_no_other_site(tmp_path: Path) -> None:
+async def test_why_a_site_cannot_join_is_shown_to_observers_but_not_to_other_sites(tmp_path: Path) -> None:
     async with (
         house_of(tmp_path, rounds__min_clients=3) as house,
         member_of(house, "ada") as ada,
@@ -278,7 +278,7 @@ async def test_why_a_site_stays_away_is_told_to_people_and_to_no_other_site(tmp_
     ):
         await dan.rpc.leave(30.0)
         await dan.rpc.leave(30.0, "updates leave in masked sums alone")
-        await dan.rpc.handshake(is_joining=False)  # as `raflora doctor` does: it asks, and does not come in
+        await dan.rpc.handshake(is_joining=False)  # a handshake without joining, as in `raflora doctor`
         told = await observer.see()
         assert told.explanation.endswith("; not taking part: dan")
         why = "a worker could not join: client 'dan': updates leave in masked sums alone"

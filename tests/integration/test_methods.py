@@ -1,4 +1,4 @@
-"""Every aggregation method in the real service: it runs to the end with real workers, or the coordinator refuses it."""
+"""Every aggregation method either runs to the end with real workers, or is rejected when the coordinator starts."""
 
 import asyncio
 from collections.abc import Mapping
@@ -62,7 +62,7 @@ def federation_of(folder: Path, **changes: object) -> CoordinatorConfig:
 
 
 async def works(folder: Path, address: str, name: str, rank: int) -> None:
-    """A worker, its agent and its trainer process, until the federation is over."""
+    """Run a worker, with its agent and trainer process, until the federation finishes."""
     (folder / name / "state").mkdir(parents=True)
     config = WorkerConfig(
         name=name,
@@ -92,7 +92,7 @@ async def test_a_federation_of_real_workers_runs_to_the_end_under_every_method(t
     assert (status.method, len(rounds), status.last_round.round) == (method, 2, 2)
     assert [len(summary.contributions) for summary in rounds] == [2, 2]
     assert fetched == encode(slice_adapter(adapter, 2, scaling=header.scaling))
-    # The factors may be means, neither orthogonal nor ordered: what is told of the energy is the product's.
+    # Averaged factors may be neither orthogonal nor ordered, so the reported energy must be that of their product.
     products = [f.lora_B.astype(float) @ f.lora_A for f in adapter.modules.values()]
     assert status.last_round.energy == pytest.approx(sum(np.linalg.norm(product) ** 2 for product in products))
     shares = [partition.energy_share for partition in status.last_round.partitions]
@@ -106,7 +106,7 @@ async def test_a_federation_of_real_workers_runs_to_the_end_under_every_method(t
 def test_a_method_that_the_service_cannot_run_is_refused_before_anything_is_made(
     tmp_path: Path, aggregation: Mapping[str, object], says: str
 ) -> None:
-    # As a process: the command sets up the log of the whole process that it runs in.
+    # Use a subprocess, because the command configures logging for its whole process.
     changes = {f"aggregation__{key}": value for key, value in aggregation.items()}
     process = CoordinatorProcess(tmp_path, settings_of(tmp_path, **changes))
     try:
@@ -144,7 +144,7 @@ async def test_a_worker_that_trains_a_frozen_lora_A_is_refused_and_told_why(tmp_
         await ada.upload(task, content)
         with pytest.raises(AdapterMismatch, match=r"'ada', round 1: encoder\.0\.query\.lora_A was trained, but .* old"):
             await ada.submit(task, content)
-        # The others are not harmed, and a worker that obeys is taken at its next try.
+        # Other clients are unaffected, and the next update that keeps lora_A frozen is accepted.
         await bob.do(await bob.fetch_task())
         ada.is_too_old = False
         await ada.do(await ada.fetch_task())

@@ -1,4 +1,4 @@
-"""Numbers for Prometheus, scraped from a coordinator and a worker at work."""
+"""Prometheus metrics, scraped from a running coordinator and a running worker."""
 
 import asyncio
 import json
@@ -38,7 +38,7 @@ def scraped(url: str) -> dict[str, float]:
 
 
 def asked_by_the_board() -> dict[str, set[str]]:
-    """The expressions of the board in examples/, each with the metrics of ours in it."""
+    """Map each query of the Grafana dashboard in examples/ to the raflora metrics that it uses."""
     panels = json.loads(BOARD.read_text())["panels"]
     asked = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     return {expression: set(re.findall(r"raflora_\w+", expression)) for expression in asked}
@@ -48,7 +48,7 @@ def names_in(samples: Iterable[str]) -> set[str]:
     return {sample.partition("{")[0] for sample in samples}
 
 
-async def test_a_coordinator_tells_its_numbers_and_names_no_client(tmp_path: Path) -> None:
+async def test_a_coordinator_exposes_metrics_without_client_names(tmp_path: Path) -> None:
     settings = settings_of(tmp_path, metrics__listen="127.0.0.1:0", rounds__min_clients=2, rounds__evaluate_every=1)
     coordinator = CoordinatorProcess(tmp_path, settings)
     try:
@@ -75,13 +75,13 @@ async def test_a_coordinator_tells_its_numbers_and_names_no_client(tmp_path: Pat
         (10 * 2 + 20 * 4) / 30 / 8
     )
     ours = set().union(*asked_by_the_board().values())
-    # Nothing was refused here, so there is no reason to count by.
+    # No request was rejected, so the counter by reason has no samples.
     assert {name for name in ours if "_worker_" not in name} <= names_in(found) | {"raflora_refusals_total"}
     assert found["process_resident_memory_bytes"] > 1e6
     assert not [name for name in found if '"ada"' in name or '"bob"' in name]
 
 
-async def test_a_worker_tells_what_it_does(tmp_path: Path) -> None:
+async def test_a_worker_exposes_its_progress(tmp_path: Path) -> None:
     async with scripted_site(tmp_path) as site:
         site.script.tasks = [train(1)]
         site.mishaps("hang")  # after the first of a hundred steps
@@ -101,7 +101,7 @@ async def test_a_worker_tells_what_it_does(tmp_path: Path) -> None:
     assert (found["raflora_worker_busy"], found["raflora_worker_train_loss"]) == (1, 0.5)
 
 
-def test_a_single_number_on_the_board_is_the_present_one() -> None:
+def test_stat_panels_use_instant_queries() -> None:
     # Over a span of time Prometheus gives every phase that there was, and the panel would show them all.
     panels = [panel for panel in json.loads(BOARD.read_text())["panels"] if panel["type"] == "stat"]
     assert panels
@@ -109,7 +109,7 @@ def test_a_single_number_on_the_board_is_the_present_one() -> None:
 
 
 @pytest.mark.skipif(PROMTOOL is None, reason="needs promtool (Debian: prometheus)")
-def test_prometheus_understands_what_the_board_asks(tmp_path: Path) -> None:
+def test_prometheus_accepts_the_dashboard_queries(tmp_path: Path) -> None:
     asked = [expression.replace("$coordinator", ".*") for expression in asked_by_the_board()]
     rules = [{"record": f"asked:{place}", "expr": expression} for place, expression in enumerate(asked)]
     (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))  # YAML, too
@@ -118,7 +118,7 @@ def test_prometheus_understands_what_the_board_asks(tmp_path: Path) -> None:
     assert (checked.returncode, f"{len(rules)} rules found" in checked.stdout) == (0, True), checked.stderr
 
 
-def test_an_address_that_cannot_be_had_ends_the_start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_metrics_address_in_use_fails_the_startup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         listen = f"127.0.0.1:{taken.getsockname()[1]}"
         coordinator = CoordinatorProcess(tmp_path, settings_of(tmp_path, metrics__listen=listen))

@@ -1,4 +1,4 @@
-"""A finished federation, started again with more rounds, goes on from its adapter; with fewer, one ends sooner."""
+"""Restarted with more rounds, a finished federation continues from its adapter. With fewer, a federation ends early."""
 
 import asyncio
 from collections.abc import Mapping
@@ -23,9 +23,9 @@ RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 
 async def work(config: CoordinatorConfig) -> list[pb.RoundSummary]:
-    """Starts the coordinator and the workers, which work until they are told that it is over; all its rounds."""
+    """Run the coordinator and the workers until the federation finishes, and return all of its rounds."""
     async with serving(config) as address, observing(address) as observer:
-        assert (await observer.see()).phase != pb.PHASE_FINISHED, "a worker that asks first would end"
+        assert (await observer.see()).phase != pb.PHASE_FINISHED, "an early worker would exit"
         async with clients_of(address, RANKS) as clients:
             await asyncio.gather(*(client.work() for client in clients))
             assert (await observer.see()).phase == pb.PHASE_FINISHED
@@ -36,9 +36,9 @@ async def test_a_finished_federation_is_trained_longer(tmp_path: Path) -> None:
     once = await work(config_of(tmp_path, rounds__num_rounds=2))
     longer = config_of(tmp_path, rounds__num_rounds=4)
     rounds = await work(longer)
-    assert rounds[:2] == once, "what was, stays, with the learning rates of that time"
+    assert rounds[:2] == once, "earlier rounds are unchanged, including their learning rates"
     assert [summary.round for summary in rounds] == [1, 2, 3, 4]
-    # A tenth of 0.1 in the last of two; then where a federation of four rounds is.
+    # The last of two rounds uses a tenth of 0.1. Later rounds follow the schedule for four rounds.
     assert [summary.learning_rate for summary in rounds] == pytest.approx([0.1, 0.01, 0.04, 0.01])
     entries = entries_of(longer)
     assert [entry.kind for entry in entries].count("FederationReopened") == 1
@@ -55,7 +55,7 @@ async def test_workers_are_told_the_learning_rate_of_the_longer_federation(tmp_p
     assert (task.round, task.plan.learning_rate) == (3, pytest.approx(0.04))
 
 
-async def test_what_is_trained_on_is_the_published_adapter(tmp_path: Path) -> None:
+async def test_training_continues_from_the_published_adapter(tmp_path: Path) -> None:
     """Two rounds and then two more give what four rounds give: nothing else was kept or lost."""
     constant: dict[str, Any] = {"training__decay": "constant"}
     whole = await work(config_of(tmp_path / "whole", rounds__num_rounds=4, **constant))
@@ -78,7 +78,7 @@ async def test_fewer_rounds_let_the_open_one_be_the_last(tmp_path: Path) -> None
         )
 
 
-async def test_an_exported_adapter_says_of_how_many_rounds_it_is_now(tmp_path: Path) -> None:
+async def test_an_exported_adapter_records_the_new_number_of_rounds(tmp_path: Path) -> None:
     await work(config_of(tmp_path, rounds__num_rounds=1))
     exported: asyncio.Queue[PublishedAdapter] = asyncio.Queue()
     loop = asyncio.get_running_loop()
@@ -98,7 +98,7 @@ async def test_an_exported_adapter_says_of_how_many_rounds_it_is_now(tmp_path: P
 
 
 class Screen(LocalScreen):
-    """What `raflora local` shows; its workers are in this process and begin when the coordinator listens."""
+    """Captures the output of `raflora local`, and starts in-process workers once the coordinator listens."""
 
     def __init__(self, ranks: Mapping[str, int]) -> None:
         self.shown = StringIO()
@@ -118,7 +118,7 @@ async def work_at(address: str, ranks: Mapping[str, int]) -> None:
 async def follow(
     folder: Path, ranks: Mapping[str, int], *, join_seconds: float = 60.0, **changes: Any
 ) -> tuple[RunRecord, list[str]]:
-    """What `raflora local` does with these settings, and the rounds that it shows."""
+    """Run the federation as `raflora local` does, and return its record and the rounds that it shows."""
     settings = folder / "federation.toml"
     settings.write_text(to_toml(settings_of(folder, **changes)), encoding="utf-8")
     with Screen(ranks) as screen:
@@ -128,7 +128,7 @@ async def follow(
     return story, [line.split()[1] for line in screen.shown.getvalue().splitlines() if line.startswith("round ")]
 
 
-async def test_on_one_machine_the_new_rounds_are_told_and_not_those_before(tmp_path: Path) -> None:
+async def test_raflora_local_shows_only_the_new_rounds(tmp_path: Path) -> None:
     once, told = await follow(tmp_path, RANKS, rounds__num_rounds=2)
     assert (once.was_over, told) == (False, ["1/2", "2/2"])
     longer, told = await follow(tmp_path, RANKS, rounds__num_rounds=3)
@@ -146,5 +146,5 @@ async def test_a_federation_that_was_over_has_no_new_round_but_its_last_one_is_k
 async def test_workers_may_still_load_while_a_round_is_open_from_before(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, clients_of(address, RANKS) as clients:
         await clients[0].fetch_task()
-    with pytest.raises(Failed, match=r"^nobody has joined for 0\.5 s"):
+    with pytest.raises(Failed, match=r"^no worker has joined for 0\.5 s"):
         await follow(tmp_path, {}, join_seconds=0.5)

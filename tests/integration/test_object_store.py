@@ -1,4 +1,4 @@
-"""Adapters in an object store: what is acknowledged is there, and a store that is full, gone or slow is waited out."""
+"""Adapters in an object store: acknowledged data is stored, and a full, unavailable or slow store is retried."""
 
 import asyncio
 import shutil
@@ -48,7 +48,7 @@ T = TypeVar("T")
 def shelf(monkeypatch: pytest.MonkeyPatch) -> Iterator[Shelf]:
     monkeypatch.setattr(initialization, "STORAGE_RETRY_SECONDS", 0.05)
     monkeypatch.setattr(bucket, "REST_SECONDS", 0.01)
-    monkeypatch.setattr(bucket, "_RETRIES", 0)  # obstore's own, which pause
+    monkeypatch.setattr(bucket, "_RETRIES", 0)  # obstore's retries would add pauses
     monkeypatch.setattr(server, "REST_SECONDS", 0.01)
     monkeypatch.setattr(bucket, "CHUNK_BYTES", 1000)  # several for each adapter
     with object_store() as shelf:
@@ -60,7 +60,7 @@ def config_for(folder: Path, **changes: object) -> CoordinatorConfig:
 
 
 async def insist(call: Callable[[], Awaitable[T]]) -> T:
-    """As a worker does: what is too busy or unavailable is tried again."""
+    """Retry on TooBusy and Unavailable, as a worker does."""
     while True:
         try:
             return await call()
@@ -93,21 +93,21 @@ async def play(config: CoordinatorConfig, rounds: int = 2) -> str:
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The last adapter of a federation that has its disk alone."""
+    """The digest of the last adapter of a federation without an object store."""
     return asyncio.run(play(config_for(tmp_path_factory.mktemp("undisturbed"))))
 
 
 async def until(
     observer: Observer, holds: Callable[[status_pb2.FederationStatus], bool]
 ) -> status_pb2.FederationStatus:
-    """The status as soon as it holds; the calls themselves are the pause."""
+    """Poll until the status satisfies `holds`, and return it. The calls themselves pace the loop."""
     async with asyncio.timeout(60):
         while not holds(status := await observer.see()):
             pass
     return status
 
 
-async def test_a_coordinator_elsewhere_goes_on_with_the_journal_alone(
+async def test_a_coordinator_on_another_machine_resumes_without_the_state_folder(
     tmp_path: Path, shelf: Shelf, expected: str
 ) -> None:
     journal = f"sqlite:///{tmp_path / 'journal.sqlite'}"
@@ -140,10 +140,10 @@ async def test_an_update_that_the_store_took_in_part_is_not_acknowledged(tmp_pat
         content = await ada.train(task)
         shelf.fault = lambda method, path: "gone" if method == "PUT" and "/00001-" in path else ""
         await ada.upload(task, content)
-        with pytest.raises(StoreAway, match="its operator is told what to mend"):
+        with pytest.raises(StoreAway, match="the operator has the details"):
             await ada.submit(task, content)
         assert "UpdateAccepted" not in [entry.kind for entry in entries_of(config)]
-        assert any(URL in line and "goes on once that is mended" in line for line in (await observer.see()).warnings)
+        assert any(URL in line and "resumes once this is fixed" in line for line in (await observer.see()).warnings)
         shelf.fault = lambda _method, _path: ""
         assert await insist(lambda: ada.submit(task, content)) is Outcome.ACCEPTED
         assert await bob.do(await bob.fetch_task()) is Outcome.ACCEPTED
@@ -184,7 +184,7 @@ async def test_a_store_that_hangs_holds_nobody_else_up_and_is_named(
         assert sorted(shelf.objects("digits")) == sent, "the submission finds it there"
 
 
-async def test_uploads_that_wait_for_a_store_leave_the_disk_to_others(
+async def test_uploads_that_wait_for_the_store_do_not_block_the_disk_threads(
     tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "_DISK_THREADS", 1)
@@ -214,17 +214,17 @@ async def test_uploads_that_wait_for_a_store_leave_the_disk_to_others(
             answers.set()
 
 
-async def test_what_nobody_needs_any_more_leaves_the_store(tmp_path: Path, shelf: Shelf) -> None:
+async def test_unneeded_blobs_are_deleted_from_the_store(tmp_path: Path, shelf: Shelf) -> None:
     config = config_for(tmp_path / "fed", store__blobs=URL, store__keep_rounds=1, rounds__num_rounds=1)
     digest = await play(config, rounds=1)
-    async with serving(config):  # a start brings the store in line
+    async with serving(config):  # startup removes unneeded objects
         pass
     kept = {name.partition("/")[0] for name in shelf.objects("digits")}
     assert digest in kept
     assert len(kept) <= 1 + 1 + 1 + len(RANKS)  # the owner, manifest, adapter, slices of it
 
 
-async def test_a_damaged_copy_on_the_disk_is_fetched_anew(tmp_path: Path, shelf: Shelf, expected: str) -> None:
+async def test_a_damaged_copy_on_the_disk_is_fetched_again(tmp_path: Path, shelf: Shelf, expected: str) -> None:
     config = config_for(tmp_path / "fed", store__blobs=URL)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await do_round(clients)
@@ -283,7 +283,7 @@ async def test_a_restored_copy_deletes_nothing_that_the_original_needs(tmp_path:
             pass
 
 
-async def test_a_store_that_refuses_says_so_without_keys(
+async def test_rejected_credentials_are_reported_without_the_keys(
     tmp_path: Path, shelf: Shelf, capfd: pytest.CaptureFixture[str]
 ) -> None:
     shelf.fault = lambda _method, _path: "refused"
@@ -320,7 +320,7 @@ def test_a_backup_without_obstore_says_what_to_install(
     assert "raflora[store]" in capsys.readouterr().err
 
 
-def test_a_doctor_asks_the_store(tmp_path: Path, shelf: Shelf, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_checks_the_store(tmp_path: Path, shelf: Shelf, capsys: pytest.CaptureFixture[str]) -> None:
     config = config_for(tmp_path / "fed", store__blobs=URL)
     found = {check.name: check for check in check_coordinator(config, 0.0)}
     assert "is empty" in found["store.blobs"].found
@@ -328,10 +328,12 @@ def test_a_doctor_asks_the_store(tmp_path: Path, shelf: Shelf, capsys: pytest.Ca
     found = {check.name: check for check in check_coordinator(config, 0.0)}
     assert found["store.blobs"].verdict is Verdict.FAILED
     assert "AWS_ACCESS_KEY_ID" in found["store.blobs"].found
-    assert "does not do what it should" not in capsys.readouterr().out, "the check has said it"
+    assert "does not do what it should" not in capsys.readouterr().out, "the check already reports the failure"
 
 
-def test_a_doctor_asks_a_store_that_hangs_once(tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_does_not_retry_a_store_that_hangs(
+    tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bucket, "SLOW_SECONDS", 0.2)
     monkeypatch.setattr(bucket, "_RETRIES", 2)
     asked, is_over = len(shelf.requests), threading.Event()
@@ -384,6 +386,6 @@ async def test_a_standby_takes_over_with_a_folder_of_its_own(
             process.close()
 
 
-def test_who_has_no_object_store_loads_nothing_for_it() -> None:
+def test_obstore_is_imported_lazily() -> None:
     lines = Path(bucket.__file__).read_text().splitlines()  # tests/architecture.py allows it in no other file
     assert not [line for line in lines if line.startswith(("from obstore", "import obstore"))]

@@ -1,4 +1,4 @@
-"""A site's own adapter, made when its federation is over by a real trainer, and what is told of it."""
+"""A site's personalized adapter, trained by a real trainer after the federation finishes, and its reported gain."""
 
 import json
 import shutil
@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from tiny_models import SIDES, save_vit, side_images
 from transformers import ViTForImageClassification
 
-from raflora.cli.run.personalize import personalize as raflora_home
+from raflora.cli.run.personalize import personalize
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
@@ -23,7 +23,7 @@ from raflora.worker.run import work
 
 
 async def worked(config: WorkerConfig) -> list[str]:
-    """What the log said of a worker's whole life."""
+    """Run a worker to the end, and return its log events."""
     config.state_dir.mkdir(parents=True, exist_ok=True)
     with capture_logs() as lines:
         await work(config)
@@ -31,7 +31,7 @@ async def worked(config: WorkerConfig) -> list[str]:
 
 
 def federation_of(folder: Path, **changes: Any) -> CoordinatorConfig:
-    """One round of one site that tells sides."""
+    """Configure a federation in which one site trains on the `side_images` classification task."""
     settings: dict[str, Any] = {
         "model__task": "image-classification",
         "model__labels": list(SIDES),
@@ -59,7 +59,7 @@ def site_in(folder: Path, address: str, data: DataConfig, **changes: Any) -> Wor
 
 
 @pytest.mark.torch
-async def test_who_asked_for_nothing_may_ask_later_and_of_other_records_in_between(tmp_path: Path) -> None:
+async def test_personalization_can_be_requested_later_and_for_different_test_records(tmp_path: Path) -> None:
     site = save_vit(tmp_path / "site")
     for name, count, seed in (("train", 60, 0), ("more", 40, 2)):
         (site / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(count, seed)))
@@ -77,7 +77,7 @@ async def test_who_asked_for_nothing_may_ask_later_and_of_other_records_in_betwe
 
 @pytest.mark.torch
 @pytest.mark.parametrize("method", ["raflora", "core"])
-async def test_a_site_ends_with_a_stock_peft_folder_and_a_sentence_that_is_true_of_it(
+async def test_a_site_gets_a_stock_peft_folder_and_an_accurate_gain_report(
     tmp_path: Path, method: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site = save_vit(tmp_path / "site")
@@ -96,9 +96,9 @@ async def test_a_site_ends_with_a_stock_peft_folder_and_a_sentence_that_is_true_
 
     home = config.state_dir / "home"
     gain = json.loads((home / "gain.json").read_text())
-    assert gain["sentence"].startswith("On your 30 held-out records: alone ")
+    assert gain["sentence"].startswith("On your 30 test records: local-only ")
     assert gain["sentence"] in said
-    assert gain["sentence"] in again  # a worker that is started once more says it again, and trains nothing
+    assert gain["sentence"] in again  # a restarted worker logs the result again, without training
     model = PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(site), home).eval()
     assert model.peft_config["default"].r == 8  # the ranks above the site's own are in it
     assert (told.gain.alone, told.gain.home, told.gain.kept) == (gain["alone"], gain["home"], gain["kept"])
@@ -108,14 +108,14 @@ async def test_a_site_ends_with_a_stock_peft_folder_and_a_sentence_that_is_true_
 
     (home / "gain.json").unlink()
     shutil.rmtree(next((config.state_dir / history.WORK).glob("*/home")).parent)
-    by_itself = await request_personalization(config.state_dir)  # as `raflora home` does, and without a coordinator
+    by_itself = await request_personalization(config.state_dir)  # as `raflora personalize` does, without a coordinator
     assert (by_itself.alone, by_itself.home) == (gain["alone"], gain["home"])
 
-    await is_answered_anew(config, model, capsys)
+    await check_other_test_splits(config, model, capsys)
 
 
-async def is_answered_anew(config: WorkerConfig, model: PeftModel, capsys: pytest.CaptureFixture[str]) -> None:
-    """Who names other held-out records has an answer of those, of the same adapters."""
+async def check_other_test_splits(config: WorkerConfig, model: PeftModel, capsys: pytest.CaptureFixture[str]) -> None:
+    """Check that a different test split gives a new result from the same adapters."""
     site = Path(config.model.path)
     (site / "more.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(60, 2)))
     made = times_in(config.state_dir / history.WORK)
@@ -127,14 +127,14 @@ async def is_answered_anew(config: WorkerConfig, model: PeftModel, capsys: pytes
     )
     capsys.readouterr()
     for records in ("test", "more"):
-        await raflora_home(config=settings, set_=(f"data.test={site / records}.jsonl",), format="json")
+        await personalize(config=settings, set_=(f"data.test={site / records}.jsonl",), format="json")
         told = json.loads(capsys.readouterr().out)
-        assert told["sentence"].startswith(f"On your {'30' if records == 'test' else '60'} held-out records: alone ")
+        assert told["sentence"].startswith(f"On your {'30' if records == 'test' else '60'} test records: local-only ")
     assert told["home"] == right_share(model, side_images(60, 2))
     assert times_in(config.state_dir / history.WORK) == made
-    # A part of what was trained on is no test: the old answer, and what it is of.
+    # Training records are not a valid test split, so the previous result is returned with a note.
     held_out = await request_personalization(config.state_dir, data=config.data.model_copy(update={"test": None}))
-    assert held_out.sentence.startswith(f"{told['sentence']} These are not the records that your settings hold out now")
+    assert held_out.sentence.startswith(f"{told['sentence']} Your settings now hold out different records")
 
 
 def times_in(folder: Path) -> dict[Path, int]:
