@@ -1,4 +1,4 @@
-"""What of a site's data is cut, unknown, missing or passed over is said with its count when it is loaded."""
+"""Loading a site's data warns, with counts, about truncated texts, unknown words, missing classes and skipped files."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -30,7 +30,7 @@ def bert(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def told(tmp_path: Path) -> Callable[..., dict[str, Mapping[str, Any]]]:
-    """What the log warns of, by its first words, when a site loads these records."""
+    """Return a function that loads records and returns the logged warnings by event name."""
 
     def load(preparation: Preparation, train: Sequence[Any], test: Sequence[Any]) -> dict[str, Mapping[str, Any]]:
         for name, rows in (("train", train), ("test", test)):
@@ -48,13 +48,13 @@ def texts(bert: Path, **config: Any) -> Preparation:
     return SequenceClassification().prepare(bert, model, MOODS, DataConfig(**config))
 
 
-def test_texts_that_are_cut_are_counted(bert: Path, told: Any) -> None:
+def test_truncated_texts_are_counted(bert: Path, told: Any) -> None:
     rows = [{"text": "good " * length, "label": length % 3} for length in (7, 8, 9, 30)]
     line = told(texts(bert, max_length=8), rows, rows)["examples longer than data.max_length"]
     assert (line["end_cut_off"], line["of"], line["max_length"]) == (2, 4, 8)
 
 
-def test_classes_that_nobody_teaches_or_tests_are_named(bert: Path, told: Any) -> None:
+def test_classes_without_training_or_test_records_are_named(bert: Path, told: Any) -> None:
     train = [{"text": "good film", "label": "happy"}, {"text": "bad film", "label": "sad"}]
     lines = told(texts(bert), train, [{"text": "a very good book", "label": "happy"}])
     assert lines["classes without a training record"]["classes"] == "neither"
@@ -69,7 +69,7 @@ def test_words_that_the_model_does_not_know_are_counted(bert: Path, told: Any) -
     assert (line["unknown"], line["of"]) == (6, 6)
 
 
-def test_pictures_of_one_class_alone_are_noticed(tmp_path: Path, told: Any) -> None:
+def test_training_images_of_only_one_class_cause_a_warning(tmp_path: Path, told: Any) -> None:
     folder = save_vit(tmp_path / "vit")
     model = AutoModelForImageClassification.from_pretrained(folder)
     images = ImageClassification().prepare(folder, model, SIDES, DataConfig())
@@ -77,7 +77,7 @@ def test_pictures_of_one_class_alone_are_noticed(tmp_path: Path, told: Any) -> N
     assert lines.keys() == {"classes without a training record"}
 
 
-def test_kinds_of_entities_that_no_record_has_are_named(bert: Path, told: Any) -> None:
+def test_entity_types_without_records_are_named(bert: Path, told: Any) -> None:
     tags = ("O", "B-DRUG", "I-DRUG", "B-DOSE", "I-DOSE")
     model = AutoModelForTokenClassification.from_pretrained(bert)
     entities = TokenClassification().prepare(bert, model, tags, DataConfig())
@@ -88,7 +88,7 @@ def test_kinds_of_entities_that_no_record_has_are_named(bert: Path, told: Any) -
     assert [line["classes"] for line in lines.values()] == ["DOSE", "DRUG"]
 
 
-def test_files_beside_the_pictures_of_a_folder_are_counted(tmp_path: Path) -> None:
+def test_skipped_files_in_an_image_folder_are_counted(tmp_path: Path) -> None:
     for name in ("pear/1.jfif", "pear/2.dcm", "pear/3.dcm", "pear/Thumbs.db", "apple/1.png", "loose.png"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()

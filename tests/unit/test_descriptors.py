@@ -1,4 +1,4 @@
-"""Too many open files: what that is called, how many connections are let in, and that the journal outlives it."""
+"""Running out of file descriptors: the error, the connection limit, and the journal's recovery."""
 
 import errno
 import resource
@@ -18,7 +18,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 
 @contextmanager
 def limit_of(descriptors: int) -> Iterator[None]:
-    """What is open stays open."""
+    """Lower the descriptor limit temporarily. Descriptors that are already open stay open."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, hard))
     try:
@@ -28,17 +28,17 @@ def limit_of(descriptors: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE])
-def test_too_many_open_files_pass(number: int) -> None:
+def test_too_many_open_files_is_a_retryable_error(number: int) -> None:
     with pytest.raises(TooBusy, match="too many files are open"), named_failures(Path("journal-head")):
         raise OSError(number, "too many")
 
 
-def test_a_folder_that_cannot_be_opened_now_is_no_broken_disk(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_opened_for_lack_of_descriptors_is_not_a_disk_failure(tmp_path: Path) -> None:
     with limit_of(1), pytest.raises(TooBusy, match="too many files are open"):
         sync_folder(tmp_path)
 
 
-def test_a_journal_without_a_descriptor_refuses_or_keeps_an_entry_and_goes_on(tmp_path: Path) -> None:
+def test_a_journal_without_descriptors_rejects_or_keeps_an_entry_and_stays_usable(tmp_path: Path) -> None:
     journal = SqlJournal(f"sqlite:///{tmp_path}/journal.db")
     entries = [Entry(number, 0.0, "ClientJoined", "{}") for number in (1, 2, 3)]
     journal.append("digits", entries[:1])
@@ -57,7 +57,7 @@ def test_each_connection_can_move_a_file_and_the_reserve_stays_free() -> None:
         assert most_connections() == 1
 
 
-def test_there_are_no_more_than_memory_allows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_connections_is_capped_to_bound_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     assert most_connections() == MAX_CONNECTIONS
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1 << 20, 1 << 20))

@@ -1,4 +1,4 @@
-"""Whether an upload may begin: what is used, what is free, and what others were promised."""
+"""Disk space accounting for uploads: used, free and reserved space."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,19 +23,19 @@ OTHER = CONTENT[::-1]
     [
         (DiskUsage(used_bytes=60, free_bytes=1000), 40, ""),
         (DiskUsage(used_bytes=61, free_bytes=1000), 40, "limits.disk_bytes is 100 bytes"),
-        (DiskUsage(used_bytes=30, free_bytes=1000, awaited_bytes=31), 40, "open uploads will bring 31 bytes"),
+        (DiskUsage(used_bytes=30, free_bytes=1000, awaited_bytes=31), 40, "open uploads will add 31 bytes"),
         (DiskUsage(used_bytes=0, free_bytes=90), 40, ""),
         (DiskUsage(used_bytes=0, free_bytes=89), 40, "limits.min_free_bytes keeps 50 bytes free"),
         (DiskUsage(used_bytes=0, free_bytes=100, awaited_bytes=11), 40, "the disk has 100 bytes left"),
     ],
 )
-def test_what_was_promised_to_others_counts_as_used(room: DiskUsage, size_bytes: int, expected: str) -> None:
+def test_space_reserved_for_other_uploads_counts_as_used(room: DiskUsage, size_bytes: int, expected: str) -> None:
     refusal = refusal_of(DiskLimits(disk_bytes=100, min_free_bytes=50), room, size_bytes)
     assert expected in refusal
     assert bool(refusal) == bool(expected)
 
 
-def test_without_a_limit_everything_may_come() -> None:
+def test_without_a_limit_every_upload_is_accepted() -> None:
     assert refusal_of(DiskLimits(), DiskUsage(10**15, 10**9), 10**9) == ""
 
 
@@ -55,20 +55,20 @@ class Bench:
         self.spool = UploadSpool(folder / "uploads", self.blobs, 4, self.disk)
 
 
-def test_uploads_that_begin_together_share_the_room(tmp_path: Path) -> None:
+def test_concurrent_uploads_share_the_free_space(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(min_free_bytes=10_000 - 2 * SIZE))
     bench.spool.begin("ada", DIGEST, SIZE)
     bench.spool.begin("bob", DIGEST, SIZE)
-    with pytest.raises(TooBusy, match=rf"client cem: no room for this upload: .* open uploads will take {2 * SIZE}"):
+    with pytest.raises(TooBusy, match=rf"client cem: no space for this upload: .* open uploads will take {2 * SIZE}"):
         bench.spool.begin("cem", DIGEST, SIZE)
-    assert not list((tmp_path / "uploads").rglob("*/*3*"))[2:]  # nothing was begun for cem
+    assert not list((tmp_path / "uploads").rglob("*/*3*"))[2:]  # no upload was started for cem
     assert "open uploads will take" in bench.disk.refusal
     bench.spool.discard("ada", DIGEST)
     bench.spool.begin("cem", DIGEST, SIZE)
     assert bench.disk.refusal == ""
 
 
-def test_who_sends_nothing_keeps_no_room_from_the_others(tmp_path: Path) -> None:
+def test_the_reservation_of_an_idle_upload_expires(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(min_free_bytes=10_000 - SIZE))
     bench.spool.begin("ada", DIGEST, SIZE)
     bench.clock.seconds = KEPT_SECONDS - 1
@@ -78,14 +78,14 @@ def test_who_sends_nothing_keeps_no_room_from_the_others(tmp_path: Path) -> None
     bench.spool.begin("bob", DIGEST, SIZE)
 
 
-def test_the_same_client_beginning_again_needs_no_more_room(tmp_path: Path) -> None:
+def test_a_client_that_restarts_its_upload_needs_no_more_space(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(min_free_bytes=10_000 - SIZE))
     for digest in (DIGEST, DIGEST, digest_of(OTHER)):
         bench.spool.begin("ada", digest, SIZE)
     assert bench.disk.room().awaited_bytes == SIZE
 
 
-def test_what_has_arrived_is_awaited_no_longer(tmp_path: Path) -> None:
+def test_received_bytes_are_no_longer_reserved(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(disk_bytes=10_000))
     bench.spool.begin("ada", DIGEST, SIZE)
     upload = bench.spool.open("ada", DIGEST)
@@ -96,12 +96,12 @@ def test_what_has_arrived_is_awaited_no_longer(tmp_path: Path) -> None:
     upload.finish()
     assert (bench.disk.room().awaited_bytes, bench.disk.room().used_bytes) == (0, SIZE)
     assert bench.spool.open_streams == 0
-    bench.spool.commit("ada", DIGEST)  # a second name, not a second copy
+    bench.spool.commit("ada", DIGEST)  # a hard link, not a copy
     bench.disk.measure()
     assert bench.disk.room().used_bytes == SIZE
 
 
-def test_after_a_restart_only_what_is_missing_is_awaited(tmp_path: Path) -> None:
+def test_after_a_restart_only_the_missing_bytes_are_reserved(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits())
     bench.spool.begin("ada", DIGEST, SIZE)
     upload = bench.spool.open("ada", DIGEST)
@@ -112,7 +112,7 @@ def test_after_a_restart_only_what_is_missing_is_awaited(tmp_path: Path) -> None
     assert restarted.disk.room().awaited_bytes == SIZE - 300
 
 
-def test_a_refused_upload_changes_nothing_and_may_begin_when_there_is_room(tmp_path: Path) -> None:
+def test_a_refused_upload_changes_nothing_and_can_begin_when_there_is_space(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(min_free_bytes=9_500))
     upload_before = sorted(tmp_path.rglob("*"))
     with pytest.raises(TooBusy):
@@ -123,7 +123,7 @@ def test_a_refused_upload_changes_nothing_and_may_begin_when_there_is_room(tmp_p
     assert bench.spool.begin("ada", DIGEST, SIZE) == 0
 
 
-def test_a_refused_announcement_leaves_what_the_client_was_sending(tmp_path: Path) -> None:
+def test_a_refused_upload_keeps_the_previous_upload_of_the_client(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(min_free_bytes=10_000 - SIZE))
     bench.spool.begin("ada", DIGEST, SIZE)
     with pytest.raises(TooBusy):
@@ -131,7 +131,7 @@ def test_a_refused_announcement_leaves_what_the_client_was_sending(tmp_path: Pat
     assert bench.spool.begin("ada", DIGEST, SIZE) == 0
 
 
-def test_the_folder_is_walked_now_and_then_and_not_for_each_upload(tmp_path: Path) -> None:
+def test_the_folder_is_scanned_periodically_and_not_for_each_upload(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits(disk_bytes=5_000))
     (tmp_path / "blobs" / "big").write_bytes(bytes(4_500))
     with pytest.raises(TooBusy, match="the state folder holds 4500 bytes"):
@@ -143,7 +143,7 @@ def test_the_folder_is_walked_now_and_then_and_not_for_each_upload(tmp_path: Pat
     bench.spool.begin("ada", DIGEST, SIZE)
 
 
-def test_uploads_go_on_while_one_thread_walks_and_what_they_bring_is_counted(tmp_path: Path) -> None:
+def test_uploads_continue_during_a_scan_and_their_bytes_are_counted(tmp_path: Path) -> None:
     clock, walks, is_walking, may_end = Clock(), [], Event(), Event()
 
     def large_folder(_: Path) -> int:
@@ -168,7 +168,7 @@ def test_uploads_go_on_while_one_thread_walks_and_what_they_bring_is_counted(tmp
         disk.reserve("cem", 1, "client cem")
 
 
-def test_an_upload_that_rots_before_it_is_submitted_is_sent_again(tmp_path: Path) -> None:
+def test_an_upload_that_is_corrupted_before_submission_must_be_sent_again(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits())
     for content in (OTHER, CONTENT):
         bench.spool.begin("ada", DIGEST, SIZE)
@@ -183,7 +183,7 @@ def test_an_upload_that_rots_before_it_is_submitted_is_sent_again(tmp_path: Path
     assert bench.blobs.verify(DIGEST).read_bytes() == CONTENT
 
 
-def test_an_update_that_is_sent_again_takes_the_place_of_a_damaged_blob(tmp_path: Path) -> None:
+def test_a_resent_update_replaces_a_damaged_blob(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits())
     bench.blobs.put(CONTENT)
     bench.blobs.open(DIGEST).write_bytes(OTHER)
@@ -194,7 +194,7 @@ def test_an_update_that_is_sent_again_takes_the_place_of_a_damaged_blob(tmp_path
     assert bench.blobs.digests() == {DIGEST}
 
 
-def test_uploads_of_those_who_are_not_expected_are_swept_unless_they_are_arriving(tmp_path: Path) -> None:
+def test_uploads_of_unexpected_clients_are_swept_unless_they_are_in_progress(tmp_path: Path) -> None:
     bench = Bench(tmp_path, DiskLimits())
     for client_id in ("ada", "bob", "cem", "dan"):
         bench.spool.begin(client_id, DIGEST, SIZE)

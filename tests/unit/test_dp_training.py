@@ -1,4 +1,4 @@
-"""Training under differential privacy: each example's gradient against one of its own, the noise, what is refused."""
+"""DP-SGD training: per-sample gradients against separate backward passes, the noise, and unsupported models."""
 
 import dataclasses
 import json
@@ -128,7 +128,7 @@ SITES = (images, texts, entities, language, language_with_its_head, language_rec
 
 
 def own_gradients(site: Site, example: Example) -> dict[nn.Parameter, torch.Tensor]:
-    """As torch finds them for one example alone."""
+    """Return the reference gradients from a backward pass over a single example."""
     live = site.model.live
     live.zero_grad(set_to_none=True)
     site.model.task.example_losses(live, site.collator([example])).sum().backward()  # type: ignore[no-untyped-call]
@@ -138,9 +138,7 @@ def own_gradients(site: Site, example: Example) -> dict[nn.Parameter, torch.Tens
 
 
 @pytest.mark.parametrize("make", SITES)
-def test_every_example_has_the_gradient_of_a_backward_pass_of_its_own(
-    make: Callable[[Path], Site], tmp_path: Path
-) -> None:
+def test_per_sample_gradients_match_separate_backward_passes(make: Callable[[Path], Site], tmp_path: Path) -> None:
     site = make(tmp_path)
     whole = site.start(8)
     write_adapter(site.model, slice_adapter(whole, 4, scaling=1.0), scaling=0.1, remainder=remainder_above(whole, 4))
@@ -160,7 +158,7 @@ def test_every_example_has_the_gradient_of_a_backward_pass_of_its_own(
 
 
 @pytest.mark.parametrize("make", SITES)
-def test_in_parts_it_is_the_same_batch(make: Callable[[Path], Site], tmp_path: Path) -> None:
+def test_micro_batches_give_the_same_update_as_one_batch(make: Callable[[Path], Site], tmp_path: Path) -> None:
     site = make(tmp_path)
     whole, parts = (site.trained(NO_NOISE, memory_batch=size, learning_rate=1e-3) for size in (None, 2))
     moved = difference(whole, site.start())
@@ -182,7 +180,7 @@ def difference(one: Adapter, other: Adapter) -> float:
 
 
 def test_without_noise_it_is_ordinary_training(site: Site) -> None:
-    """Of whole batches, so that chance chooses nothing."""
+    """Both runs use the full batch, so sampling has no effect."""
     privately = site.trained(NO_NOISE, weight_decay=0.1, warmup_steps=2)
     write_adapter(site.model, site.start(), scaling=0.1)
     plan = dataclasses.replace(PLAN, batch_size=6, weight_decay=0.1, warmup_steps=2, max_grad_norm=1e9)
@@ -191,7 +189,7 @@ def test_without_noise_it_is_ordinary_training(site: Site) -> None:
     assert difference(ordinary, privately) < 1e-3 * difference(ordinary, site.start())
 
 
-def test_a_frozen_lora_a_comes_back_as_it_was(site: Site) -> None:
+def test_a_frozen_lora_a_is_unchanged(site: Site) -> None:
     found = site.trained(Privacy(1.0, 1.0, 0.5, 2), freezes_lora_A=True)
     start = site.start()
     for name, factors in found.modules.items():
@@ -210,15 +208,15 @@ def test_one_record_moves_a_step_by_no_more_than_the_clip(site: Site) -> None:
     assert float(moved) == pytest.approx(0.01, rel=1e-3)
 
 
-def test_the_noise_is_as_large_as_it_was_written_down(site: Site) -> None:
-    """With no record in any batch there is nothing else, and it is divided by the batch that was to be expected."""
+def test_the_noise_is_standard_normal(site: Site) -> None:
+    """The sampler has the mean, standard deviation and tails of a standard normal distribution."""
     drawn = normal(100_001, os.urandom)
     assert len(drawn) == 100_001
     assert (float(drawn.mean()), float(drawn.std())) == (pytest.approx(0, abs=0.02), pytest.approx(1, abs=0.02))
     assert float(np.mean(np.abs(drawn) > 1.96)) == pytest.approx(0.05, abs=0.005)
 
 
-def test_the_same_order_is_never_trained_twice_alike(site: Site) -> None:
+def test_the_same_request_never_gives_the_same_update_twice(site: Site) -> None:
     made = []
     for _ in range(2):
         write_adapter(site.model, site.start(), scaling=0.1)
@@ -236,7 +234,7 @@ def test_the_same_order_is_never_trained_twice_alike(site: Site) -> None:
     assert difference(*made) > 0
 
 
-def test_what_lies_outside_linear_layers_is_refused_by_name(tmp_path: Path) -> None:
+def test_a_trained_layer_that_is_not_linear_is_refused_by_name(tmp_path: Path) -> None:
     order = dataclasses.replace(VIT_ORDER, modules_to_save=("layernorm",))
     site = site_of(save_vit(tmp_path), order, side_images(6))
     with pytest.raises(NotPrivate, match=r"layernorm.* is a LayerNorm"):
@@ -250,11 +248,11 @@ def test_a_model_that_mixes_the_examples_of_a_batch_is_refused(tmp_path: Path) -
         site.trained(NO_NOISE)
 
 
-def test_statistics_of_a_batch_are_refused_by_name(tmp_path: Path) -> None:
-    """In evaluation, where examples are tried without dropout, they would look harmless."""
+def test_batch_normalization_is_refused_by_name(tmp_path: Path) -> None:
+    """The check for mixed examples runs in evaluation mode, to disable dropout, where BatchNorm looks harmless."""
     site = images(tmp_path)
     site.model.base.vit.layernorm = PerFeature(site.model.base.config.hidden_size)
-    with pytest.raises(NotPrivate, match=r"vit\.layernorm\.norm is a BatchNorm1d, whose statistics"):
+    with pytest.raises(NotPrivate, match=r"vit\.layernorm\.norm is a BatchNorm1d, which uses batch statistics"):
         site.trained(NO_NOISE)
 
 
@@ -297,7 +295,7 @@ def test_an_example_without_a_finite_gradient_does_not_spoil_the_others() -> Non
     torch.testing.assert_close(gradient.total(torch.tensor([0.0, 0.5])), torch.full((3, 4), 0.5))
 
 
-def test_weights_that_are_taken_past_their_layer_are_refused() -> None:
+def test_weights_that_are_used_outside_their_layer_are_refused() -> None:
     layer = nn.Linear(2, 3)
     with example_gradients(layer) as collected:
         collected.expect(4)
@@ -315,9 +313,9 @@ def test_packed_records_are_refused() -> None:
 
 
 def measured_epsilon(site: Site, noise: float, delta: float, runs: int = 80) -> float:
-    """How well a record can be looked for in updates: at most so many runs in a hundred would find more by chance.
+    """Return an empirical lower confidence bound on epsilon from a membership inference test.
 
-    Every other run has one record more. What gives it away is how far the update went along that record's gradient.
+    Every other run includes a canary record. The score is how far the update moved along the canary's gradient.
     """
     canary, others = site.examples[0], site.examples[1:]
     write_adapter(site.model, site.start(), scaling=0.1)
@@ -345,7 +343,7 @@ def measured_epsilon(site: Site, noise: float, delta: float, runs: int = 80) -> 
 
 
 def most_likely(hits: int, runs: int) -> float:
-    """The largest chance with which so few hits still come in one of forty cases (Clopper and Pearson)."""
+    """Return the one-sided 97.5 % Clopper-Pearson upper bound on the probability of a hit."""
     low, high = 0.0, 1.0
     for _ in range(40):
         chance = (low + high) / 2
@@ -356,7 +354,7 @@ def most_likely(hits: int, runs: int) -> float:
 
 @pytest.mark.search
 @pytest.mark.slow
-def test_a_planted_record_is_found_no_better_than_epsilon_allows(site: Site) -> None:
+def test_a_canary_record_is_detected_no_better_than_epsilon_allows(site: Site) -> None:
     claimed = compute_epsilon([Steps(1.0, 1.0, 1)], delta=0.01)
     assert measured_epsilon(site, noise=1.0, delta=0.01) < claimed
-    assert measured_epsilon(site, noise=0.05, delta=0.01) > claimed, "with too little noise it is found"
+    assert measured_epsilon(site, noise=0.05, delta=0.01) > claimed, "with too little noise the canary is detected"

@@ -1,4 +1,4 @@
-"""Dry training steps: examples of the model's true shape, memory and time of real steps on the CPU."""
+"""Dry runs: synthetic examples in the model's input shape, and the memory and time of real steps on the CPU."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +38,7 @@ MIB = 1 << 20
 
 
 def save_wide_features(folder: Path, *, layers: int = 0) -> Path:
-    config = FeatureConfig(  # type: ignore[call-arg] # the number of labels is every configuration's
+    config = FeatureConfig(  # type: ignore[call-arg] # every configuration accepts num_labels
         hidden_size=WIDTH if not layers else 16,
         num_hidden_layers=layers,
         num_attention_heads=2,
@@ -78,7 +78,7 @@ def test_a_language_model_is_measured_on_as_many_tokens_as_the_settings_allow(tm
     assert len(longest_example(bench.model, 64)["input_ids"]) == 40, "the model has no more positions"
 
 
-def test_a_text_is_as_long_as_model_and_tokenizer_take_it(tmp_path: Path) -> None:
+def test_a_text_has_the_maximum_length_of_the_model_and_tokenizer(tmp_path: Path) -> None:
     bench = bench_of(save_bert(tmp_path), BERT_ORDER, max_length=100)
     assert (len(bench.example["input_ids"]), bench.example["labels"]) == (16, 0)
     assert measure(bench, run(BERT_ORDER, 8), ignore).peak_bytes > MIB
@@ -90,7 +90,7 @@ def test_an_image_has_the_model_s_channels_and_size(tmp_path: Path) -> None:
     assert measure(bench, run(VIT_ORDER, 2), ignore).seconds > 0
 
 
-def test_features_are_pooled_or_as_many_as_tokens(wide: DryRunSetup, tmp_path: Path) -> None:
+def test_features_are_pooled_or_per_token(wide: DryRunSetup, tmp_path: Path) -> None:
     assert wide.example["features"].shape == (WIDTH,)
     order = replace(FEATURES_ORDER, target_modules=("all-linear",))
     bench = bench_of(save_wide_features(tmp_path, layers=1), order, max_length=12)
@@ -98,17 +98,17 @@ def test_features_are_pooled_or_as_many_as_tokens(wide: DryRunSetup, tmp_path: P
     assert measure(bench, run(order, 8), ignore).seconds > 0
 
 
-def test_memory_follows_the_rank_by_what_factors_gradients_and_optimizer_take(wide: DryRunSetup) -> None:
+def test_memory_grows_with_the_rank_by_the_size_of_factors_gradients_and_optimizer_state(wide: DryRunSetup) -> None:
     small, large, small_again = (measure(wide, run(FEATURES_ORDER, rank), ignore).peak_bytes for rank in (8, 512, 8))
-    # Two factors of 1024 numbers a rank; each is there as weight, gradient and two moments of the optimizer.
+    # Two factors of 1024 values per rank index, each held as weight, gradient and two optimizer moments.
     at_least = (512 - 8) * 2 * WIDTH * 4 * 4
     assert small > 50 * MIB, "torch alone takes more"
-    # A CPU's resident memory is off by a few MiB now and then; what is expected here is 16 MiB.
+    # Resident memory is sometimes off by a few MiB; the expected difference is 16 MiB.
     assert 0.7 * at_least < large - small < 4 * at_least
-    assert large - small_again > at_least / 2, "what a larger rank took counts for a smaller one after it"
+    assert large - small_again > at_least / 2, "the peak of a larger rank must not carry over to the next run"
 
 
-def test_nothing_is_learnt_and_every_step_is_told(wide: DryRunSetup) -> None:
+def test_nothing_is_learned_and_every_step_is_reported(wide: DryRunSetup) -> None:
     steps: list[tuple[int, int]] = []
     measure(wide, run(FEATURES_ORDER, 4, steps=3), lambda step, total, _: steps.append((step, total)))
     assert steps == [(1, 3), (2, 3), (3, 3)]
@@ -123,7 +123,7 @@ def test_the_time_of_a_step_is_the_median_after_the_warm_up(wide: DryRunSetup, m
     assert measure(wide, run(FEATURES_ORDER, 4, steps=5), ignore).seconds == 2.0
 
 
-def test_under_a_privacy_budget_the_steps_are_private_ones(tmp_path: Path) -> None:
+def test_with_a_privacy_budget_the_steps_use_dp_sgd(tmp_path: Path) -> None:
     policy = SitePolicy(privacy=PrivacyPolicy(epsilon=8))
     order = replace(VIT_ORDER, modules_to_save=("classifier",))
     assert measure(bench_of(save_vit(tmp_path), order, policy=policy), run(order, 2), ignore).seconds > 0
@@ -134,11 +134,13 @@ def test_under_a_privacy_budget_the_steps_are_private_ones(tmp_path: Path) -> No
 
 
 def test_steps_that_are_all_warm_up_are_refused(wide: DryRunSetup) -> None:
-    with pytest.raises(InvalidRequest, match="more than the 2 of warm-up"):
+    with pytest.raises(InvalidRequest, match="more than the 2 warm-up steps are needed"):
         measure(wide, run(FEATURES_ORDER, 4, steps=2), ignore)
 
 
-def test_what_a_report_raises_ends_the_measurement_and_the_model_lives_on(wide: DryRunSetup) -> None:
+def test_an_exception_in_the_progress_callback_stops_the_measurement_and_the_model_stays_usable(
+    wide: DryRunSetup,
+) -> None:
     def stop(step: int, total_steps: int, train_loss: float) -> None:
         raise KeyError("nobody wants it")
 

@@ -1,4 +1,4 @@
-"""What is said to be durable is, and a disk that fails has a name."""
+"""Durable writes and folder syncs, and the errors that disk failures raise."""
 
 import errno
 import os
@@ -13,7 +13,7 @@ from raflora.common.system import durable
 from raflora.common.system.durable import named_failures, sync_folder, write_durably
 
 
-def test_a_file_is_replaced_whole_and_leaves_nothing_beside_it(tmp_path: Path) -> None:
+def test_a_file_is_replaced_atomically_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     file = tmp_path / "new" / "state.json"
     write_durably(file, b"one")
     write_durably(file, b"two")
@@ -25,14 +25,14 @@ def test_a_file_is_replaced_whole_and_leaves_nothing_beside_it(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("number", "error"), [(errno.EIO, StorageFailed), (errno.ENOSPC, TooBusy), (errno.EDQUOT, TooBusy)]
 )
-def test_a_disk_that_fails_has_a_name(
+def test_a_disk_failure_raises_a_specific_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, number: int, error: type[Exception]
 ) -> None:
     def fail(*_: object) -> None:
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(os, call, fail)
-    with pytest.raises(error, match=r"the disk (is full|did not keep)"):
+    with pytest.raises(error, match=r"the disk (is full|failed to persist a write)"):
         write_durably(tmp_path / "state.json", b"one")
     assert not (tmp_path / "state.json").exists()
 
@@ -45,15 +45,15 @@ def test_a_disk_that_fails_has_a_name(
         ("b" * 64 + ".part", "b" * 12),
     ],
 )
-def test_a_full_disk_is_told_with_the_file_s_name_and_only_digests_are_cut(name: str, said: str) -> None:
+def test_a_full_disk_error_names_the_file_and_shortens_only_digests(name: str, said: str) -> None:
     with pytest.raises(TooBusy, match=f"^{said}: the disk is full"), named_failures(Path("/state") / name):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def test_after_a_failed_fsync_of_a_folder_nobody_is_told_that_it_is_durable(
+def test_after_a_failed_fsync_of_a_folder_every_later_sync_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The kernel tells of a failed write once: who asks second, in another thread, would be told that all is well.
+    # The kernel reports a failed write only once, so a second thread's fsync would succeed.
     first_asks, may_fail = threading.Event(), threading.Event()
     told: list[str] = []
 
@@ -81,14 +81,14 @@ def test_after_a_failed_fsync_of_a_folder_nobody_is_told_that_it_is_durable(
         for thread in threads:
             thread.join(60)
     assert told == ["failed", "failed"]
-    with pytest.raises(StorageFailed, match="did not keep what it was given before"):
+    with pytest.raises(StorageFailed, match="failed to persist an earlier write"):
         sync_folder(tmp_path)
     monkeypatch.setattr(durable, "_lost", set())  # as in a new process
     sync_folder(tmp_path)
 
 
 class Turns:
-    """In place of a lock: what somebody else does in the moment before it is ours."""
+    """A fake lock that runs another caller's action just before it is acquired."""
 
     def __init__(self, *before: Callable[[], None]) -> None:
         self._before = list(before)
@@ -100,7 +100,7 @@ class Turns:
     def __exit__(self, *_: object) -> None: ...
 
 
-def test_a_sync_that_began_after_the_question_answers_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sync_that_began_after_a_request_satisfies_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
     syncs = durable._FolderSyncs()
@@ -112,13 +112,15 @@ def test_a_sync_that_began_after_the_question_answers_it(tmp_path: Path, monkeyp
     assert synced == [7, 7, 8]
 
 
-def test_a_sync_that_had_begun_before_the_question_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sync_that_began_before_a_request_does_not_satisfy_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     synced: list[int] = []
     syncs = durable._FolderSyncs()
 
     def fsync(descriptor: int) -> None:
         synced.append(descriptor)
-        if descriptor == 7:  # what it is called for may have come too late for it
+        if descriptor == 7:  # the running sync may have missed the write behind the second request
             syncs.sync(8, tmp_path)
 
     monkeypatch.setattr(os, "fsync", fsync)

@@ -1,4 +1,4 @@
-"""The egress report: one durable line for everything that leaves."""
+"""The egress report: one durable line for everything that leaves the site."""
 
 import json
 import stat
@@ -23,7 +23,7 @@ UPDATE = EgressEntry(
 )
 
 
-def test_every_departure_is_a_line_with_all_that_left(tmp_path: Path) -> None:
+def test_every_entry_is_one_line_with_all_its_fields(tmp_path: Path) -> None:
     record(tmp_path, UPDATE, time="2026-01-01T00:00:00+00:00")
     record(tmp_path, replace(UPDATE, round=3), time="2026-01-01T00:01:00+00:00")
 
@@ -32,12 +32,12 @@ def test_every_departure_is_a_line_with_all_that_left(tmp_path: Path) -> None:
     assert second["round"] == 3
 
 
-def test_the_report_is_for_the_site_alone(tmp_path: Path) -> None:
+def test_only_the_owner_can_read_the_report(tmp_path: Path) -> None:
     record(tmp_path, UPDATE, time="2026-01-01T00:00:00+00:00")
     assert stat.S_IMODE((tmp_path / REPORT).stat().st_mode) == 0o600
 
 
-def test_what_cannot_be_written_down_stops_the_departure(tmp_path: Path) -> None:
+def test_an_entry_that_cannot_be_recorded_raises_and_writes_nothing(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="not JSON compliant"):
         record(tmp_path, replace(UPDATE, metrics={"train_loss": float("nan")}), time="2026-01-01T00:00:00+00:00")
     assert not (tmp_path / REPORT).exists()

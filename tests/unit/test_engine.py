@@ -1,4 +1,4 @@
-"""The engine: durable before answered, one commit a batch, and after a restart as if nothing had been."""
+"""The engine: events are durable before the response, a batch is one commit, and a restart restores the state."""
 
 import asyncio
 import threading
@@ -41,7 +41,7 @@ def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
 # ---------------------------------------------------------------- restarts
 
 
-async def test_a_restart_in_the_middle_of_a_round_goes_on_where_it_was(bench: Bench) -> None:
+async def test_a_restart_in_the_middle_of_a_round_resumes_it(bench: Bench) -> None:
     async with bench.running() as engine:
         await play(engine, *ROUND_ONE, *trains(ADA), claims(BOB))
         before = engine.state
@@ -71,7 +71,7 @@ async def test_federation_time_stands_still_while_nobody_runs(bench: Bench) -> N
         bench.monotonic.seconds += 60.0
         await play(engine, claims(ADA))
         assert engine.now == 60.0
-    bench.monotonic.seconds = 3.0  # another boot, another zero
+    bench.monotonic.seconds = 3.0  # after a reboot the monotonic clock has a different origin
     async with bench.running() as engine:
         assert engine.now == 60.0
         bench.monotonic.seconds += 39.0
@@ -114,7 +114,7 @@ async def test_snapshots_of_a_large_state_cost_no_more_for_each_event(monkeypatc
     assert bench.engine().state == before
 
 
-async def test_a_restart_right_after_a_snapshot_knows_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_restart_right_after_a_snapshot_restores_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raflora.coordinator.engine, "SNAPSHOT_EVERY", 1)
     bench = Bench(MemoryJournal())
     async with bench.running() as engine:
@@ -126,7 +126,7 @@ async def test_a_restart_right_after_a_snapshot_knows_the_time(monkeypatch: pyte
 def test_an_event_of_a_newer_version_is_refused_by_name() -> None:
     journal = MemoryJournal()
     journal.append("digits", [Entry(1, 0.0, "MoonLanded", "{}")])
-    with pytest.raises(CorruptStore, match="entry 1: unknown event 'MoonLanded'; a newer version wrote it"):
+    with pytest.raises(CorruptStore, match="entry 1: unknown event 'MoonLanded'; run the newer version that wrote it"):
         Bench(journal).engine()
 
 
@@ -137,7 +137,7 @@ def test_an_event_that_does_not_fit_its_kind_is_refused() -> None:
         Bench(journal).engine()
 
 
-# ---------------------------------------------------------------- durable before answered
+# ---------------------------------------------------------------- durable before the response
 
 
 async def test_nobody_is_answered_and_nothing_adopted_before_the_journal_has_it() -> None:
@@ -153,14 +153,14 @@ async def test_nobody_is_answered_and_nothing_adopted_before_the_journal_has_it(
         assert engine.state.phase is Phase.WAITING_FOR_CLIENTS
 
 
-async def test_requests_that_come_meanwhile_share_the_next_commit() -> None:
+async def test_requests_that_arrive_during_a_commit_share_the_next_one() -> None:
     journal = WatchedJournal()
     async with Bench(journal).running() as engine:
         journal.may_go_on.clear()
         first = asyncio.create_task(engine.submit(FOUND))
         assert await asyncio.to_thread(journal.begun.wait, 30)
         others = [asyncio.create_task(engine.submit(joins(c))) for c in (ADA, BOB)]
-        await asyncio.sleep(0)  # lets them ask
+        await asyncio.sleep(0)  # lets the tasks submit
         journal.may_go_on.set()
         await asyncio.gather(first, *others)
     assert journal.commits == [1, 2]
@@ -170,26 +170,26 @@ async def test_requests_a_moment_apart_share_a_commit() -> None:
     async with Bench(journal := WatchedJournal()).running() as engine:
         await play(engine, FOUND)
         first = asyncio.create_task(engine.submit(joins(ADA)))
-        for _ in range(5):  # turns of the event loop, in which another call is read from the wire
+        for _ in range(5):  # event loop iterations, in which another call could be read from the network
             await asyncio.sleep(0)
         await asyncio.gather(first, engine.submit(joins(BOB)))
     assert journal.commits == [1, 2]
 
 
-async def test_who_asked_a_moment_before_the_end_is_told_of_it() -> None:
+async def test_a_request_just_before_shutdown_fails_as_unavailable() -> None:
     engine = Bench(journal := WatchedJournal()).engine()
     running = asyncio.create_task(engine.run())
     await play(engine, FOUND)
     asked = asyncio.create_task(engine.submit(joins(ADA)))
-    for _ in range(5):  # it is taken from the queue, and others may still join it
+    for _ in range(5):  # the request leaves the queue, and its batch is still open
         await asyncio.sleep(0)
     running.cancel()
-    with pytest.raises(Unavailable, match="ending"):
+    with pytest.raises(Unavailable, match="shutting down"):
         await asyncio.wait_for(asked, 30)
     assert journal.commits == [1]
 
 
-async def test_a_refused_request_does_not_touch_those_in_the_same_batch() -> None:
+async def test_a_refused_request_does_not_affect_others_in_the_same_batch() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, FOUND)
         answers = await asyncio.gather(
@@ -205,14 +205,14 @@ async def test_a_refused_request_does_not_touch_those_in_the_same_batch() -> Non
 
 
 @pytest.mark.parametrize("failure", [OSError("no space left"), JournalConflict("somebody else writes")])
-async def test_a_journal_that_fails_ends_the_engine_and_nothing_was_adopted(failure: Exception) -> None:
+async def test_a_journal_failure_stops_the_engine_and_leaves_the_state_unchanged(failure: Exception) -> None:
     journal = WatchedJournal()
     engine = Bench(journal).engine()
     running = asyncio.create_task(engine.run())
     await engine.submit(FOUND)
     before = engine.state
     journal.failure = failure
-    with pytest.raises(Unavailable, match="ending"):
+    with pytest.raises(Unavailable, match="shutting down"):
         await engine.submit(joins(ADA))
     with pytest.raises(type(failure), match=str(failure)):
         await running
@@ -222,7 +222,7 @@ async def test_a_journal_that_fails_ends_the_engine_and_nothing_was_adopted(fail
         await engine.submit(joins(ADA))
 
 
-async def test_everybody_who_waits_is_told_that_the_engine_ends() -> None:
+async def test_all_waiting_requests_fail_when_the_engine_stops() -> None:
     journal = WatchedJournal()
     engine = Bench(journal).engine()
     running = asyncio.create_task(engine.run())
@@ -230,14 +230,14 @@ async def test_everybody_who_waits_is_told_that_the_engine_ends() -> None:
     waiting = [asyncio.create_task(engine.submit(FOUND))]
     assert await asyncio.to_thread(journal.begun.wait, 30)
     waiting += [asyncio.create_task(engine.submit(joins(c))) for c in EVERYBODY]
-    await asyncio.sleep(0)  # lets them ask
+    await asyncio.sleep(0)  # lets the tasks submit
     running.cancel()
     answers = await asyncio.gather(*waiting, return_exceptions=True)
     journal.may_go_on.set()
     assert [type(answer) for answer in answers] == [Unavailable] * 4
 
 
-async def test_a_caller_that_hangs_up_does_not_undo_its_request() -> None:
+async def test_a_canceled_caller_does_not_undo_its_request() -> None:
     journal = WatchedJournal()
     async with Bench(journal).running() as engine:
         journal.may_go_on.clear()
@@ -248,7 +248,7 @@ async def test_a_caller_that_hangs_up_does_not_undo_its_request() -> None:
         assert (await engine.submit(FOUND)).outcome is Outcome.DUPLICATE
 
 
-async def test_a_full_disk_refuses_and_the_engine_goes_on() -> None:
+async def test_a_full_disk_refuses_the_request_and_the_engine_continues() -> None:
     journal = WatchedJournal()
     async with Bench(journal).running() as engine:
         await engine.submit(FOUND)
@@ -260,7 +260,7 @@ async def test_a_full_disk_refuses_and_the_engine_goes_on() -> None:
         assert (await engine.submit(joins(ADA))).outcome is Outcome.ACCEPTED
 
 
-async def test_a_disk_that_failed_somebody_else_ends_the_engine() -> None:
+async def test_a_disk_failure_in_another_component_stops_the_engine() -> None:
     engine = Bench(MemoryJournal()).engine()
     running = asyncio.create_task(engine.run())
     await engine.submit(FOUND)
@@ -272,7 +272,7 @@ async def test_a_disk_that_failed_somebody_else_ends_the_engine() -> None:
         await engine.submit(joins(ADA))
 
 
-async def test_nobody_is_answered_for_a_command_that_could_not_be_started() -> None:
+async def test_a_request_fails_if_its_command_cannot_be_started() -> None:
     def carry_out(_: Command) -> None:
         raise RuntimeError("no room for another task")
 
@@ -307,7 +307,7 @@ async def test_the_log_names_every_event_by_its_own_number() -> None:
     ]
 
 
-# ---------------------------------------------------------------- time and silence
+# ---------------------------------------------------------------- time and heartbeats
 
 
 async def test_a_silent_client_is_lost_and_returns_when_it_is_heard() -> None:
@@ -339,7 +339,7 @@ async def test_a_lost_client_that_joins_again_is_not_lost_at_once() -> None:
         assert not engine.state.clients[BOB].is_active
 
 
-async def test_a_restart_is_nobody_s_silence(bench: Bench) -> None:
+async def test_coordinator_downtime_does_not_count_as_client_silence(bench: Bench) -> None:
     async with bench.running() as engine:
         await play(engine, *ROUND_ONE)
     bench.monotonic.seconds += 3600.0
@@ -357,7 +357,7 @@ async def test_a_client_that_left_is_not_lost_too() -> None:
         assert engine.state.clients[ADA].membership is Membership.LEFT
 
 
-async def test_who_waits_for_a_change_is_woken_by_it() -> None:
+async def test_a_change_wakes_its_waiters() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, FOUND)
         version = engine.version
@@ -368,10 +368,10 @@ async def test_who_waits_for_a_change_is_woken_by_it() -> None:
         assert await engine.wait_for_change(engine.version, 0.0) == engine.version
 
 
-async def test_deadlines_come_without_anybody_asking() -> None:
+async def test_deadlines_fire_without_any_request() -> None:
     bench = Bench(MemoryJournal())
     async with bench.running() as engine:
-        hurried = replace(RULES, lease_ttl_seconds=0.1)  # a quarter of it is the longest nap
+        hurried = replace(RULES, lease_ttl_seconds=0.1)  # the engine sleeps for at most a quarter of this
         await play(engine, replace(FOUND, rules=hurried), *map(joins, EVERYBODY))
         version = engine.version
         bench.monotonic.seconds += 100.0
@@ -379,7 +379,7 @@ async def test_deadlines_come_without_anybody_asking() -> None:
             version = await engine.wait_for_change(version, 30.0)
 
 
-async def test_an_order_and_its_opposite_in_one_batch_leave_two_entries() -> None:
+async def test_pause_and_resume_in_one_batch_leave_two_entries() -> None:
     journal = WatchedJournal()
     async with Bench(journal).running() as engine:
         await play(engine, FOUND)

@@ -1,4 +1,4 @@
-"""The engine and those who wait: whom it wakes, and whom it takes for silent."""
+"""The engine: which waiting clients it wakes, and which clients it marks as lost."""
 
 import asyncio
 from dataclasses import replace
@@ -15,7 +15,7 @@ from raflora.coordinator.federation.state import Membership, Phase
 from raflora.coordinator.stores.journal import MemoryJournal
 
 
-async def test_a_client_that_waits_is_woken_by_what_concerns_it_and_sleeps_through_the_rest() -> None:
+async def test_a_waiting_client_is_woken_only_by_changes_that_concern_it() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, FOUND, joins(ADA), joins(BOB))
         seen = engine.version
@@ -27,7 +27,7 @@ async def test_a_client_that_waits_is_woken_by_what_concerns_it_and_sleeps_throu
         await bob
 
 
-async def test_who_waits_for_work_is_woken_when_there_will_be_none() -> None:
+async def test_waiting_clients_are_woken_when_the_federation_finishes() -> None:
     async with Bench(MemoryJournal()).running() as engine:
         await play(engine, replace(FOUND, rules=replace(RULES, num_rounds=1)), *map(joins, EVERYBODY))
         await play(engine, *(act for c in EVERYBODY for act in trains(c)))
@@ -37,7 +37,7 @@ async def test_who_waits_for_work_is_woken_when_there_will_be_none() -> None:
         assert engine.state.phase is Phase.FINISHED
 
 
-async def test_silence_is_found_again_and_again() -> None:
+async def test_silent_clients_are_detected_repeatedly() -> None:
     bench = Bench(MemoryJournal())
 
     def lost(engine: Engine) -> list[str]:
@@ -46,7 +46,7 @@ async def test_silence_is_found_again_and_again() -> None:
     async with bench.running() as engine:
         await play(engine, *ROUND_ONE)
         for absent in EVERYBODY:
-            for _ in range(3):  # within its lease of ten seconds nobody is lost, however often one looks
+            for _ in range(3):  # no client is lost within its lease of ten seconds, however often the engine checks
                 bench.monotonic.seconds += 4.0
                 for client_id in EVERYBODY:
                     if client_id != absent:
@@ -58,7 +58,7 @@ async def test_silence_is_found_again_and_again() -> None:
             assert not lost(engine)
 
 
-async def test_a_silence_that_could_not_be_recorded_is_found_again() -> None:
+async def test_a_lost_client_that_could_not_be_recorded_is_detected_again() -> None:
     journal = WatchedJournal()
     bench = Bench(journal)
     async with bench.running() as engine:
@@ -72,7 +72,7 @@ async def test_a_silence_that_could_not_be_recorded_is_found_again() -> None:
         assert not engine.state.active_clients
 
 
-async def test_a_round_that_gets_late_while_nothing_can_be_recorded_is_not_given_up(
+async def test_a_round_whose_deadline_passes_while_the_disk_is_full_is_not_abandoned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(raflora.coordinator.engine, "_FULL_DISK_PAUSE_SECONDS", 0.01)

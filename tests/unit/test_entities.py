@@ -1,4 +1,4 @@
-"""Entities in texts: every way in which people write them down teaches the same, and F1 counts whole entities."""
+"""Named-entity recognition: every annotation format gives the same labels, and F1 counts whole entities."""
 
 import json
 import threading
@@ -70,7 +70,7 @@ def spans_of(tokens: list[str], tags: list[str]) -> list[list[Any]]:
     return spans
 
 
-def test_every_way_to_write_entities_down_teaches_the_same(tmp_path: Path, model: AdaptedModel) -> None:
+def test_every_annotation_format_gives_the_same_labels(tmp_path: Path, model: AdaptedModel) -> None:
     conll = "-DOCSTART- -X- O\n\n" + "\n".join(
         "".join(f"{t} NN {g}\n" for t, g in zip(*s, strict=True)) for s in SENTENCES
     )
@@ -83,7 +83,7 @@ def test_every_way_to_write_entities_down_teaches_the_same(tmp_path: Path, model
         {**row, "spans": [dict(zip(("start", "end", "label"), s, strict=True)) for s in row["spans"]]} for row in spans
     ]
     (tmp_path / "d.json").write_text(json.dumps(named))
-    # A data set that numbers its tags otherwise than the federation, and says so.
+    # A data set that declares its own tag numbering, which differs from the federation's.
     own = sorted(TAGS)
     features = Features({"tokens": List(Value("string")), "ner_tags": List(ClassLabel(names=own))})
     content = {"tokens": [s[0] for s in SENTENCES], "ner_tags": [[own.index(tag) for tag in s[1]] for s in SENTENCES]}
@@ -129,26 +129,26 @@ def marked(begin: Any, end: Any, words: str) -> dict[str, Any]:
         ("\U0001f600 f\u00fcr film, book", [marked(7, 11, "film"), marked(13, 17, "book")]),  # UTF-16
         ("\U0001f600 f\u00fcr film, book", [marked(6, 9, "film"), marked(12, 15, "book")]),  # the last character
         ("\U0001f600 f\u00fcr film, book", [marked(7, 10, "film"), marked(13, 16, "book")]),  # from 1
-        ("a film\r\nbook", [marked(2, 6, "film"), marked(7, 11, "book")]),  # a line end of one character
-        ("tre\u0300s film, book", [marked(5, 9, "film"), marked(11, 15, "book")]),  # an accent as a sign of its own
+        ("a film\r\nbook", [marked(2, 6, "film"), marked(7, 11, "book")]),  # the line ending counted as one character
+        ("tre\u0300s film, book", [marked(5, 9, "film"), marked(11, 15, "book")]),  # a combining accent
         ("film book", [marked("0", 4.0, "film"), marked(5, 9, "book")]),
         ("film book", [{"value": {"start": 0, "end": 4, "labels": ["THING"]}}, [5, 9, "THING"]]),
         ("film book", [{"start_offset": 0, "end_offset": 4, "label": "THING"}, {**marked(5, 9, ""), "word": "volume"}]),
     ],
 )
-def test_an_entity_s_own_words_say_what_its_offsets_count(text: str, spans: list[Any]) -> None:
+def test_the_text_of_an_entity_determines_how_its_offsets_are_counted(text: str, spans: list[Any]) -> None:
     found = spans_in(Row("line 1", Path(), {"spans": spans}), text, "spans")
     assert [text[span.begin : span.end] for span in found] == ["film", "book"]
 
 
-def test_a_text_of_prodigy_has_its_tokens_beside_it(tmp_path: Path, model: AdaptedModel) -> None:
+def test_a_prodigy_record_with_both_text_and_tokens_is_read(tmp_path: Path, model: AdaptedModel) -> None:
     tokens = [{"text": "bad", "start": 0, "end": 3, "id": 0}, {"text": "film", "start": 4, "end": 8, "id": 1}]
     record = {"text": "bad film", "tokens": tokens, "spans": [marked(4, 8, "film")], "answer": "accept"}
     (tmp_path / "a.jsonl").write_text(f"{json.dumps(record)}\n{json.dumps({**record, 'answer': 'reject'})}\n")
     assert labels_in(tmp_path / "a.jsonl", model) == [[0, 1]]
 
 
-def test_entities_that_seem_to_be_counted_otherwise_are_told(tmp_path: Path, model: AdaptedModel) -> None:
+def test_suspicious_entity_offsets_cause_a_warning(tmp_path: Path, model: AdaptedModel) -> None:
     for end, told in ((6, []), (5, [2])):
         (tmp_path / "a.jsonl").write_text(f"{json.dumps({'text': 'a film, good', 'spans': [[2, end, 'THING']]})}\n" * 2)
         with capture_logs() as logs:
@@ -181,7 +181,7 @@ def learnt(vocabulary: Sequence[str], record: dict[str, Any]) -> list[tuple[str,
         ("אתמול ", "דָּוִד", " הלך"),
     ],
 )
-def test_a_text_with_entities_teaches_what_its_characters_do(
+def test_character_spans_give_the_same_labels_as_character_tokens(
     before: str, name: str, after: str, *, in_words: bool
 ) -> None:
     text = before + name + after
@@ -193,37 +193,37 @@ def test_a_text_with_entities_teaches_what_its_characters_do(
     assert "[UNK]" not in dict(found)
 
 
-def test_a_foreign_name_does_not_spell_out_a_text() -> None:
+def test_a_chinese_name_does_not_split_the_whole_text_into_characters() -> None:
     record = {"text": "Dr. 张伟 visited Bern.", "spans": [[4, 6, "PER"]]}
     found = learnt(["Dr", ".", "张", "伟", "visited", "Bern"], record)
     assert found == [("Dr", 0), (".", 0), ("张", 1), ("伟", 2), ("visited", 0), ("Bern", 0), (".", 0)]
 
 
-def test_signs_of_a_letter_belong_to_its_word() -> None:
+def test_combining_marks_belong_to_their_word() -> None:
     vocabulary = ["कल", "राम", "मिले", "##ा"]
     by_words = {"tokens": ["कल", "राम", "मिले"], "tags": ["O", "B-PER", "O"]}
     found = learnt(vocabulary, {"text": "कल राम मिले", "spans": [[3, 6, "PER"]]})
     assert found == learnt(vocabulary, by_words) == [("कल", 0), ("राम", 1), ("मिले", 0)]
 
 
-def test_a_name_between_emoji_is_learnt() -> None:
+def test_a_name_between_emoji_is_labeled() -> None:
     record = {"text": "\U0001f44dAnna Bo\U0001f600 (lacht)", "spans": [[1, 8, "PER"]]}
     found = learnt(["Anna", "Bo", "lacht", "(", ")"], record)
     assert found == [("[UNK]", 0), ("Anna", 1), ("Bo", 2), ("[UNK]", 0), ("(", 0), ("lacht", 0), (")", 0)]
 
 
-def test_what_cannot_be_meant_is_refused_with_its_place(tmp_path: Path, model: AdaptedModel) -> None:
+def test_an_invalid_record_is_refused_with_its_location(tmp_path: Path, model: AdaptedModel) -> None:
     file = tmp_path / "bad.jsonl"
     for record, words in (
-        ({"tokens": ["a", "film"], "tags": ["O"]}, "two lists of one length"),
+        ({"tokens": ["a", "film"], "tags": ["O"]}, "two lists of equal length"),
         ({"tokens": ["a"], "tags": ["B-PLACE"]}, "'B-PLACE' is none of the federation's 5 labels"),
         ({"text": "a film", "spans": [[0, 3, "MOOD"], [2, 6, "THING"]]}, "overlaps the next one"),
         ({"text": "a film", "spans": [[2, 60, "THING"]]}, "which has 6 characters"),
         ({"text": "a film", "spans": ["film"]}, r"\[begin, end, kind\] is expected"),
         ({"text": "a film"}, "column 'spans' does not exist"),
-        ({"text": "a film", "spans": [marked(0, 4, "film")]}, "says that it is 'film', but 'a fi' stands there"),
+        ({"text": "a film", "spans": [marked(0, 4, "film")]}, "is given as 'film', but the text there is 'a fi'"),
         ({"text": "a film", "spans": [{"start": 2, "end": 6, "labels": ["MOOD", "THING"]}]}, "is expected"),
-        ({"words": ["a"]}, "column 'tokens' does not exist; there are words"),
+        ({"words": ["a"]}, "column 'tokens' does not exist; the columns are words"),
     ):
         file.write_text(f"{json.dumps(record)}\n" * 2)
         with pytest.raises(DataError, match=f"bad.jsonl, line 1: .*{words}"):
@@ -242,7 +242,7 @@ def test_f1_counts_whole_entities() -> None:
     assert measured == pytest.approx({"f1": 2 / 3, "precision": 2 / 3, "recall": 2 / 3, "token_accuracy": 5 / 6})
 
 
-def test_a_worker_s_trainer_learns_to_find_them(tmp_path: Path, model: AdaptedModel) -> None:
+def test_the_trainer_learns_to_find_entities(tmp_path: Path, model: AdaptedModel) -> None:
     rows = [{"tokens": tokens, "tags": tags} for tokens, tags in SENTENCES * 8]
     (tmp_path / "notes.jsonl").write_text("\n".join(map(json.dumps, rows)))
     data = {"train": str(tmp_path / "notes.jsonl"), "test": str(tmp_path / "notes.jsonl")}
@@ -260,13 +260,13 @@ def test_a_worker_s_trainer_learns_to_find_them(tmp_path: Path, model: AdaptedMo
     assert evaluated.metrics["f1"] > 0.9
 
 
-def test_a_federation_s_labels_say_where_entities_begin() -> None:
-    with pytest.raises(ValidationError, match="needs O, and B- and I- for every kind"):
+def test_the_labels_of_a_federation_must_be_bio_tags() -> None:
+    with pytest.raises(ValidationError, match="needs O, plus B- and I- for every entity type"):
         BaseModelConfig(base_model="b", task="token-classification", labels=("PER", "LOC"))
     assert BaseModelConfig(base_model="b", task="token-classification", labels=TAGS).labels == TAGS
 
 
-def test_a_dry_step_is_measured_before_there_are_data(model: AdaptedModel) -> None:
+def test_a_dry_run_needs_no_data(model: AdaptedModel) -> None:
     config = WorkerConfig(model=ModelConfig(path=str(model.folder), device="cpu"), data=DataConfig(train="none.conll"))
     step = measure(
         load_dry_run_setup(config, ORDER), DryRun("{}", ORDER, lora_rank=2, micro_batch=2, steps=3), lambda *_: None

@@ -1,4 +1,4 @@
-"""Errors: every class has a word and a status of its own, and the word finds the class again."""
+"""Error classes: each has a unique reason and a gRPC status, and the reason maps back to the class."""
 
 from pathlib import Path
 
@@ -30,13 +30,13 @@ def test_the_reason_finds_the_class(kind: type[RafloraError]) -> None:
     assert by_reason(kind.reason) is kind
 
 
-def test_the_command_s_own_errors_take_nobody_s_word() -> None:
+def test_cli_errors_do_not_reuse_the_reason_of_another_class() -> None:
     for kind in vars(raflora.cli.support.errors).values():
         if isinstance(kind, type) and issubclass(kind, RafloraError):
             assert by_reason(kind.reason) is kind
 
 
-def test_a_word_of_a_later_version_is_still_an_error() -> None:
+def test_an_unknown_reason_maps_to_the_base_class() -> None:
     assert by_reason("out_of_luck") is RafloraError
 
 
@@ -63,8 +63,8 @@ def test_the_protocol_page_lists_the_reason_with_its_status(kind: type[RafloraEr
     assert f"| `{kind.reason}` | {kind.code} |" in page
 
 
-def test_every_error_of_every_room_has_a_word_of_its_own_kind() -> None:
-    """Also of rooms that never speak to the wire: a class without a word would be found as RafloraError's."""
+def test_every_subclass_overrides_the_default_reason() -> None:
+    """This includes errors that are never sent over gRPC, which `by_reason` would otherwise map to RafloraError."""
     pending, seen = list(RafloraError.__subclasses__()), []
     while pending:
         kind = pending.pop()

@@ -1,4 +1,4 @@
-"""An evaluation as the coordinator's plan says, on a tiny Llama: what is measured, on what, and what is left."""
+"""Evaluation plans on a tiny Llama: the metrics, the examples used, and the absence of side effects."""
 
 import json
 import threading
@@ -66,7 +66,7 @@ class Site:
         return evaluate_by(plan, self.model, tests, PACE)
 
     def answers(self, tests: TestData, tokens: int) -> list[str]:
-        """What the model itself says to the prompts."""
+        """Return the model's own answers to the prompts."""
         asked: Any = tests.preparation
         prompts = [asked.prompt(row) for row in tests.data.test_rows]
         writer = DecodingOptions(asked.tokenizer, tokens, asked.ends)
@@ -88,7 +88,7 @@ def problems(count: int) -> list[dict[str, Any]]:
 # --- loss
 
 
-def test_by_loss_each_example_counts_or_the_first_of_a_seeded_order(site: Site) -> None:
+def test_loss_uses_all_examples_or_a_seeded_sample(site: Site) -> None:
     tests = site.tests(problems(12))
     everything = site.measure(EvaluationPlan(), tests)
     assert everything[0] == 12
@@ -102,7 +102,7 @@ def test_by_loss_each_example_counts_or_the_first_of_a_seeded_order(site: Site) 
     assert site.measure(EvaluationPlan(LOSS, max_examples=99), tests) == everything
 
 
-def test_the_first_of_a_seeded_order_are_among_more_of_them(site: Site) -> None:
+def test_a_smaller_sample_is_a_subset_of_a_larger_one(site: Site) -> None:
     rows = [{"prompt": f"{number} + 0 =", "response": f"{number}"} for number in range(8)]
     tests = site.tests(rows)
     heard: dict[int, set[str]] = {}
@@ -117,7 +117,7 @@ def test_the_first_of_a_seeded_order_are_among_more_of_them(site: Site) -> None:
 
 
 class _Spying:
-    """A preparation that notes which records are asked for their prompt."""
+    """A preparation that records which rows' prompts are requested."""
 
     def __init__(self, preparation: Any, seen: list[str]) -> None:
         self._preparation = preparation
@@ -175,17 +175,17 @@ def test_generation_through_the_chat_template_asks_for_the_assistants_turn(site:
     assert (num_examples, metrics["exact_match"]) == (2, 0.0)
 
 
-def test_a_response_without_a_number_tells_the_operator_what_to_set_and_the_site_where_it_is(site: Site) -> None:
+def test_a_response_without_a_number_gives_the_operator_advice_and_logs_its_location_at_the_site(site: Site) -> None:
     tests = site.tests([*problems(1), {"prompt": "what?", "response": "none"}])
     with capture_logs() as logged, pytest.raises(WrongMethod) as told:
         site.measure(EvaluationPlan(GENERATION, 4, LAST_NUMBER), tests)
     assert 'set evaluation.match = "exact"' in str(told.value)
-    assert str(site.folder) not in str(told.value), "which leaves the site"
+    assert str(site.folder) not in str(told.value), "this message leaves the site"
     assert "test.jsonl, line 2" in logged[-1]["where"]
 
 
-def test_more_tokens_than_the_model_has_places_for_are_refused(site: Site) -> None:
-    with pytest.raises(WrongMethod, match="evaluation of 256 new tokens: this model reads and writes at most 256"):
+def test_more_new_tokens_than_the_context_length_are_refused(site: Site) -> None:
+    with pytest.raises(WrongMethod, match="evaluation of 256 new tokens: this model handles at most 256 tokens"):
         site.measure(EvaluationPlan(GENERATION, 256, EXACT), site.tests(problems(1)))
 
 
@@ -196,7 +196,7 @@ def questions(*right: int) -> list[dict[str, Any]]:
     return [{"prompt": f"Question {n}: ", "choices": CITIES, "answer": answer} for n, answer in enumerate(right)]
 
 
-def test_choice_takes_the_likeliest_answer_whole_and_by_its_characters(site: Site) -> None:
+def test_choice_picks_the_likeliest_answer_with_and_without_length_normalization(site: Site) -> None:
     tests = site.tests(questions(0, 0, 0, 0))
     asked: Any = tests.preparation
     picked: dict[str, list[int]] = {"accuracy": [], "accuracy_norm": []}
@@ -205,7 +205,7 @@ def test_choice_takes_the_likeliest_answer_whole_and_by_its_characters(site: Sit
         found = np.array(log_likelihoods(site.model, given, batch=1, report=lambda *_: None))
         picked["accuracy"].append(int(np.argmax(found)))
         picked["accuracy_norm"].append(int(np.argmax(found / np.array([4, 13, 4]))))
-    assert picked["accuracy"] != picked["accuracy_norm"], "or the two metrics are not told apart here"
+    assert picked["accuracy"] != picked["accuracy_norm"], "the test must distinguish the two metrics"
     for metric, numbers in picked.items():
         num_examples, metrics = site.measure(EvaluationPlan(CHOICE), site.tests(questions(*numbers)))
         assert (num_examples, metrics[metric]) == (4, 1.0)
@@ -214,7 +214,7 @@ def test_choice_takes_the_likeliest_answer_whole_and_by_its_characters(site: Sit
         assert site.measure(EvaluationPlan(CHOICE), site.tests(questions(*others)))[1][metric] == 0.0
 
 
-def test_choices_of_different_numbers_stay_with_their_question(site: Site) -> None:
+def test_questions_may_have_different_numbers_of_choices(site: Site) -> None:
     rows = questions(0, 0, 0)
     rows[1]["choices"] = ["Rome", "Paris"]
     tests = site.tests(rows)
@@ -224,11 +224,11 @@ def test_choices_of_different_numbers_stay_with_their_question(site: Site) -> No
 
 
 def test_data_without_choices_lists_the_columns_it_has(site: Site) -> None:
-    with pytest.raises(DataError, match="column 'choices' does not exist; there are prompt, response"):
+    with pytest.raises(DataError, match="column 'choices' does not exist; the columns are prompt, response"):
         site.measure(EvaluationPlan(CHOICE), site.tests(problems(1)))
 
 
-# --- what does not fit
+# --- unsuitable methods
 
 
 @pytest.mark.parametrize("method", [GENERATION, CHOICE])
@@ -240,12 +240,12 @@ def test_a_method_that_does_not_fit_the_task_names_both(tmp_path: Path, method: 
     assert f"{method!r} does not fit the task 'image-classification'" in str(refusal.value)
 
 
-def test_a_method_that_nobody_knows_is_refused(site: Site) -> None:
+def test_an_unknown_method_is_refused(site: Site) -> None:
     with pytest.raises(InvalidRequest, match="evaluation method 'taste': loss, generation or choice is expected"):
         site.measure(EvaluationPlan("taste"), site.tests(problems(1)))
 
 
-# --- what is left behind
+# --- side effects
 
 
 def trained(site: Site, start: Adapter, tests: TestData) -> bytes:
@@ -256,20 +256,20 @@ def trained(site: Site, start: Adapter, tests: TestData) -> bytes:
 
 
 @pytest.mark.parametrize("plan", [EvaluationPlan(), EvaluationPlan(GENERATION, 4, EXACT), EvaluationPlan(CHOICE)])
-def test_what_is_trained_after_an_evaluation_has_the_same_bytes(site: Site, plan: EvaluationPlan) -> None:
+def test_an_evaluation_does_not_change_later_training(site: Site, plan: EvaluationPlan) -> None:
     start = random_adapter(site.model.spec, 4)
     rows = [row | {"response": CITIES[row["answer"]]} for row in questions(0, 1, 2, 0)]
     tests = site.tests(rows)
     expected = trained(site, start, tests)
     write_adapter(site.model, start, scaling=0.5)
     before = site.measure(plan, tests)
-    assert encode(read_adapter(site.model)) == encode(start), "an evaluation changes no number"
+    assert encode(read_adapter(site.model)) == encode(start), "an evaluation changes no parameter"
     assert trained(site, start, tests) == expected
     write_adapter(site.model, start, scaling=0.5)
-    assert site.measure(plan, tests) == before, "and training changes nothing of how it is measured"
+    assert site.measure(plan, tests) == before, "training does not affect later evaluations"
 
 
-def test_dropout_of_the_training_before_it_counts_for_nothing(site: Site) -> None:
+def test_dropout_from_earlier_training_does_not_affect_an_evaluation(site: Site) -> None:
     adapter = random_adapter(site.model.spec, 4)
     tests = site.tests([row | {"response": CITIES[row["answer"]]} for row in questions(*[0, 1, 2] * 4)])
     asked: Any = tests.preparation
@@ -298,7 +298,7 @@ def test_dropout_of_the_training_before_it_counts_for_nothing(site: Site) -> Non
 # --- in the trainer
 
 
-def test_a_stop_is_heard_in_the_midst_of_an_answer(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stop_request_interrupts_generation(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for of_the_whole_process in ("set_up_logs", "_set_up_libraries"):
         monkeypatch.setattr(trainer, of_the_whole_process, lambda *_, **__: None)
     path = tmp_path / "train.jsonl"
@@ -335,5 +335,5 @@ def test_a_stop_is_heard_in_the_midst_of_an_answer(site: Site, tmp_path: Path, m
     short = replace(order, plan=replace(order.plan, max_new_tokens=2))
     process._say = said.append
     again = process.answer(to_line(short))
-    assert isinstance(again, Evaluated), "the trainer lives on"
+    assert isinstance(again, Evaluated), "the trainer is still usable"
     assert again.metrics["exact_match"] == 0.0

@@ -1,4 +1,4 @@
-"""How well the adapter does, as a person sees it: on 80 columns, with nothing shown that nobody measured."""
+"""Evaluation results in the terminal: they fit 80 columns and show only measured values."""
 
 from io import StringIO
 
@@ -33,7 +33,7 @@ def evaluated(number: int = 3) -> pb.RoundSummary:
     return found
 
 
-def test_a_round_tells_every_rank_s_score_and_the_evaluators_one() -> None:
+def test_a_round_shows_the_score_of_every_rank_and_the_central_score() -> None:
     assert [str(line) for line in evaluation_lines(evaluated())] == [
         "accuracy by rank  2: 50.0 %, 8: 75.0 %",
         "central  accuracy 50.0 %, eval_loss 1.250",
@@ -49,27 +49,27 @@ def test_a_language_model_has_no_accuracy_but_a_loss_or_an_exact_match() -> None
     assert "  exact_match 25.0 %  loss 2.500  " in str(round_line(exact, 9))
 
 
-def test_of_entities_the_f1_is_told() -> None:
+def test_entity_recognition_shows_f1() -> None:
     found = {"f1": 0.5, "precision": 0.4, "recall": 0.75, "token_accuracy": 0.99, "eval_loss": 0.25}
     assert "  f1 50.0 %  loss 0.250  " in str(round_line(pb.RoundSummary(round=1, federated_metrics=found), 9))
 
 
 @pytest.mark.parametrize("share", ["accuracy", "accuracy_norm", "exact_match", "token_accuracy", "f1"])
-def test_every_share_of_right_answers_is_percent(share: str) -> None:
+def test_every_fraction_is_shown_as_a_percentage(share: str) -> None:
     assert value_of({share: 0.25}, share) == "25.0 %"
 
 
-def test_what_is_no_share_is_a_number_and_what_is_not_measured_a_dash() -> None:
+def test_a_loss_is_shown_as_a_number_and_a_missing_metric_as_a_dash() -> None:
     assert value_of({"eval_loss": 2.5}, "eval_loss") == "2.500"
     assert value_of({"eval_loss": 2.5}, "accuracy") == "-"
 
 
-def test_token_accuracy_is_no_headline() -> None:
+def test_token_accuracy_is_not_a_headline_metric() -> None:
     found = pb.RoundSummary(federated_metrics={"eval_loss": 2.5, "token_accuracy": 0.5})
     assert headline(found) == ("accuracy", "-")
 
 
-def test_evaluators_alone_measure_nothing_of_the_clients() -> None:
+def test_central_metrics_do_not_appear_as_the_federated_headline() -> None:
     alone = pb.RoundSummary(
         evaluations=[pb.EvaluationSummary(central=True)], central_metrics={"accuracy": 0.5, "f1": 0.25}
     )
@@ -81,13 +81,13 @@ def test_the_best_round_and_the_patience_are_one_line() -> None:
     best = pb.BestAdapter(round=9, metric="accuracy", value=0.87, source="central", evaluations_since=3, patience=5)
     status = training()
     status.best.CopyFrom(best)
-    line = "best  round 9, central accuracy 87.0 %, 3 of 5 without a better value"
+    line = "best  round 9, central accuracy 87.0 %, 3 of 5 without improvement"
     assert str(best_line(status)) == line
     assert line in drawn(status_screen(status))
     status.best.num_examples = 200
     assert "accuracy 87.0 % on 200 examples, 3 of 5" in str(best_line(status))
     status.best.CopyFrom(pb.BestAdapter(round=9, metric="eval_loss", value=1.25, source="federated"))
-    assert str(best_line(status)) == "best  round 9, federated eval_loss 1.250, 0 evaluations without a better value"
+    assert str(best_line(status)) == "best  round 9, federated eval_loss 1.250, 0 evaluations without improvement"
     assert not any(shown.startswith("best ") for shown in drawn(status_screen(training())))
 
 
@@ -106,7 +106,7 @@ def test_where_there_is_one_rank_and_no_evaluator_there_is_no_second_table() -> 
     assert evaluations_table([summary(1), summary(2)]) is None
 
 
-def test_a_name_from_the_wire_does_not_steer_the_terminal() -> None:
+def test_control_characters_in_received_names_do_not_reach_the_terminal() -> None:
     status = training()
     status.best.CopyFrom(pb.BestAdapter(round=1, metric="\x1b[2Jf1", value=0.5, source="\x1b]0;x"))
     found = pb.RoundSummary(central_metrics={"\x1b[2J": 0.5})

@@ -1,4 +1,4 @@
-"""A snapshot is made in pieces, and reads as if it had been made in one."""
+"""A snapshot is serialized in pieces, and equals the state serialized in one pass."""
 
 from dataclasses import replace
 
@@ -11,14 +11,14 @@ from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 WHOLE = TypeAdapter(State)
 
 
-def test_a_snapshot_in_pieces_is_the_state_as_a_whole() -> None:
+def test_a_snapshot_equals_the_state_serialized_in_one_pass() -> None:
     one_open = after(*one_round(), claims(ADA), uploads(ADA), start=started(num_rounds=3))
     for state in (State(), started(), one_open, after(*one_round(), start=one_open)):
         assert snapshot_of(state) == WHOLE.dump_json(state).decode()
         assert state_of(snapshot_of(state)) == state
 
 
-def test_what_a_client_says_cannot_pass_for_the_history() -> None:
+def test_client_text_cannot_be_mistaken_for_the_history_field() -> None:
     state = started()
     said = {c: replace(client, last_failure='"history":[]') for c, client in state.clients.items()}
     liar = replace(state, clients={**said, "history": said[ADA]}, pause_reason='"history":[]')
@@ -26,7 +26,7 @@ def test_what_a_client_says_cannot_pass_for_the_history() -> None:
     assert state_of(snapshot_of(liar)) == liar
 
 
-def test_what_a_state_remembers_of_its_cohort_is_not_written() -> None:
+def test_cached_cohort_values_are_not_serialized() -> None:
     state = after(claims(ADA), uploads(ADA), start=started())
     assert state.open is not None
     before = snapshot_of(state_of(snapshot_of(state)))

@@ -1,4 +1,4 @@
-"""The GSM8K example's preparation: records as the data set has them, and every one at one site."""
+"""The GSM8K example's data preparation: records are read intact, and each goes to exactly one site."""
 
 import importlib.util
 import json
@@ -21,7 +21,7 @@ def prepare() -> ModuleType:
     return module
 
 
-def test_a_separator_within_a_text_ends_no_record(prepare: ModuleType, tmp_path: Path) -> None:
+def test_a_unicode_line_separator_does_not_end_a_record(prepare: ModuleType, tmp_path: Path) -> None:
     # GSM8K's own training file holds one.
     records = [{"question": "one\u2028more", "answer": "#### 1"}, {"question": "two", "answer": "#### 2"}]
     path = tmp_path / "train.jsonl"
@@ -29,7 +29,7 @@ def test_a_separator_within_a_text_ends_no_record(prepare: ModuleType, tmp_path:
     assert prepare._read(path) == records
 
 
-def test_every_problem_lies_at_one_site_and_most_where_the_gpus_are_small(prepare: ModuleType) -> None:
+def test_every_problem_goes_to_one_site_and_most_go_to_the_sites_with_small_gpus(prepare: ModuleType) -> None:
     problems = list(prepare._problems(600))
     parts = prepare._parts(problems)
     assert [len(part) for part in parts] == [300, 120, 60, 60, 60]

@@ -1,6 +1,6 @@
-"""The templates for clusters: scripts that bash reads, objects that belong together, settings that are accepted.
+"""The Slurm and Kubernetes templates: valid bash, consistent objects and valid settings.
 
-No scheduler and no cluster is asked here.
+These tests contact no scheduler or cluster.
 """
 
 import re
@@ -55,7 +55,7 @@ def role_of(file: str) -> type[Section]:
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.name)
-def test_a_batch_script_is_read_by_bash_and_stops_at_the_first_error(script: Path) -> None:
+def test_a_batch_script_is_valid_bash_and_stops_at_the_first_error(script: Path) -> None:
     bash = shutil.which("bash")
     assert bash
     checked = subprocess.run([bash, "-n", str(script)], capture_output=True, text=True, timeout=60, check=False)
@@ -66,18 +66,18 @@ def test_a_batch_script_is_read_by_bash_and_stops_at_the_first_error(script: Pat
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.name)
-def test_a_batch_script_names_settings_that_are_there_and_sets_keys_that_exist(script: Path) -> None:
+def test_a_batch_script_refers_to_existing_settings_files_and_keys(script: Path) -> None:
     text = script.read_text(encoding="utf-8")
     named = re.findall(r"--config (\S+)", text)
     assert named
     assert all((SLURM / file).is_file() for file in named)
-    text = re.sub(r"\$\{?\w+\}?", "x", text)  # what the shell puts in
+    text = re.sub(r"\$\{?\w+\}?", "x", text)  # stands in for shell variables
     changes = [change.replace('\\"', '"') for change in re.findall(r'--set "((?:[^"\\]|\\.)*)"', text)]
     for file in named:
         load_settings(role_of(file), SLURM / file, overrides=changes, environ={})
 
 
-def test_as_many_processes_are_launched_as_gpus_are_asked_for() -> None:
+def test_one_process_is_launched_per_requested_gpu() -> None:
     for script, file in (("worker.sbatch", "worker.toml"), ("workers.sbatch", "array-worker.toml")):
         asked = re.search(r"#SBATCH --gpus=(\d+)", (SLURM / script).read_text(encoding="utf-8"))
         config = load_settings(WorkerConfig, SLURM / file, environ={})
@@ -140,7 +140,7 @@ def test_the_service_reaches_the_port_on_which_the_coordinator_listens() -> None
     assert service["metadata"]["name"] in settings["server"]["identity"]["names"]
 
 
-def test_the_coordinators_probes_ask_its_own_pod_and_not_the_service_that_waits_for_them() -> None:
+def test_the_coordinator_probes_query_its_own_pod_and_not_the_service() -> None:
     path = KUBERNETES / "coordinator.yaml"
     container = of_kind(path, "StatefulSet")["spec"]["template"]["spec"]["containers"][0]
     environ = {each["name"]: each["value"] for each in container["env"]}
@@ -151,7 +151,7 @@ def test_the_coordinators_probes_ask_its_own_pod_and_not_the_service_that_waits_
     assert host in tomllib.loads(of_kind(path, "ConfigMap")["data"]["federation.toml"])["server"]["identity"]["names"]
 
 
-def test_nothing_reaches_a_worker_and_its_token_is_a_secret() -> None:
+def test_a_worker_has_no_ingress_and_its_token_is_a_secret() -> None:
     path = KUBERNETES / "worker.yaml"
     job, policy = of_kind(path, "Job"), of_kind(path, "NetworkPolicy")
     assert {each["kind"] for each in objects(path)}.isdisjoint({"Service", "Ingress"})

@@ -36,7 +36,7 @@ def test_every_label_of_the_federation_has_sentences_and_no_other() -> None:
 
 
 @pytest.mark.usefixtures("in_its_folder")
-def test_a_worker_loads_what_the_two_files_say(tmp_path: Path) -> None:
+def test_a_worker_loads_the_model_and_data_from_the_two_settings_files(tmp_path: Path) -> None:
     federation = load_settings(CoordinatorConfig, Path("federation.toml"), environ={})
     overrides = [f"model.path={save_bert(tmp_path / 'base')}", f"state_dir={tmp_path}", "threads=1"]
     site = load_settings(

@@ -1,4 +1,4 @@
-"""What an experiment may say, and that every one that comes with the package says something it may."""
+"""Validation of experiment settings, including every built-in experiment."""
 
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ def small(**changed: dict[str, Any]) -> ExperimentConfig:
 
 
 @pytest.mark.parametrize("path", BUILT_IN, ids=lambda path: path.stem)
-def test_what_comes_with_the_package_is_accepted_in_every_arm_and_without_a_gpu(path: Path) -> None:
+def test_built_in_experiments_are_valid_in_every_arm_and_without_a_gpu(path: Path) -> None:
     experiment = load_settings(ExperimentConfig, path, environ={})
     assert experiment.name == path.stem
     for variant in (experiment, experiment.on_cpu()):
@@ -37,7 +37,7 @@ def test_what_comes_with_the_package_is_accepted_in_every_arm_and_without_a_gpu(
             make_method(arm.options)
 
 
-def test_an_arm_of_one_rank_has_clients_of_that_rank_alone() -> None:
+def test_an_arm_with_a_fixed_rank_has_only_clients_of_that_rank() -> None:
     clients = small().for_arm(Arm(name="all 2", rank=2)).clients
     assert (clients.ranks, clients.rank_weights, clients.count) == ((2,), (), 4)
 
@@ -52,10 +52,22 @@ def test_an_arm_may_have_settings_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"clints.alpha": 1.0}, "arm 'a': clints.alpha: an arm may set what is in model, data, clients, rounds, "),
-        ({"seeds": [7]}, "arm 'a': seeds: an arm may set what is in model, data, clients, rounds, training, privacy"),
-        ({"tuning.learning_rates": [0.1]}, "arm 'a': tuning.learning_rates: an arm may set what is in model, data, "),
-        ({"clients": {"alpha": 1.0}}, "arm 'a': clients: an arm may set what is in .*; the rest is the same for all"),
+        (
+            {"clints.alpha": 1.0},
+            "arm 'a': clints.alpha: an arm can only override settings in model, data, clients, rounds, ",
+        ),
+        (
+            {"seeds": [7]},
+            "arm 'a': seeds: an arm can only override settings in model, data, clients, rounds, training, privacy",
+        ),
+        (
+            {"tuning.learning_rates": [0.1]},
+            "arm 'a': tuning.learning_rates: an arm can only override settings in model, data, ",
+        ),
+        (
+            {"clients": {"alpha": 1.0}},
+            "arm 'a': clients: an arm can only override settings in .*; the other settings are shared by all arms",
+        ),
         ({"clients.alpha.beta": 1.0}, "arm 'a': clients.alpha.beta: there is no such section"),
         ({"clients.alpa": 1.0}, "arm 'a': clients.alpa: there is no such key; did you mean alpha?"),
         ({"clients.per_round": 9}, "arm 'a': clients: per_round 9, but there are 4 clients"),
@@ -89,7 +101,7 @@ def test_two_arms_of_one_name_are_refused() -> None:
         ExperimentConfig.model_validate(SMALL | {"arms": [{"name": "a"}, {"name": "a"}]})
 
 
-def test_a_wrong_key_of_an_arm_is_told_with_the_right_ones(tmp_path: Path) -> None:
+def test_an_unknown_key_of_an_arm_is_reported_with_valid_keys(tmp_path: Path) -> None:
     path = tmp_path / "small.toml"
     text = (Path(BUILT_IN[0])).read_text(encoding="utf-8")
     path.write_text(text.replace("[[arms]]", "[[arms]]\nfloor = 0.3", 1), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Padding, scaling and what vLLM takes: pure rules of an export, by numbers that can be checked by hand."""
+"""The pure rules of an export (padding, scaling, vLLM's limits), with numbers that can be checked by hand."""
 
 import json
 import shlex
@@ -60,7 +60,7 @@ def test_peft_computes_the_federations_scaling(rule: str, alpha: float, rank: in
 
 @pytest.mark.parametrize("scaling", [0.1, 0.3, 1 / 3, 2 / 7, 1e-3, 17.77])
 @pytest.mark.parametrize("rank", [3, 5, 7, 24, 320])
-def test_an_odd_scaling_is_met_to_the_last_digit_of_a_float(scaling: float, rank: int) -> None:
+def test_an_unusual_scaling_is_reproduced_to_float_precision(scaling: float, rank: int) -> None:
     lora_alpha, rslora = lora_alpha_of(scaling, rank)
     assert isclose(scaling_of(lora_alpha, rank, rslora=rslora), scaling, rel_tol=4e-16)
 
@@ -80,30 +80,30 @@ def test_padding_adds_zeros_and_changes_no_product() -> None:
     assert np.array_equal(padded.lora_B @ padded.lora_A, before.lora_B @ before.lora_A)
 
 
-def test_padding_never_cuts() -> None:
-    with pytest.raises(ConfigError, match="the adapter has rank 2; cut it with --rank 1"):
+def test_padding_never_truncates() -> None:
+    with pytest.raises(ConfigError, match="the adapter has rank 2; to truncate it, use --rank 1"):
         pad_adapter(ADAPTER, 1)
 
 
 @pytest.mark.parametrize(("rank", "accepted"), [(1, 8), (8, 8), (9, 16), (48, 64), (257, 320), (512, 512)])
-def test_vllm_takes_the_next_of_its_ranks(rank: int, accepted: int) -> None:
+def test_a_rank_is_rounded_up_to_one_that_vllm_supports(rank: int, accepted: int) -> None:
     assert accepted_rank(rank) == accepted
 
 
 def test_a_rank_beyond_vllms_is_refused() -> None:
-    with pytest.raises(Failed, match="rank 513: vLLM takes at most 512; cut it with --rank 512"):
+    with pytest.raises(Failed, match="rank 513: vLLM supports at most 512; use --rank 512"):
         accepted_rank(513)
 
 
-def test_vllm_serves_language_models_without_whole_modules() -> None:
+def test_vllm_serves_only_language_models_without_fully_trained_modules() -> None:
     check_served(LLAMA)
     with pytest.raises(Failed, match="task is 'image-classification'"):
         check_served(replace(LLAMA, task="image-classification"))
-    with pytest.raises(Failed, match=r"\['lm_head'\] whole.*--merged"):
+    with pytest.raises(Failed, match=r"fully trained \['lm_head'\].*--merged"):
         check_served(replace(LLAMA, modules_to_save=("lm_head",)))
 
 
-def test_layers_that_vllm_may_not_take_are_named() -> None:
+def test_layers_that_vllm_may_not_support_are_named() -> None:
     assert warnings_for(LLAMA) == []
     (warning,) = warnings_for(replace(LLAMA, modules=("h.0.attn.c_attn", "h.0.mlp.c_proj")))
     assert "c_attn, c_proj" in warning
@@ -131,7 +131,9 @@ def test_the_commands_survive_a_shell() -> None:
         (None, "completions", {"prompt": Q}),
     ],
 )
-def test_a_request_asks_as_the_training_did(asked: PromptFormat | None, path: str, question: dict[str, object]) -> None:
+def test_a_request_uses_the_prompt_format_of_the_training(
+    asked: PromptFormat | None, path: str, question: dict[str, object]
+) -> None:
     _, beside = serve_lines("sums", "/tmp/sums", Server("org/base", 16, asked=asked))
     _, merged = serve_merged_lines("/tmp/sums", replace(LLAMA, asked=asked))
     for line, model in ((beside, "sums"), (merged, "/tmp/sums")):
@@ -154,7 +156,7 @@ def test_a_request_asks_as_the_training_did(asked: PromptFormat | None, path: st
         ('format = "text"', {}, PromptFormat(chat=False, prompt_template="{prompt}")),
     ],
 )
-def test_a_site_s_settings_and_data_tell_how_it_asked(
+def test_the_prompt_format_is_read_from_the_settings_and_data_of_a_site(
     data: str, record: dict[str, object], asked: PromptFormat, tmp_path: Path
 ) -> None:
     train, worker = tmp_path / "train.jsonl", tmp_path / "worker.toml"
@@ -163,10 +165,10 @@ def test_a_site_s_settings_and_data_tell_how_it_asked(
     assert read_prompt_format(worker) == asked
 
 
-def test_data_that_is_elsewhere_leaves_the_format_to_be_named(tmp_path: Path) -> None:
+def test_without_the_data_the_format_must_be_set(tmp_path: Path) -> None:
     worker = tmp_path / "worker.toml"
     worker.write_text(f'[model]\npath = "m"\n[data]\ntrain = "{tmp_path}/none.csv"\n')
-    with pytest.raises(ConfigError, match=r"worker\.toml: data\.format is not set there, and its data: .*none\.csv"):
+    with pytest.raises(ConfigError, match=r"worker\.toml: data\.format is not set and cannot be detected: .*none\.csv"):
         read_prompt_format(worker)
 
 
@@ -194,7 +196,7 @@ def test_a_peft_folder_is_read_as_it_was_written(tmp_path: Path) -> None:
         ({"r": "many"}, "damaged"),
     ],
 )
-def test_a_folder_of_somebody_else_is_refused(change: dict[str, object], said: str, tmp_path: Path) -> None:
+def test_an_unsupported_peft_folder_is_refused(change: dict[str, object], said: str, tmp_path: Path) -> None:
     write_peft_folder(tmp_path, ADAPTER, scaling=1.0, base_model="m", task="t", modules_to_save=["classifier"])
     config = json.loads((tmp_path / CONFIG_FILE).read_text())
     (tmp_path / CONFIG_FILE).write_text(json.dumps(config | change))
@@ -227,12 +229,12 @@ def test_a_damaged_record_is_refused(content: str, tmp_path: Path) -> None:
 
 
 def test_a_folder_without_a_record_says_where_records_come_from(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="`raflora export` or a coordinator's export_dir"):
+    with pytest.raises(ConfigError, match="`raflora export`, or a coordinator's export_dir"):
         read_origin(tmp_path)
 
 
 def tasks_of_the_coordinator() -> list[str]:
-    """Those that a federation can have."""
+    """Return the tasks that a federation supports."""
     model = CoordinatorConfig.model_fields["model"].annotation
     assert model is not None
     return list(model.model_fields["task"].annotation.__args__)
@@ -240,7 +242,7 @@ def tasks_of_the_coordinator() -> list[str]:
 
 @pytest.mark.parametrize("task", tasks_of_the_coordinator())
 @pytest.mark.parametrize("merged", [False, True])
-def test_every_task_has_lines_that_load_it(task: str, merged: bool) -> None:
+def test_every_task_has_a_loading_snippet(task: str, merged: bool) -> None:
     origin: Origin = replace(ORIGIN, task=task)
     if merged and task in {"feature-classification", "custom"}:
         return  # refused before there is anything to load
@@ -250,14 +252,16 @@ def test_every_task_has_lines_that_load_it(task: str, merged: bool) -> None:
     assert any("peft" in line for line in lines) is not merged
 
 
-def test_answers_end_where_they_were_taught_to() -> None:
+def test_the_loading_snippet_sets_the_end_tokens_from_training() -> None:
     chat = replace(ORIGIN, task="causal-lm", answer_ends={"<eos>": 1, "<|im_end|>": 3})
     lines = loading_lines(chat, HERE)
     ends = lines.index("base.generation_config.eos_token_id = [1, 3]")
     assert lines[ends - 1].startswith("base = ")
     assert lines[ends + 1].startswith("model = ")
-    assert "eos_token_id" not in "".join(loading_lines(chat, replace(HERE, merged=True)))  # its own files say so
+    assert "eos_token_id" not in "".join(
+        loading_lines(chat, replace(HERE, merged=True))
+    )  # a merged model has them in its own files
 
 
-def test_an_unknown_task_has_none() -> None:
+def test_an_unknown_task_has_no_loading_snippet() -> None:
     assert loading_lines(replace(ORIGIN, task="telepathy"), HERE) == []

@@ -1,4 +1,4 @@
-"""Failpoints: what a plan says, and that a process does exactly that."""
+"""Failpoints: parsing a plan, and a process that follows it."""
 
 import errno
 import re
@@ -38,7 +38,7 @@ def test_a_plan_says_what_happens_where(text: str, point: Point) -> None:
     assert parse_plan(text) == Plan((point,))
 
 
-def test_a_plan_may_hold_several_things() -> None:
+def test_a_plan_may_have_several_entries() -> None:
     assert parse_plan("kill@9,trace=/tmp/x,fail@4=EIO") == Plan((Point(9), Point(4, error=errno.EIO)), "/tmp/x")
 
 
@@ -49,12 +49,12 @@ def test_a_plan_may_hold_several_things() -> None:
         *("fail@file.renamed:0=EIO", "trace=", "kill@1,", "die@1", "kill@1 ", "KILL@1"),
     ],
 )
-def test_a_plan_that_says_nothing_clear_is_refused(text: str) -> None:
+def test_a_malformed_plan_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="failpoints: "):
         parse_plan(text)
 
 
-def test_an_unarmed_process_goes_on() -> None:
+def test_an_unarmed_process_continues() -> None:
     arm_as_planned("")
     reach("file.renamed")
 
@@ -72,14 +72,17 @@ def test_steps_are_counted_together_where_none_is_named() -> None:
 
 def test_the_trace_ends_with_the_step_at_which_the_process_was_killed(tmp_path: Path) -> None:
     trace = tmp_path / "trace"
-    program = "from raflora.common.system.failpoints import *; arm_as_planned(sys.argv[1]); [reach(f'{s}.{s}') for s in 'abc']"
+    program = (
+        "from raflora.common.system.failpoints import *; "
+        "arm_as_planned(sys.argv[1]); [reach(f'{s}.{s}') for s in 'abc']"
+    )
     plan = f"kill@b.b,trace={trace}"
     ended = subprocess.run([sys.executable, "-c", "import sys; " + program, plan], cwd=ROOT, check=False, timeout=60)
     assert ended.returncode == -signal.SIGKILL
     assert trace.read_text() == "1 a.a\n2 b.b\n"
 
 
-def test_a_process_says_which_planned_step_it_never_came_to() -> None:
+def test_a_process_reports_the_planned_steps_it_never_reached() -> None:
     program = (
         "import sys; from raflora.common.system.failpoints import *; arm_as_planned(sys.argv[1]); reach('file.renamed')"
     )
@@ -87,12 +90,12 @@ def test_a_process_says_which_planned_step_it_never_came_to() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", program, plan], cwd=ROOT, check=True, timeout=60, capture_output=True, text=True
     )
-    assert ended.stderr == "failpoints: this process never came to file.renamd\n"
+    assert ended.stderr == "failpoints: this process never reached file.renamd\n"
 
 
 def test_the_list_of_steps_names_every_step_of_the_source_and_no_other() -> None:
     assert STEPS.keys() == steps_in_the_source()
-    assert all(STEPS.values()), "each says what is so there"
+    assert all(STEPS.values()), "every step has a description"
 
 
 def test_a_step_is_always_a_literal_so_that_it_can_be_found() -> None:
@@ -108,7 +111,7 @@ def _sources() -> list[str]:
     texts = [path.read_text(encoding="utf-8") for folder in PACKAGES for path in sorted((ROOT / folder).rglob("*.py"))]
     return [
         text for text in texts if "from raflora.common.system.failpoints import reach" in text
-    ]  # cli has another function "reach"
+    ]  # connection.py has an unrelated function named reach
 
 
 def _errno_at(step: str) -> int:

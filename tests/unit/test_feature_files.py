@@ -1,4 +1,4 @@
-"""What frozen layers computed finds its room on the disk before anything is computed, or says that there is none."""
+"""Disk space for cached activations is reserved before they are computed."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,9 +17,9 @@ def batches() -> Iterator[tuple[Sequence[int], NDArray[np.float32]]]:
     yield
 
 
-async def test_a_disk_without_room_is_named_before_anything_is_computed(tmp_path: Path) -> None:
+async def test_a_lack_of_disk_space_is_reported_before_anything_is_computed(tmp_path: Path) -> None:
     async with small_disk(tmp_path / "disk", 1) as disk:
         files = FeatureFiles(disk / "cache", "name", of_tokens=True)
-        with pytest.raises(ConfigError, match=r"cache: its disk has no room for 8 MB .* another folder with --cache"):
+        with pytest.raises(ConfigError, match=r"cache: not enough disk space for 8 MB .* another folder with --cache"):
             files.write(Computation([100] * 20, 1000, batches()), lambda *_: None)
         assert not list(files.folder.iterdir())

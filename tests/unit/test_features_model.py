@@ -1,4 +1,4 @@
-"""The base model of features says what the whole encoder would say, and LoRA goes on it as on any other."""
+"""The feature model gives the same output as the full encoder, and supports LoRA like any other base model."""
 
 import dataclasses
 from pathlib import Path
@@ -49,19 +49,19 @@ def trained(model: AdaptedModel, splitted: Split, memory_batch: int | None = Non
     )
 
 
-def test_the_split_encoder_says_what_the_whole_one_says(splitted: Split) -> None:
+def test_the_split_encoder_matches_the_full_encoder(splitted: Split) -> None:
     found = logits_of(base_of(splitted), splitted.examples())
     np.testing.assert_allclose(found, whole_logits(splitted.base_folder.parent / "source", TEXTS), atol=1e-5)
 
 
-def test_the_head_is_the_names_of_the_classes_with_blanks(splitted: Split) -> None:
+def test_the_head_embeds_the_class_names_with_spaces_for_underscores(splitted: Split) -> None:
     names = [name.replace("_", " ") for name in CLASS_NAMES]
     expected = whole_embeddings(splitted.base_folder.parent / "source", names)
     np.testing.assert_allclose(base_of(splitted).classifier.weight.detach().numpy(), expected, atol=1e-6)
 
 
-def test_neighbours_in_a_batch_do_not_matter(splitted: Split) -> None:
-    # The second text has one token, the fourth thirteen: together they are packed, alone or alike they are not.
+def test_other_examples_in_a_batch_do_not_change_the_output(splitted: Split) -> None:
+    # The second text has one token and the fourth thirteen, so the full batch is packed; similar lengths are not.
     model, examples = base_of(splitted), splitted.examples()
     together = logits_of(model, examples)
     alone = np.concatenate([logits_of(model, [example]) for example in examples])
@@ -109,7 +109,7 @@ def test_the_same_slice_and_plan_give_the_same_bytes_at_every_rank(splitted: Spl
         assert not same(results[0], slice_adapter(start, rank, scaling=1.0))
 
 
-def test_a_batch_in_parts_is_the_same_batch(splitted: Split) -> None:
+def test_micro_batches_give_the_same_update_as_one_batch(splitted: Split) -> None:
     model = splitted.model()
     start = random_adapter(model.spec, 4)
     found = []
@@ -134,7 +134,7 @@ def test_all_linear_leaves_the_head_alone(splitted: Split) -> None:
     assert "classifier" not in names
 
 
-def test_nothing_is_dropped_while_training(splitted: Split) -> None:
+def test_dropout_is_disabled(splitted: Split) -> None:
     config = base_of(splitted).config
     assert (config.hidden_dropout_prob, config.attention_probs_dropout_prob) == (0.0, 0.0)
 
@@ -144,7 +144,7 @@ def test_a_frozen_head_of_other_labels_is_refused(splitted: Split) -> None:
         splitted.model(labels=("one", "two", "three"))
 
 
-def test_half_the_bits_are_enough(splitted: Split) -> None:
+def test_training_works_in_bfloat16(splitted: Split) -> None:
     config = ModelConfig(path=str(splitted.base_folder), device="cpu", offline=True, dtype="bfloat16")
     order = feature_order(len(splitted.encoder.top))
     model = load_model(config, order)

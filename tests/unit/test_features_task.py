@@ -1,4 +1,4 @@
-"""Rows that hold features become examples; whatever is none is refused with its place."""
+"""Rows of features become examples, and invalid rows are rejected with their location."""
 
 import json
 import math
@@ -52,7 +52,7 @@ def test_token_features_are_rows_of_numbers() -> None:
     assert example["labels"] == 0
 
 
-def test_the_columns_have_other_names_if_the_site_says_so() -> None:
+def test_the_column_names_are_configurable() -> None:
     found = preparation(feature_column="vector", label_column="intent").example(
         Row("x", Path(), {"vector": [1, 2, 3], "intent": "no"})
     )
@@ -63,24 +63,24 @@ def test_the_columns_have_other_names_if_the_site_says_so() -> None:
     "features",
     ["text", "[1, 2, 3]", 3, [], [1, 2], [1, 2, 3, 4], [[1, 2, 3]], ["a", "b", "c"], [1, [2], 3], {}],
 )
-def test_what_is_no_feature_vector_is_refused_with_its_place(features: Any) -> None:
+def test_an_invalid_feature_vector_is_refused_with_its_location(features: Any) -> None:
     with pytest.raises(DataError, match=r"line 7: column 'features' (holds .*; 3 numbers are expected|is empty)"):
         preparation().example(row(features))
 
 
 @pytest.mark.parametrize("features", [[1, 2, 3], [[1, 2]], [[]], [[1, 2, 3], [1, 2]]])
-def test_what_is_no_list_of_token_features_is_refused(features: Any) -> None:
-    with pytest.raises(DataError, match="rows of 3 numbers, one a token, are expected"):
+def test_invalid_token_features_are_refused(features: Any) -> None:
+    with pytest.raises(DataError, match="rows of 3 numbers, one per token, are expected"):
         preparation(layers=1).example(row(features))
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, 1e300, None])
-def test_what_is_not_finite_is_refused(number: float | None) -> None:
+def test_non_finite_features_are_refused(number: float | None) -> None:
     with pytest.raises(DataError, match="numbers that are not finite"):
         preparation().example(row([1.0, number, 3.0]))
 
 
-def test_a_label_of_nobody_is_refused() -> None:
+def test_an_unknown_label_is_refused() -> None:
     with pytest.raises(DataError, match="none of the federation's 2 labels"):
         preparation().example(row([1, 2, 3], label="maybe"))
 
@@ -128,7 +128,7 @@ def test_a_worker_trains_from_a_file_of_features(tmp_path: Path, trained_layers:
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("trained_layers", [0, 2])
-def test_a_gpu_says_what_the_cpu_says(tmp_path: Path, trained_layers: int) -> None:
+def test_gpu_and_cpu_give_the_same_logits(tmp_path: Path, trained_layers: int) -> None:
     splitted = split(tmp_path, trained_layers)
     cpu = splitted.model()
     gpu = load_model(

@@ -1,4 +1,4 @@
-"""What a state remembers of its cohort as it goes along is what looking at everybody anew would give."""
+"""The cohort values that a state caches incrementally equal those computed from scratch."""
 
 from dataclasses import replace
 
@@ -35,7 +35,7 @@ TIMES = st.sampled_from((0.0, 0.0, 0.0, 101.0, 250.0))
 
 
 def check(state: State) -> None:
-    """Compares a state that has lived with the same state as it comes from disk, which remembers nothing."""
+    """Compare a state with its copy from a snapshot, which has no cached values."""
     fresh = state_of(snapshot_of(state))
     assert state == fresh
     assert state.active_clients == tuple(fresh.clients[c] for c in sorted(fresh.clients) if fresh.clients[c].is_active)
@@ -61,7 +61,7 @@ def check(state: State) -> None:
     evaluate_every=st.integers(0, 1),
     masks_updates=st.booleans(),
 )
-def test_what_is_remembered_is_what_looking_anew_gives(
+def test_cached_values_equal_recomputed_values(
     acts: list[tuple[tuple[object, str], float]], quorum: float, evaluate_every: int, masks_updates: bool
 ) -> None:
     state = started(quorum=quorum, evaluate_every=evaluate_every, masks_updates=masks_updates)
@@ -69,13 +69,16 @@ def test_what_is_remembered_is_what_looking_anew_gives(
         assert callable(verb)
         try:
             state = transition(state, verb(client_id), now).state
-        except (RafloraError, AssertionError):  # the story asks for what is not there: no round, no part in it
+        except (
+            RafloraError,
+            AssertionError,
+        ):  # the action is invalid here: no round is open, or the client has no task
             state = transition(state, Tick(), now).state
         check(state)
 
 
 @given(order=st.permutations(EVERYBODY))
-def test_updates_come_in_any_order_and_count_in_that_of_the_names(order: list[str]) -> None:
+def test_updates_arrive_in_any_order_and_are_sorted_by_client_id(order: list[str]) -> None:
     state = started(quorum=1.0)
     for number, client_id in enumerate(order, start=1):
         state = transition(state, claims(client_id)).state
@@ -85,7 +88,7 @@ def test_updates_come_in_any_order_and_count_in_that_of_the_names(order: list[st
     assert [c.client_id for c in opened(state).contributions] == list(EVERYBODY)
 
 
-def test_a_round_with_one_part_replaced_is_equal_to_one_made_anew() -> None:
+def test_a_round_with_one_assignment_replaced_equals_a_newly_built_one() -> None:
     before = opened(started())
     part = replace(before.assignments[1], lease_token=3)
     after = before.with_assignment(part)
@@ -94,7 +97,7 @@ def test_a_round_with_one_part_replaced_is_equal_to_one_made_anew() -> None:
     assert after.tally == before.tally == Tally(0, 3)
 
 
-def test_a_history_is_part_of_what_is_compared() -> None:
+def test_cached_values_stay_correct_after_a_round_is_published() -> None:
     state = started()
     for act in one_round():
         state = transition(state, act).state

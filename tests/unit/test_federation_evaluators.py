@@ -1,4 +1,4 @@
-"""Evaluators: they train nothing, count for nothing that trains, and evaluate every adapter that is evaluated."""
+"""Evaluators: they do not train or count toward training rounds, and they take part in every evaluation."""
 
 import json
 from dataclasses import replace
@@ -40,12 +40,12 @@ EVE = "eve"
 
 
 def looks_on(client_id: str = EVE, *, max_rank: int = 8) -> Join:
-    """Joins as an evaluator."""
+    """Return a request to join as an evaluator."""
     return Join(client_id, f"key-of-{client_id}", Profile(max_rank, 1_000, evaluates_only=True))
 
 
 def with_eve(**rules: object) -> State:
-    """Round 1 is open, and Eve was there before."""
+    """Return a state with round 1 open, which Eve joined beforehand."""
     return after(looks_on(), *map(joins, EVERYBODY), start=founded(**rules))
 
 
@@ -74,18 +74,18 @@ def test_an_evaluator_counts_neither_for_min_clients_nor_for_a_quorum() -> None:
 def test_evaluators_alone_wait_and_the_explanation_says_for_whom() -> None:
     state = after(looks_on(), start=founded())
     assert state.open is None
-    assert explain(state, 0.0) == "waiting for clients: 0 of 3 are here, beside 1 evaluator, who trains nothing"
+    assert explain(state, 0.0) == "waiting for clients: 0 of 3 are active, not counting 1 evaluator"
     state = after(looks_on("fay"), joins(ADA), start=state)
-    assert explain(state, 0.0) == "waiting for clients: 1 of 3 are here, beside 2 evaluators, who train nothing"
+    assert explain(state, 0.0) == "waiting for clients: 1 of 3 are active, not counting 2 evaluators"
 
 
-def test_an_evaluation_by_evaluators_alone_is_one() -> None:
+def test_an_evaluation_by_evaluators_only_is_recorded() -> None:
     state = after(*(act for c in EVERYBODY for act in trains(c)), start=with_eve(evaluate_every=1))
     state = after(*map(lost, EVERYBODY), publishes(), claims(EVE), evaluates(EVE), start=state)
     assert [(c, r, e.is_central) for c, r, e in state.history[0].evaluations] == [(EVE, 8, True)]
 
 
-def test_what_an_evaluator_found_stays_central_whatever_it_becomes() -> None:
+def test_an_evaluation_stays_central_if_its_evaluator_later_joins_to_train() -> None:
     state = after(*one_round(), start=with_eve(evaluate_every=1))
     everybody = (act for c in (*EVERYBODY, EVE) for act in (claims(c), evaluates(c)))
     state = after(*everybody, joins(EVE, num_examples=10), start=state)
@@ -112,11 +112,11 @@ def test_an_evaluator_has_the_rank_that_it_declares_up_to_the_global_one() -> No
         {"rank_policy": RankPolicy.TABLE, "rank_table": (("*", 1),)},
     ],
 )
-def test_no_policy_is_about_evaluators(policy: dict[str, object]) -> None:
+def test_rank_policies_do_not_apply_to_evaluators(policy: dict[str, object]) -> None:
     assert after(looks_on(), start=founded(**policy)).clients[EVE].rank == 8
 
 
-def test_an_evaluator_takes_no_turn_of_the_cycle() -> None:
+def test_an_evaluator_does_not_advance_the_rank_cycle() -> None:
     policy = {"rank_policy": RankPolicy.CYCLE, "rank_levels": (1, 2)}
     names = [ADA, EVE, BOB, "fay", CEM]
     state = after(*(looks_on(n) if n in (EVE, "fay") else joins(n, max_rank=8) for n in names), start=founded(**policy))
@@ -130,10 +130,10 @@ def test_the_ranks_of_the_federation_are_those_that_are_trained() -> None:
     assert [c.client_id for c in state.training_clients] == [ADA, BOB]
 
 
-# ---------------------------------------------------------------- from one part to the other
+# ---------------------------------------------------------------- switching roles
 
 
-def test_who_holds_a_task_ends_it_as_what_it_was() -> None:
+def test_a_client_with_an_open_task_cannot_switch_roles() -> None:
     state = after(looks_on(), start=started(evaluate_every=1))
     for story in ((), (claims(ADA),), (Leave(ADA),)):
         with pytest.raises(TooBusy, match=r"'ada' trains and has a task in round 1; it may join to evaluate when"):
@@ -143,7 +143,7 @@ def test_who_holds_a_task_ends_it_as_what_it_was() -> None:
         transition(state, looks_on(ADA))
 
 
-def test_who_has_done_or_lost_its_part_may_change_it() -> None:
+def test_a_client_without_an_open_task_can_switch_roles() -> None:
     done = after(*trains(ADA), start=started())
     state = after(looks_on(ADA), *trains(BOB), *trains(CEM), start=done)
     assert next((c.client_id, c.update.num_examples) for c in opened(state).contributions) == (ADA, 10)
@@ -151,20 +151,20 @@ def test_who_has_done_or_lost_its_part_may_change_it() -> None:
     assert after(looks_on("dan"), joins("dan"), start=started()).clients["dan"].profile.evaluates_only is False
 
 
-def test_another_profile_of_the_same_part_is_welcome_in_the_middle_of_a_round() -> None:
+def test_a_new_profile_with_the_same_role_is_accepted_during_a_round() -> None:
     assert outcome(started(), joins(ADA, max_rank=7)) is Outcome.ACCEPTED
     state = after(*one_round(), claims(EVE), start=with_eve(evaluate_every=1))
     assert outcome(state, looks_on(max_rank=4)) is Outcome.ACCEPTED
     assert part(state, EVE).rank == 8
 
 
-# ---------------------------------------------------------------- the best and the end
+# ---------------------------------------------------------------- best adapter and early stopping
 
 STOPPING = StoppingRules("accuracy", patience=2)
 
 
 def scored(state: State, accuracy: float, *, central: float | None = None) -> State:
-    """Trains a round, publishes it and lets everybody evaluate it."""
+    """Train a round, publish it, and have every client evaluate it."""
     state = after(*one_round(), start=state)
     for a in opened(state).assignments:
         value = central if a.client_id == EVE else accuracy
@@ -201,14 +201,14 @@ def test_evaluators_decide_where_the_central_metric_counts() -> None:
     assert (state.best.round, state.best.value, state.phase) == (1, 0.9, Phase.FINISHED)
 
 
-def test_a_metric_that_nobody_tells_stops_nothing() -> None:
+def test_a_metric_that_no_client_reports_does_not_stop_the_federation() -> None:
     state = started(num_rounds=4, evaluate_every=1, stopping=StoppingRules("f1", patience=1))
     for _ in range(4):
         state = scored(state, 0.5)
     assert (state.phase, state.best, state.stopped_early) == (Phase.FINISHED, None, "")
     assert explain(state, 0.0) == "finished: 4 of 4 rounds are published"
     assert explain_no_best(state) == (
-        "no adapter is the best yet: round 4 was evaluated, but does not count: "
+        "there is no best adapter yet: round 4 was evaluated, but does not count: "
         "evaluation.metric 'f1' was not among accuracy"
     )
 
@@ -228,7 +228,7 @@ def test_a_paused_federation_ends_when_it_is_resumed() -> None:
     assert (state.phase, state.stopped_early[:14]) == (Phase.FINISHED, "no improvement")
 
 
-def test_patience_that_is_lowered_with_a_restart_ends_a_federation_that_has_waited_long_enough() -> None:
+def test_patience_lowered_at_a_restart_counts_earlier_evaluations() -> None:
     state = started(num_rounds=9, evaluate_every=1, stopping=StoppingRules("accuracy"))
     for accuracy in (0.9, 0.5, 0.5):
         state = scored(state, accuracy)
@@ -238,15 +238,15 @@ def test_patience_that_is_lowered_with_a_restart_ends_a_federation_that_has_wait
     assert (state.round, state.stopped_early[:32]) == (4, "no improvement of accuracy for 3")
 
 
-def test_why_nothing_is_the_best_yet() -> None:
+def test_a_missing_best_adapter_is_explained() -> None:
     assert explain_no_best(after(*one_round(), start=started())) == (
-        "no adapter is the best: rounds.evaluate_every is 0, so no round is evaluated"
+        "there is no best adapter: rounds.evaluate_every is 0, so no round is evaluated"
     )
     waiting = after(*one_round(), start=started(evaluate_every=1, stopping=STOPPING))
     assert explain_no_best(waiting) == (
-        "no adapter is the best yet: 1 rounds are published, and none of them is evaluated"
+        "there is no best adapter yet: 1 rounds are published, and none of them is evaluated"
     )
-    assert "nobody took part" in explain_no_best(after(tick(100.0), start=waiting))
+    assert "no client took part" in explain_no_best(after(tick(100.0), start=waiting))
 
 
 # ---------------------------------------------------------------- journals
@@ -267,18 +267,18 @@ def test_an_old_journal_without_stopping_and_evaluators_is_read() -> None:
     assert state.best is None  # nothing counted under the old rules
 
 
-def test_the_end_stands_in_the_journal_as_a_fact() -> None:
+def test_an_early_stop_is_a_journal_event() -> None:
     event = FederationStopped("no improvement of accuracy for 3 evaluations; best 0.87 in round 9")
     entry = entry_of(event, 7, 1.0)
     assert (entry.kind, event_of(Entry(7, 1.0, entry.kind, entry.body))) == ("FederationStopped", event)
 
 
-# ---------------------------------------------------------------- what an evaluation weighs
+# ---------------------------------------------------------------- evaluation weights
 
 
 @pytest.mark.parametrize(("told", "allowed"), [(7, 7), (2_000, 2_000), (0, 10 * 10)])
 def test_an_evaluation_weighs_no_more_than_its_client_joined_with(told: int, allowed: int) -> None:
-    """Who trains on 10 examples and told how many it evaluates on, or, as an older worker, did not."""
+    """The client trains on 10 examples. It declares its number of evaluation examples, or 0 like an older worker."""
     ada = Join(ADA, f"key-of-{ADA}", Profile(8, 10, num_eval_examples=told))
     state = after(ada, *one_round(ADA), claims(ADA), start=founded(evaluate_every=1, min_clients=1))
     assert opened(state).kind is Kind.EVALUATE

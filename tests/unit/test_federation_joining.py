@@ -1,4 +1,4 @@
-"""Who may come in, under which name, at which rank, and who is invited to a round."""
+"""Joining a federation: admission, client ids, rank policies and cohort selection."""
 
 from dataclasses import replace
 
@@ -32,7 +32,7 @@ def rank_of(state: State, client_id: str) -> int:
     return state.clients[client_id].rank
 
 
-def test_nothing_opens_before_min_clients_are_here() -> None:
+def test_no_round_opens_before_min_clients_have_joined() -> None:
     state = after(joins(ADA), joins(BOB), start=founded())
     assert state.open is None
     assert after(joins(CEM), start=state).open is not None
@@ -68,14 +68,14 @@ def test_an_active_name_belongs_to_its_key() -> None:
         member(state, ADA, "another")
 
 
-def test_a_name_that_was_left_may_be_taken_up_by_a_rebuilt_worker() -> None:
+def test_a_rebuilt_worker_can_reuse_the_name_of_a_client_that_left() -> None:
     state = after(joins(ADA), Leave(ADA), joins(ADA, key="rebuilt"), start=founded())
     assert member(state, ADA, "rebuilt").is_active
     with pytest.raises(IdentityConflict):
         member(state, ADA, "key-of-ada")
 
 
-def test_silence_gives_a_name_to_nobody_else() -> None:
+def test_a_lost_client_keeps_its_name() -> None:
     state = after(joins(ADA), lost(ADA), start=founded())
     with pytest.raises(IdentityConflict):
         after(joins(ADA, key="thief"), start=state)
@@ -127,7 +127,7 @@ def test_leaving_does_not_undo_an_eviction() -> None:
     assert after(Leave(ADA), start=state).clients[ADA].membership is Membership.EVICTED
 
 
-def test_a_stranger_can_neither_leave_nor_fall_silent() -> None:
+def test_requests_about_an_unknown_client_are_refused() -> None:
     for request in (Leave("eve"), lost("eve"), evicts("eve"), SetRank("eve", 2)):
         with pytest.raises(UnknownClient, match="'eve'"):
             transition(founded(), request)
@@ -146,7 +146,7 @@ def test_a_stranger_can_neither_leave_nor_fall_silent() -> None:
         Join(ADA, "key", Profile(2, 10, examples_per_second=float("nan"))),
     ],
 )
-def test_a_join_that_makes_no_sense_is_refused(join: Join) -> None:
+def test_an_invalid_join_is_refused(join: Join) -> None:
     with pytest.raises(InvalidRequest):
         transition(founded(), join)
 
@@ -171,7 +171,7 @@ def test_a_table_without_a_match_leaves_what_is_declared() -> None:
     assert rank_of(after(joins(ADA), start=state), ADA) == 2
 
 
-def test_cycle_deals_the_levels_in_the_order_of_joining() -> None:
+def test_cycle_assigns_the_levels_in_the_order_of_joining() -> None:
     state = founded(rank_policy=RankPolicy.CYCLE, rank_levels=(1, 3), min_clients=9)
     names = ["w4", "w2", "w3"]
     state = after(*(joins(name, max_rank=8) for name in names), joins("w4", max_rank=7), start=state)
@@ -197,7 +197,7 @@ def clients(count: int) -> tuple[Client, ...]:
     return tuple(Client(f"c{i:02}", "k", Profile(4, 10), rank=4, order=i) for i in range(count))
 
 
-def test_a_cohort_is_the_same_draw_everywhere_and_another_one_in_the_next_round_or_attempt() -> None:
+def test_a_cohort_is_deterministic_and_differs_between_rounds_and_attempts() -> None:
     rules = replace(RULES, fraction=0.5)
     cohort = select_cohort(rules, clients(20), 1, 1)
     assert cohort == select_cohort(rules, clients(20)[::-1], 1, 1)

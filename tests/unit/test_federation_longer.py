@@ -1,4 +1,4 @@
-"""num_rounds and the early stop may change with a restart: a federation that has ended goes on, or ends sooner."""
+"""Changing num_rounds or early stopping at a restart can reopen a finished federation, or finish one sooner."""
 
 import json
 from dataclasses import replace
@@ -37,7 +37,7 @@ def with_rules(**rules: object) -> Act:
 
 
 def evaluated() -> tuple[Act, ...]:
-    """Everybody finds the newest adapter as good as any other."""
+    """Return actions in which every client reports the same score as for any other adapter."""
     return tuple(act for client_id in EVERYBODY for act in (claims(client_id), evaluates(client_id)))
 
 
@@ -54,7 +54,7 @@ def stopped_early() -> State:
     return state
 
 
-def test_a_finished_federation_goes_on_from_its_adapter_with_the_next_round() -> None:
+def test_a_finished_federation_resumes_from_its_adapter_with_the_next_round() -> None:
     before = finished()
     state = after(with_rules(num_rounds=3), start=before)
     assert (opened(state).number, opened(state).attempt, state.adapter_digest) == (3, 1, before.adapter_digest)
@@ -63,12 +63,12 @@ def test_a_finished_federation_goes_on_from_its_adapter_with_the_next_round() ->
     assert explain(state, 0.0) == "finished: 3 of 3 rounds are published"
 
 
-def test_it_waits_for_its_clients_if_they_are_gone() -> None:
+def test_a_reopened_federation_waits_for_lost_clients() -> None:
     gone = after(*map(lost, EVERYBODY), start=finished())
     state = after(with_rules(num_rounds=3), start=gone)
     assert (state.phase, explain(state, 0.0)) == (
         Phase.WAITING_FOR_CLIENTS,
-        "waiting for clients: 0 of 3 are here",
+        "waiting for clients: 0 of 3 are active",
     )
 
 
@@ -78,11 +78,11 @@ def test_rules_that_leave_nothing_to_train_keep_it_finished(rules: dict[str, obj
     assert (state.phase, state.round, state.open) == (Phase.FINISHED, 2, None)
 
 
-def test_a_pause_outlasts_the_end() -> None:
+def test_a_pause_persists_after_the_federation_finishes() -> None:
     state = after(Pause(), *one_round(), start=after(*one_round(), start=started()))
     assert (state.phase, state.is_paused) == (Phase.FINISHED, True)
     state = after(with_rules(num_rounds=3), start=state)
-    assert explain(state, 0.0) == "paused before round 3; `raflora resume` goes on"
+    assert explain(state, 0.0) == "paused before round 3; run `raflora resume` to continue"
     assert opened(after(Resume(), start=state)).number == 3
 
 
@@ -122,7 +122,7 @@ def test_more_rounds_with_less_patience_end_with_the_reason() -> None:
 # ---------------------------------------------------------------- fewer rounds
 
 
-def test_a_round_that_is_open_is_the_last_one_if_there_are_to_be_no_more() -> None:
+def test_an_open_round_is_the_last_one_if_num_rounds_is_lowered() -> None:
     state = after(*one_round(), with_rules(num_rounds=1), start=started(num_rounds=9))
     assert opened(state).number == 2
     state = after(*one_round(), start=state)
@@ -131,7 +131,7 @@ def test_a_round_that_is_open_is_the_last_one_if_there_are_to_be_no_more() -> No
 
 
 @pytest.mark.parametrize("wanted", [1, 2])
-def test_a_federation_between_rounds_ends_if_it_has_as_many_as_there_are_to_be(wanted: int) -> None:
+def test_a_federation_between_rounds_finishes_if_it_has_reached_the_new_num_rounds(wanted: int) -> None:
     between = after(*one_round(), Pause(), *one_round(), start=started(num_rounds=9))
     assert (between.phase, between.round) == (Phase.WAITING_FOR_CLIENTS, 2)
     state = after(with_rules(num_rounds=wanted), Resume(), start=between)
@@ -151,13 +151,13 @@ def test_the_last_adapter_is_evaluated_before_it_ends_sooner(wanted: int) -> Non
 
 
 def test_a_replay_of_new_rules_reopens_nothing_by_itself() -> None:
-    """Before federations could be reopened, journals had other rules after the end, and it stayed the end."""
+    """Older journals can have rule changes after the federation finished, and replaying them must not reopen it."""
     before = stopped_early()
     more_patience = replace(before.known_rules, stopping=replace(PATIENT, patience=5))
     assert evolve(before, RulesChanged(more_patience)).phase is Phase.FINISHED
 
 
-def test_a_round_keeps_the_number_of_rounds_by_which_it_was_opened() -> None:
+def test_a_round_records_the_num_rounds_in_effect_when_it_opened() -> None:
     state = after(*one_round(), claims(ADA), with_rules(num_rounds=9), claims(BOB), start=started())
     assert opened(state).num_rounds == 2
     state = after(claims(CEM), *one_round(), start=state)
@@ -169,5 +169,5 @@ def test_a_round_keeps_the_number_of_rounds_by_which_it_was_opened() -> None:
     assert [record.num_rounds for record in state_of(json.dumps(old)).history] == [0, 0]
 
 
-def test_the_same_rules_again_are_nothing_new() -> None:
+def test_unchanged_rules_are_a_duplicate() -> None:
     assert outcome(finished(), with_rules()) is Outcome.DUPLICATE

@@ -1,4 +1,4 @@
-"""A masked round: its four steps, who is left out of which, and that no list is ever told twice."""
+"""A secure aggregation round: its four steps, dropouts in each, and that the set of summed clients never changes."""
 
 import pytest
 from rounds import (
@@ -39,20 +39,20 @@ FIVE = (*EVERYBODY, DAN, EVE)
 
 
 def five(**rules: object) -> State:
-    """A round of five with masks: four must answer every step."""
+    """Return a secure aggregation round of five clients, of which four must answer every step."""
     settings = {"min_clients": 5, "quorum": 4, "masks_updates": True, "num_rounds": 2, **rules}
     return after(*map(joins, (DAN, EVE)), start=started(**settings))
 
 
 def at(step: MaskedStep, **rules: object) -> State:
-    """The same once it asks for this step."""
+    """Return the round of five clients, advanced to this step."""
     state = five(**rules)
     while opened(state).step is not step:
         state = after(*does_step(*FIVE), start=state)
     return state
 
 
-def test_a_round_goes_through_its_steps_and_is_merged_with_everybodys_part() -> None:
+def test_a_round_goes_through_its_steps_and_aggregates_every_update() -> None:
     state = five()
     for step in (MaskedStep.WORK, MaskedStep.SHARE, MaskedStep.MASK):
         assert opened(state).step is step
@@ -70,7 +70,7 @@ def test_a_round_goes_through_its_steps_and_is_merged_with_everybodys_part() -> 
     assert after(publishes(), start=state).round == 1
 
 
-def test_who_does_not_answer_a_step_has_no_part_in_the_next() -> None:
+def test_a_client_that_misses_a_step_is_excluded_from_the_next() -> None:
     state = after(*does_step(ADA, BOB, CEM, DAN), lost(EVE), start=five())
     assert opened(state).step is MaskedStep.SHARE
     assert part(state, EVE).is_failed
@@ -78,7 +78,7 @@ def test_who_does_not_answer_a_step_has_no_part_in_the_next() -> None:
     assert outcome(state, answers(EVE, step=MaskedStep.WORK)) is Outcome.ROUND_CLOSED
 
 
-def test_a_site_that_is_lost_after_sharing_is_missing_in_the_sum_alone() -> None:
+def test_a_site_that_is_lost_after_sharing_is_only_missing_from_the_sum() -> None:
     state = after(*does_step(ADA, BOB, CEM, DAN), lost(EVE), start=at(MaskedStep.MASK))
     assert opened(state).step is MaskedStep.OPEN
     assert (part(state, EVE).shares, part(state, EVE).update) == ("share by eve", None)
@@ -86,14 +86,14 @@ def test_a_site_that_is_lost_after_sharing_is_missing_in_the_sum_alone() -> None
     assert [c.client_id for c in opened(state).contributions] == [ADA, BOB, CEM, DAN]
 
 
-def test_a_vector_that_comes_too_late_is_not_taken() -> None:
+def test_a_late_masked_update_is_rejected() -> None:
     state = after(claims(EVE), start=at(MaskedStep.MASK))
     token = part(state, EVE).lease_token
     state = after(*does_step(ADA, BOB, CEM, DAN), lost(EVE), start=state)
     assert outcome(state, uploads(EVE, token=token)) is Outcome.ROUND_CLOSED
 
 
-def test_with_too_few_the_attempt_is_given_up_before_anything_is_opened() -> None:
+def test_with_too_few_updates_the_attempt_is_abandoned_before_unmasking() -> None:
     state = after(*does_step(ADA, BOB), lost(CEM), lost(DAN), lost(EVE), start=at(MaskedStep.MASK))
     assert opened(state).step is MaskedStep.MASK
     state = after(tick(101), tick(202), start=state)
@@ -101,25 +101,25 @@ def test_with_too_few_the_attempt_is_given_up_before_anything_is_opened() -> Non
     assert state.last_abandoned == "only 2 of 4 masked updates after the deadline was extended once"
 
 
-def test_the_opening_is_asked_for_until_enough_have_answered() -> None:
+def test_unmasking_waits_until_enough_clients_have_answered() -> None:
     state = after(*does_step(ADA, BOB, CEM), lost(DAN), start=at(MaskedStep.OPEN))
     for seconds in range(101, 2000, 101):
         state = after(tick(seconds), start=state)
     assert opened(state).step is MaskedStep.OPEN
-    assert "3 of at least 4 answers that open the sum; waiting for eve" in explain(state, 2000)
+    assert "3 of at least 4 unmasking responses; waiting for eve" in explain(state, 2000)
     assert after(*does_step(EVE), start=state).phase is Phase.AGGREGATING
 
 
-def test_an_opening_that_can_never_be_is_given_up() -> None:
+def test_unmasking_that_cannot_succeed_is_abandoned() -> None:
     state = at(MaskedStep.OPEN)
     for _ in range(2):
         state = after(claims(ADA), fails(ADA), claims(BOB), fails(BOB), start=state)
-    assert state.last_abandoned.startswith("only 0 of 4 answers that open the sum, and too many clients failed: ada")
-    assert state.is_paused, "a second sum with other members would tell more than the first"
+    assert state.last_abandoned.startswith("only 0 of 4 unmasking responses, and too many clients failed: ada")
+    assert state.is_paused, "a second sum with other members would reveal more than the first"
 
 
 @pytest.mark.parametrize("shut_out", [evicts, revokes])
-def test_who_is_shut_out_counts_as_lost_once_others_rely_on_its_keys(shut_out: object) -> None:
+def test_an_evicted_or_revoked_client_counts_as_lost_once_others_rely_on_its_keys(shut_out: object) -> None:
     assert callable(shut_out)
     state = after(*does_step(EVE), shut_out(EVE), start=at(MaskedStep.MASK))
     assert opened(state).roster_size == 5
@@ -129,7 +129,7 @@ def test_who_is_shut_out_counts_as_lost_once_others_rely_on_its_keys(shut_out: o
     assert transition(state, shut_out(EVE)).events == ()
 
 
-def test_once_a_list_was_told_the_sum_stays_what_it_is() -> None:
+def test_the_summed_clients_are_fixed_once_unmasking_begins() -> None:
     state = after(revokes(EVE), *does_step(ADA, BOB, CEM, DAN), start=at(MaskedStep.OPEN))
     assert state.phase is Phase.AGGREGATING
     assert EVE in [c.client_id for c in opened(state).contributions]
@@ -140,33 +140,33 @@ def test_once_a_list_was_told_the_sum_stays_what_it_is() -> None:
 def test_an_answer_is_given_once() -> None:
     state = after(claims(ADA), answers(ADA), start=five())
     assert outcome(state, answers(ADA)) is Outcome.DUPLICATE
-    with pytest.raises(UpdateConflict, match="the first one stays"):
+    with pytest.raises(UpdateConflict, match="the first one is kept"):
         transition(state, answers(ADA, "other keys"))
     assert outcome(state, answers(ADA, number=9)) is Outcome.STALE
     evaluating = after(*does_step(*FIVE[:4]), publishes(), start=at(MaskedStep.OPEN, evaluate_every=1))
     assert opened(evaluating).kind is Kind.EVALUATE
     late = AnswerStep(EVE, 1, 1, 1, MaskedStep.OPEN, "opening by eve")
     assert outcome(evaluating, late) is Outcome.STALE
-    with pytest.raises(UnknownTask, match="was never given"):
+    with pytest.raises(UnknownTask, match="was never issued"):
         transition(state, answers(BOB, lease_token=77))
     again = after(claims(BOB), claims(BOB), start=state)
     assert outcome(again, answers(BOB, lease_token=part(again, BOB).lease_token - 1)) is Outcome.SUPERSEDED
 
 
-def test_an_update_in_the_clear_is_refused() -> None:
+def test_an_unmasked_update_is_refused() -> None:
     state = after(claims(ADA), start=five())
-    with pytest.raises(InvalidRequest, match="this federation masks them"):
+    with pytest.raises(InvalidRequest, match="not masked, but this federation uses secure aggregation"):
         transition(state, uploads(ADA))
-    with pytest.raises(UnknownTask, match="does not mask updates"):
+    with pytest.raises(UnknownTask, match="does not use secure aggregation"):
         transition(after(claims(ADA), start=started()), answers(ADA))
 
 
-def test_an_operator_closes_a_step_and_not_a_sum_that_cannot_be_opened() -> None:
+def test_an_operator_can_close_a_step_only_if_the_sum_can_still_be_unmasked() -> None:
     state = after(*does_step(ADA, BOB, CEM), start=five())
     closed = transition(state, CloseRound(1))
     assert isinstance(closed.events[0], StepOpened)
     sharing = after(*does_step(ADA, BOB), start=closed.state)
-    with pytest.raises(InvalidRequest, match="once 3 of 3 sites have answered, and 2 have"):
+    with pytest.raises(InvalidRequest, match="needs answers from 3 of 3 sites, but 2 have answered"):
         transition(sharing, CloseRound(1))
     assert transition(sharing, AbortRound(1)).state.last_abandoned == "aborted by the operator"
     assert not any(isinstance(event, RoundClosed) for event in closed.events)

@@ -1,4 +1,4 @@
-"""The operator's levers, and what the federation says of itself in a sentence."""
+"""Operator commands, and the federation's one-sentence status."""
 
 from dataclasses import replace
 
@@ -58,18 +58,18 @@ def test_pausing_and_resuming_twice_are_duplicates() -> None:
     assert outcome(after(Resume(), start=state), Resume()) is Outcome.DUPLICATE
 
 
-def test_a_paused_federation_evaluates_when_it_goes_on() -> None:
+def test_a_paused_federation_evaluates_when_it_resumes() -> None:
     state = after(Pause(), *one_round(), start=started(evaluate_every=1))
     assert state.open is None
     assert opened(after(Resume(), start=state)).kind is Kind.EVALUATE
 
 
-def test_a_pause_outlives_a_given_up_round() -> None:
+def test_a_pause_persists_after_an_abandoned_round() -> None:
     state = after(Pause(), tick(100.0), tick(200.0), start=started())
     assert (state.open, state.is_paused, state.pause_reason) == (None, True, "")
 
 
-def test_closing_takes_what_is_here_below_the_quorum_too() -> None:
+def test_closing_aggregates_the_received_updates_even_below_the_quorum() -> None:
     state = after(*trains(ADA), CloseRound(1), start=started())
     assert [c.client_id for c in pending(state)[0].inputs] == [ADA]
 
@@ -104,15 +104,15 @@ def test_the_last_attempt_that_is_aborted_pauses_with_its_reason() -> None:
 
 @pytest.mark.parametrize("request_", [CloseRound(2), AbortRound(2), CloseRound(0)])
 def test_only_the_open_round_can_be_closed_or_aborted(request_: CloseRound | AbortRound) -> None:
-    with pytest.raises(StaleRound, match=f"round {request_.number} is not open; open is round 1"):
+    with pytest.raises(StaleRound, match=f"round {request_.number} is not open; currently open: round 1"):
         transition(started(), request_)
-    with pytest.raises(StaleRound, match="open is none"):
+    with pytest.raises(StaleRound, match="currently open: none"):
         transition(founded(), request_)
 
 
 def test_a_closed_round_cannot_be_closed_again() -> None:
     state = after(*(act for c in EVERYBODY for act in trains(c)), start=started())
-    with pytest.raises(StaleRound, match="closed already"):
+    with pytest.raises(StaleRound, match="already closed"):
         transition(state, CloseRound(1))
 
 
@@ -126,7 +126,7 @@ def test_a_rank_that_is_set_counts_from_the_next_round_on() -> None:
     assert part(after(*one_round(), start=state), CEM).rank == 3
 
 
-# ---------------------------------------------------------------- in a sentence
+# ---------------------------------------------------------------- status sentence
 
 TRAINED = tuple(act for c in EVERYBODY for act in trains(c))
 
@@ -146,10 +146,10 @@ TRAINED = tuple(act for c in EVERYBODY for act in trains(c))
             "2 of 3 updates, quorum 2, deadline in 100 s; waiting for cem; paused after this round",
         ),
         (TRAINED, "round 1 is closed with 3 updates; aggregating"),
-        ((Pause(), *TRAINED, publishes()), "paused before round 2; `raflora resume` goes on"),
+        ((Pause(), *TRAINED, publishes()), "paused before round 2; run `raflora resume` to continue"),
         (
             (Leave(ADA), AbortRound(1)),
-            "waiting for clients: 2 of 3 are here; round 1 was given up: aborted by the operator",
+            "waiting for clients: 2 of 3 are active; round 1 was abandoned: aborted by the operator",
         ),
         ((*one_round(), *one_round()), "finished: 2 of 2 rounds are published"),
     ],
@@ -159,7 +159,7 @@ def test_the_sentence_says_what_is_waited_for(story: tuple[Act | At, ...], sente
     assert explain(after(*story, start=started()), seconds) == sentence
 
 
-def test_a_deadline_that_is_far_away_is_said_in_minutes() -> None:
+def test_a_distant_deadline_is_shown_in_minutes() -> None:
     assert "deadline in 57 min;" in explain(started(round_deadline_seconds=3422.0), 0.0)
 
 
@@ -170,14 +170,14 @@ def test_an_evaluation_is_explained_too() -> None:
 
 def test_a_pause_before_the_last_evaluation_does_not_name_a_round_that_will_never_be() -> None:
     state = after(Pause(), *one_round(), start=started(num_rounds=1, evaluate_every=1))
-    assert explain(state, 0.0) == "paused before the evaluation of round 1; `raflora resume` goes on"
+    assert explain(state, 0.0) == "paused before the evaluation of round 1; run `raflora resume` to continue"
 
 
-def test_a_pause_of_its_own_says_why() -> None:
+def test_an_automatic_pause_gives_its_reason() -> None:
     state = after(*(tick(100.0 * i) for i in range(1, 3)), start=started(max_attempts=1))
     assert explain(state, 200.0) == (
         "paused before round 1 because only 0 of 2 updates after the deadline was extended once; "
-        "`raflora resume` goes on"
+        "run `raflora resume` to continue"
     )
 
 
@@ -186,11 +186,11 @@ def test_a_large_cohort_is_named_by_its_first_three() -> None:
     assert explain(state, 0.0).endswith("waiting for w0, w1, w2 and 2 more")
 
 
-def test_before_it_is_founded_it_waits_for_a_spec() -> None:
-    assert explain(State(), 0.0) == "waiting for the first worker to say which layers are adapted"
+def test_an_uninitialized_federation_waits_for_a_spec() -> None:
+    assert explain(State(), 0.0) == "waiting for the first worker to report the adapted layers"
 
 
-def test_other_rules_count_from_the_restart_on() -> None:
+def test_changed_rules_apply_from_the_restart() -> None:
     state = after(Leave(ADA), AbortRound(1), start=started())
     assert state.open is None
     smaller = replace(state.known_rules, min_clients=2, quorum=2)

@@ -1,4 +1,4 @@
-"""An identity that was taken back: its update is in no adapter, and whoever is let in again may join again."""
+"""Revocation: a revoked client's pending update is dropped, and the client can join again after re-enrolling."""
 
 from collections.abc import Callable
 from typing import Any
@@ -40,7 +40,7 @@ def test_a_revoked_client_s_update_is_dropped_from_the_open_round() -> None:
     assert state.clients[ADA].last_failure == "taken back"
 
 
-def test_a_round_whose_frozen_inputs_hold_its_update_is_given_up() -> None:
+def test_a_round_that_is_aggregating_a_revoked_update_is_abandoned() -> None:
     aggregating = after(*trains(ADA), *trains(BOB), *trains(CEM), start=started())
     assert aggregating.phase is Phase.AGGREGATING
     events = transition(aggregating, revokes(ADA)).events
@@ -48,7 +48,7 @@ def test_a_round_whose_frozen_inputs_hold_its_update_is_given_up() -> None:
 
 
 @pytest.mark.parametrize("leaves", [revokes, evicts])
-def test_no_client_makes_the_next_adapter_alone_because_others_were_shut_out(leaves: Callable[..., Any]) -> None:
+def test_a_round_is_abandoned_if_removals_leave_fewer_clients_than_the_quorum(leaves: Callable[..., Any]) -> None:
     shut_out = after(leaves(ADA), start=started())
     assert shut_out.open is not None, "two can still meet the quorum of two"
     alone = after(leaves(BOB), start=shut_out)
@@ -62,17 +62,17 @@ def test_a_client_that_left_after_its_upload_loses_it_too() -> None:
     assert opened(after(revokes(ADA), start=state)).assignment_of(ADA) is None
 
 
-def test_revoking_twice_or_whom_an_operator_evicted_records_nothing() -> None:
+def test_revoking_an_already_revoked_or_evicted_client_records_nothing() -> None:
     for state in (after(revokes(ADA), start=started()), after(evicts(ADA), start=started())):
         found = transition(state, revokes(ADA))
         assert (found.outcome, found.events) == (Outcome.DUPLICATE, ())
-    # Its part of a closed round to which it gave nothing stays where it is: the list is frozen.
+    # The client's assignment stays in a closed round to which it did not contribute, because the list is frozen.
     closed = after(*trains(BOB), *trains(CEM), fails(ADA), start=after(claims(ADA), start=started(max_failures=1)))
     assert closed.phase is Phase.AGGREGATING
     assert transition(after(revokes(ADA), start=closed), revokes(ADA)).events == ()
 
 
-def test_whoever_is_let_in_again_joins_again_with_another_key() -> None:
+def test_a_revoked_client_can_join_again_with_another_key() -> None:
     state = after(revokes(ADA), start=started())
     with pytest.raises(UnknownClient):
         member(state, ADA, "key-of-ada")
@@ -81,39 +81,41 @@ def test_whoever_is_let_in_again_joins_again_with_another_key() -> None:
     assert state.clients[ADA].order == 0
 
 
-def test_the_journal_keeps_it() -> None:
+def test_a_revocation_round_trips_through_the_journal() -> None:
     event = ClientRevoked(ADA, "taken back")
     assert event_of(entry_of(event, 1, 0.0)) == event
-    assert set(MembershipChanged.__dataclass_fields__) == {"client_id", "membership", "reason"}, "older journals stay"
+    assert set(MembershipChanged.__dataclass_fields__) == {"client_id", "membership", "reason"}, (
+        "older journals stay readable"
+    )
 
 
-# ---------------------------------------------------------------- the same process asks for its task again
+# ---------------------------------------------------------------- the same process requests its task again
 
 
-def test_who_holds_the_lease_is_given_it_again_and_nothing_is_recorded() -> None:
+def test_the_lease_holder_gets_the_same_lease_again_and_nothing_is_recorded() -> None:
     state = after(claims(ADA), start=started())
     again = transition(state, claims(ADA, held=part(state, ADA).lease_token))
     assert (again.outcome, again.events) == (Outcome.DUPLICATE, ())
     assert outcome(again.state, uploads(ADA)) is Outcome.ACCEPTED
 
 
-def test_another_process_is_given_a_new_lease_and_the_old_one_is_dead() -> None:
+def test_another_process_gets_a_new_lease_that_supersedes_the_old_one() -> None:
     state = after(claims(ADA), start=started())
     held = part(state, ADA).lease_token
     taken = transition(state, claims(ADA))
     assert taken.events == (TaskClaimed(ADA, held + 1, part(state, ADA).slice_digest),)
     assert outcome(taken.state, uploads(ADA, token=held)) is Outcome.SUPERSEDED
-    # The first process asks again, of a lease that is not its own any more.
+    # The first process claims again, with a lease that it no longer holds.
     assert part(after(claims(ADA, held=held), start=taken.state), ADA).lease_token == held + 2
 
 
-def test_a_lease_that_was_given_back_is_not_given_again() -> None:
+def test_a_released_lease_is_not_issued_again() -> None:
     state = after(claims(ADA), start=started())
     held = part(state, ADA).lease_token
     again = after(fails(ADA), claims(ADA, held=held), start=state)
     assert part(again, ADA).lease_token == held + 1
 
 
-def test_a_lease_of_the_round_before_is_worth_nothing() -> None:
+def test_a_lease_from_the_previous_round_is_not_reused() -> None:
     state = after(*one_round(), start=started())
     assert part(after(claims(ADA, held=1), start=state), ADA).lease_token == state.last_lease_token + 1

@@ -1,4 +1,4 @@
-"""How a round opens, closes, is extended, given up and opened anew, and how a federation ends."""
+"""How a round opens, closes, is extended, abandoned and retried, and how a federation finishes."""
 
 from dataclasses import replace
 
@@ -54,7 +54,7 @@ def test_a_round_closes_when_every_client_has_uploaded() -> None:
     assert commands == (Aggregate(number=1, attempt=1, previous_digest="adapter-0", inputs=inputs),)
 
 
-def test_a_round_with_its_quorum_still_waits_for_those_who_are_here() -> None:
+def test_a_round_with_its_quorum_still_waits_for_active_clients() -> None:
     assert after(*trains(ADA), *trains(BOB), start=started()).phase is Phase.TRAINING
 
 
@@ -77,7 +77,7 @@ def test_a_round_without_its_quorum_is_extended_once() -> None:
     assert after(*trains(BOB), tick(200.0), start=state).phase is Phase.AGGREGATING
 
 
-def test_then_it_is_given_up_and_opened_anew_with_nothing_in_it() -> None:
+def test_an_extended_round_without_its_quorum_is_abandoned_and_retried_without_its_updates() -> None:
     state = after(*trains(ADA), tick(100.0), tick(200.0), start=started())
     assert (opened(state).number, opened(state).attempt, opened(state).deadline_at) == (1, 2, 300.0)
     assert not opened(state).contributions
@@ -92,21 +92,21 @@ def test_after_max_attempts_it_pauses_itself_and_resumes_when_told() -> None:
     assert (opened(state).attempt, state.is_paused, state.pause_reason) == (4, False, "")
 
 
-def test_a_round_that_is_late_for_want_of_room_here_gets_its_time_again_and_counts_against_nobody() -> None:
+def test_a_round_delayed_by_a_full_coordinator_disk_is_extended_without_using_an_attempt() -> None:
     state = after(*trains(ADA), tick(100.0), start=started())
     for now in (200.0, 300.0):
         state = step(state, Tick(), now, full_at=now - 1.0).state
         assert (opened(state).attempt, opened(state).deadline_at) == (1, now + 100.0)
-    state = step(state, Tick(), 400.0, full_at=299.0).state  # there was room again, and nobody came
+    state = step(state, Tick(), 400.0, full_at=299.0).state  # space was available again, but no update arrived
     assert opened(state).attempt == 2
 
 
-def test_a_round_with_its_quorum_waits_for_nobody_who_finds_no_room() -> None:
+def test_a_round_with_its_quorum_is_not_extended_for_a_full_disk() -> None:
     state = after(*trains(ADA), *trains(BOB), start=started())
     assert step(state, Tick(), 100.0, full_at=99.0).state.phase is Phase.AGGREGATING
 
 
-def test_an_evaluation_waits_for_who_finds_no_room() -> None:
+def test_an_evaluation_is_extended_for_a_full_disk() -> None:
     state = after(
         *one_round(), *(act for c in (ADA, BOB) for act in (claims(c), evaluates(c))), start=started(evaluate_every=1)
     )
@@ -115,7 +115,7 @@ def test_an_evaluation_waits_for_who_finds_no_room() -> None:
     assert after(tick(200.0), start=state).history[-1].evaluated_at == 200.0
 
 
-def test_a_site_that_waited_too_long_for_room_may_try_again() -> None:
+def test_a_site_that_timed_out_on_a_full_coordinator_disk_may_retry() -> None:
     def gives_up(state: State) -> Fail:
         return replace(fails(ADA, "time_limit: upload took longer than 60 s")(state), is_for_want_of_room=True)
 
@@ -123,7 +123,7 @@ def test_a_site_that_waited_too_long_for_room_may_try_again() -> None:
     assert (part(state, ADA).failures, part(state, ADA).is_failed) == (5, False)
 
 
-def test_a_clock_that_jumps_over_everything_does_one_thing_at_a_time() -> None:
+def test_a_large_clock_jump_triggers_only_one_transition() -> None:
     events = transition(started(), tick(1e9).act, 1e9).events
     assert [type(event).__name__ for event in events] == ["RoundExtended"]
 
@@ -160,11 +160,11 @@ def test_nothing_can_change_the_inputs_of_a_closed_round() -> None:
     assert after(publishes(), start=state).round == 1
 
 
-def test_an_eviction_of_a_contributor_while_aggregating_gives_the_round_up() -> None:
+def test_evicting_a_contributor_during_aggregation_abandons_the_round() -> None:
     state = after(*(act for c in EVERYBODY for act in trains(c)), start=started())
     late = publishes()(state)
     state = after(evicts(ADA), start=state)
-    assert state.open is None  # it opens again, without ada, when enough clients are here
+    assert state.open is None  # the round reopens without ada when enough clients are active
     assert pending(state) == ()
     assert outcome(state, late) is Outcome.STALE
 
@@ -177,7 +177,7 @@ def test_an_aggregation_that_ends_after_its_round_was_aborted_is_stale() -> None
     assert (state.round, opened(state).attempt) == (0, 2)
 
 
-# ---------------------------------------------------------------- clients that fail, get lost or go
+# ---------------------------------------------------------------- clients that fail, are lost or leave
 
 
 def test_a_failed_task_may_be_fetched_again() -> None:
@@ -187,7 +187,7 @@ def test_a_failed_task_may_be_fetched_again() -> None:
     assert part(state, ADA).is_done
 
 
-def test_after_max_failures_the_round_goes_on_without_the_client() -> None:
+def test_after_max_failures_the_round_continues_without_the_client() -> None:
     state = after(claims(ADA), fails(ADA), claims(ADA), fails(ADA), start=started())
     assert part(state, ADA).is_failed
     assert outcome(state, claims(ADA)) is Outcome.STALE
@@ -195,14 +195,14 @@ def test_after_max_failures_the_round_goes_on_without_the_client() -> None:
 
 
 @pytest.mark.parametrize("failure", ["policy_refused: site policy: ...", "no_test_data: ..."])
-def test_who_evaluates_nothing_is_not_asked_twice(failure: str) -> None:
+def test_a_client_that_cannot_evaluate_is_not_asked_twice(failure: str) -> None:
     training = after(claims(ADA), fails(ADA, failure), start=started(evaluate_every=1, max_failures=2))
     assert not part(training, ADA).is_failed
     evaluation = after(*one_round(), claims(ADA), fails(ADA, failure), start=started(evaluate_every=1, max_failures=2))
     assert part(evaluation, ADA).is_failed
 
 
-def test_a_round_whose_quorum_cannot_be_reached_is_given_up_at_once() -> None:
+def test_a_round_whose_quorum_cannot_be_reached_is_abandoned_at_once() -> None:
     state = started(max_failures=1)
     state = after(claims(ADA), fails(ADA), claims(BOB), start=state)
     assert opened(state).attempt == 1
@@ -237,7 +237,7 @@ def test_when_everybody_is_evicted_the_round_ends_and_waits_for_clients() -> Non
     assert (state.open, state.phase, state.round) == (None, Phase.WAITING_FOR_CLIENTS, 0)
 
 
-def test_a_new_attempt_waits_until_enough_clients_are_here() -> None:
+def test_a_new_attempt_waits_until_enough_clients_are_active() -> None:
     state = after(*trains(ADA), lost(BOB), tick(100.0), tick(200.0), start=started())
     assert state.open is None
     state = after(At(300.0, returns(BOB)), start=state)
@@ -247,7 +247,7 @@ def test_a_new_attempt_waits_until_enough_clients_are_here() -> None:
 # ---------------------------------------------------------------- evaluation
 
 
-def test_a_published_adapter_is_evaluated_by_everybody_who_is_here() -> None:
+def test_a_published_adapter_is_evaluated_by_every_active_client() -> None:
     state = after(joins("dan"), *one_round(), start=started(evaluate_every=1))
     assert (state.phase, opened(state).kind, opened(state).number) == (Phase.EVALUATING, Kind.EVALUATE, 1)
     assert [a.client_id for a in opened(state).assignments] == [ADA, BOB, CEM, "dan"]
@@ -264,7 +264,7 @@ def test_an_evaluation_ends_when_all_have_answered_and_the_next_round_opens() ->
     assert (opened(state).kind, opened(state).number, opened(state).attempt) == (Kind.TRAIN, 2, 1)
 
 
-def test_an_evaluation_takes_what_is_here_at_its_deadline() -> None:
+def test_an_evaluation_closes_at_its_deadline_with_the_results_so_far() -> None:
     state = after(*one_round(), claims(ADA), evaluates(ADA), tick(100.0), start=started(evaluate_every=1))
     assert len(state.history[0].evaluations) == 1
     assert opened(state).kind is Kind.TRAIN
@@ -298,6 +298,6 @@ def test_evaluations_come_every_so_often_and_at_the_end(every: int, evaluated: l
     assert [r.number for r in state.history if r.evaluated_at is not None] == evaluated
 
 
-def test_a_federation_that_is_not_founded_waits() -> None:
+def test_an_uninitialized_federation_waits() -> None:
     assert due(after(), 1e9) is None
     assert founded().phase is Phase.WAITING_FOR_CLIENTS

@@ -1,4 +1,4 @@
-"""What becomes of claims, updates and evaluations: once, late, twice, with an old lease, for the wrong round."""
+"""Outcomes of claims, updates and evaluations: accepted, late, duplicate, with an old lease, or for the wrong round."""
 
 from dataclasses import replace
 
@@ -48,7 +48,7 @@ def test_every_claim_has_a_higher_lease() -> None:
     assert (part(state, ADA).lease_token, part(state, BOB).lease_token) == (2, 3)
 
 
-def test_leases_go_on_rising_over_rounds_and_attempts() -> None:
+def test_lease_tokens_increase_across_rounds_and_attempts() -> None:
     state = after(claims(ADA), start=second_round())
     assert part(state, ADA).lease_token == 4
     state = after(tick(200.0), tick(300.0), start=state)
@@ -56,7 +56,7 @@ def test_leases_go_on_rising_over_rounds_and_attempts() -> None:
     assert part(after(claims(ADA), start=state), ADA).lease_token == 5
 
 
-def test_who_claims_again_supersedes_the_older_holder() -> None:
+def test_a_new_claim_supersedes_the_older_lease() -> None:
     state = after(claims(ADA), claims(ADA), start=started())
     assert outcome(state, uploads(ADA, token=1)) is Outcome.SUPERSEDED
     assert outcome(state, Fail(ADA, 1, "late")) is Outcome.SUPERSEDED
@@ -76,14 +76,14 @@ def test_a_task_of_a_closed_round_cannot_be_claimed() -> None:
     assert outcome(closed(), claims(CEM)) is Outcome.ROUND_CLOSED
 
 
-def test_a_task_cannot_be_given_back_by_who_never_held_it() -> None:
+def test_only_the_lease_holder_can_fail_a_task() -> None:
     state = started()
     assert outcome(state, Fail(ADA, 0, "noise")) is Outcome.SUPERSEDED
     assert outcome(state, Fail(ADA, 1, "noise")) is Outcome.SUPERSEDED
     assert outcome(state, Fail("eve", 1, "noise")) is Outcome.STALE
 
 
-def test_a_task_given_back_twice_counts_once() -> None:
+def test_a_failure_reported_twice_counts_once() -> None:
     state = after(claims(ADA), start=started())
     again = fails(ADA)(state)
     state = after(again, start=state)
@@ -117,7 +117,7 @@ def test_a_duplicate_is_answered_and_never_recorded() -> None:
 
 def test_a_second_different_update_is_a_conflict_and_the_first_stays() -> None:
     state = after(*trains(ADA), start=started())
-    with pytest.raises(UpdateConflict, match="'ada', round 1: update other, but update of ad was accepted"):
+    with pytest.raises(UpdateConflict, match="'ada', round 1: update other, but update of ad was already accepted"):
         transition(state, uploads(ADA, "other"))
     assert part(state, ADA).update.digest == "update of ada"
 
@@ -147,14 +147,14 @@ def test_an_update_for_a_round_that_was_never_opened_is_an_error() -> None:
 
 def test_an_update_from_another_slice_than_was_handed_out_is_an_error() -> None:
     state = after(claims(ADA), start=started())
-    with pytest.raises(StaleSlice, match="'ada', round 1: made from slice 'yesterday', but 'slice of ada' was"):
+    with pytest.raises(StaleSlice, match="'ada', round 1: based on slice 'yesterday', but 'slice of ada' was assigned"):
         transition(state, uploads(ADA, slice_digest="yesterday"))
 
 
 @pytest.mark.parametrize("token", [2, 99])
-def test_an_update_with_a_lease_that_was_never_given_is_an_error(token: int) -> None:
+def test_an_update_with_a_lease_that_was_never_issued_is_an_error(token: int) -> None:
     state = after(claims(ADA), start=started())
-    with pytest.raises(UnknownTask, match=f"lease {token} was never given"):
+    with pytest.raises(UnknownTask, match=f"lease {token} was never issued"):
         transition(state, uploads(ADA, token=token))
 
 

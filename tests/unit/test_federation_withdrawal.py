@@ -1,4 +1,4 @@
-"""A site that withdraws for good: nothing is kept of it but its part in published adapters."""
+"""Permanent withdrawal of a site: only its contribution to published adapters is kept."""
 
 from dataclasses import replace
 
@@ -37,7 +37,7 @@ def evaluated() -> State:
     return after(*(act for name in (ADA, BOB, CEM) for act in (claims(name), evaluates(name))), start=state)
 
 
-def test_what_it_said_of_itself_is_gone_and_its_part_in_an_adapter_stays() -> None:
+def test_withdrawal_erases_the_details_of_a_site_and_keeps_its_published_contributions() -> None:
     before = evaluated()
     profile, gain = Profile(8, 10, "H100", 1 << 36, 7.0, "0.2"), Gain(0.5, 0.6, 0.7, 0.1, "home")
     detailed = replace(before.clients[CEM], profile=profile, rank_reason="declared", gain=gain)
@@ -47,17 +47,17 @@ def test_what_it_said_of_itself_is_gone_and_its_part_in_an_adapter_stays() -> No
     assert (known.profile, known.gain) == (Profile(max_rank=8, num_examples=10), None)
     assert state.history[0].contributions == before.history[0].contributions
     assert [name for name, _, _ in state.history[0].evaluations] == [ADA, BOB, ""]
-    assert scores_of(state.history[0]) == scores_of(before.history[0]), "the round's mean is what it was"
+    assert scores_of(state.history[0]) == scores_of(before.history[0]), "the round's mean is unchanged"
 
 
-def test_its_update_leaves_the_open_round_which_goes_on_with_the_others() -> None:
+def test_an_open_round_drops_the_withdrawn_update_and_continues() -> None:
     state = after(*trains(CEM), Withdraw(CEM), start=started())
     assert [a.client_id for a in opened(state).assignments] == [ADA, BOB]
     done = after(*trains(ADA), *trains(BOB), publishes(), start=state)
     assert [c.client_id for c in done.history[0].contributions] == [ADA, BOB]
 
 
-def test_a_round_that_is_being_merged_with_its_update_is_opened_again() -> None:
+def test_a_round_that_is_aggregating_the_withdrawn_update_is_reopened() -> None:
     state = after(*(act for name in (ADA, BOB, CEM) for act in trains(name)), start=started())
     assert state.phase is Phase.AGGREGATING
     gone = transition(state, Withdraw(CEM))
@@ -66,7 +66,7 @@ def test_a_round_that_is_being_merged_with_its_update_is_opened_again() -> None:
     assert [a.client_id for a in opened(again).assignments] == [ADA, BOB, "dan"]
 
 
-def test_a_masked_sum_that_is_being_opened_keeps_its_part() -> None:
+def test_a_secure_aggregation_that_is_already_unmasked_keeps_the_withdrawn_update() -> None:
     start = started(masks_updates=True, min_clients=3)
     state = after(*does_step(), *does_step(), *does_step(), *does_step(), start=start)
     assert state.phase is Phase.AGGREGATING
@@ -75,7 +75,7 @@ def test_a_masked_sum_that_is_being_opened_keeps_its_part() -> None:
     assert state.clients[CEM].rounds_contributed == 1
 
 
-def test_it_stays_out_until_it_is_invited_anew_and_nothing_else_changes_that() -> None:
+def test_a_withdrawn_site_stays_excluded_until_it_is_invited_again() -> None:
     state = after(Withdraw(CEM), start=evaluated())
     with pytest.raises(Evicted, match="withdrawn"):
         member(state, CEM, "key-of-cem")
@@ -88,12 +88,12 @@ def test_it_stays_out_until_it_is_invited_anew_and_nothing_else_changes_that() -
     assert again.clients[CEM].is_active
 
 
-def test_who_was_evicted_can_be_removed_as_well() -> None:
+def test_an_evicted_client_can_also_be_withdrawn() -> None:
     state = after(Evict(CEM, "sends noise"), Withdraw(CEM), start=started())
     assert (state.clients[CEM].standing, state.clients[CEM].last_failure) == ("withdrawn", "")
 
 
-def test_journal_and_snapshot_keep_it() -> None:
+def test_a_withdrawal_round_trips_through_journal_and_snapshot() -> None:
     event = ClientWithdrawn(ADA)
     assert event_of(entry_of(event, 1, 0.0)) == event
     state = after(Withdraw(CEM), start=evaluated())

@@ -1,4 +1,4 @@
-"""What is frozen below the trained layers runs once for each record, and loss and gradients are the whole model's."""
+"""Activation caching: frozen lower layers run once per record, and loss and gradients match the full model's."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -57,7 +57,7 @@ TAGS = ("O", "B-THING", "I-THING")
 
 @dataclass(frozen=True)
 class Loaded:
-    """A model whose top layer has LoRA, and records as it takes them."""
+    """A model with LoRA on its top layers, and examples prepared for it."""
 
     model: AdaptedModel
     collator: Collator
@@ -98,7 +98,7 @@ TASKS = [pictures, texts, entities, language]
 
 
 def recalling(given: Loaded) -> tuple[CachedActivationCollator, list[Example]]:
-    """The collator, and the same examples numbered."""
+    """Return a collator that uses cached activations, and the examples with their record numbers."""
     kept: dict[int, Any] = {}
     for numbers in batches_by_length(given.examples):
         states = run_frozen(given.model, given.collator([given.examples[number] for number in numbers]))
@@ -116,7 +116,7 @@ def loss_and_gradients(model: AdaptedModel, batch: Mapping[str, Any]) -> tuple[f
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_loss_and_gradients_are_those_of_the_whole_model(tmp_path: Path, task: Any) -> None:
+def test_loss_and_gradients_match_the_full_model(tmp_path: Path, task: Any) -> None:
     given = task(tmp_path)
     for _, lora_B in live_factors(given.model):
         torch.nn.init.normal_(lora_B)  # or lora_A's gradients would all be zero
@@ -124,7 +124,7 @@ def test_loss_and_gradients_are_those_of_the_whole_model(tmp_path: Path, task: A
     collator, examples = recalling(given)
     for layer in layers_of(given.model).frozen:
         for parameter in layer.parameters():
-            parameter.data.fill_(torch.nan)  # so whoever computes with them comes to nothing
+            parameter.data.fill_(torch.nan)  # any use of the frozen layers now yields NaN
     loss, gradients = loss_and_gradients(given.model, collator(examples))
     assert loss == pytest.approx(whole_loss, rel=1e-5)
     assert len(gradients) == len(whole) > 0
@@ -133,7 +133,7 @@ def test_loss_and_gradients_are_those_of_the_whole_model(tmp_path: Path, task: A
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_rounds_train_and_evaluate_on_what_was_kept(tmp_path: Path, task: Any) -> None:
+def test_training_and_evaluation_work_on_cached_activations(tmp_path: Path, task: Any) -> None:
     given = task(tmp_path)
     how: dict[str, Any] = {"memory_batch": None, "report": lambda *_: None}
     whole = evaluate(given.model, given.examples, collator=given.collator, **how).metrics
@@ -146,7 +146,7 @@ def test_rounds_train_and_evaluate_on_what_was_kept(tmp_path: Path, task: Any) -
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_a_site_with_a_privacy_budget_trains_on_what_was_kept(tmp_path: Path, task: Any) -> None:
+def test_dp_sgd_works_on_cached_activations(tmp_path: Path, task: Any) -> None:
     given = task(tmp_path)
     collator, examples = recalling(given)
     privacy = Privacy(noise=1.0, clip=1.0, sampling_rate=0.9, steps=2)
@@ -157,7 +157,7 @@ def test_a_site_with_a_privacy_budget_trains_on_what_was_kept(tmp_path: Path, ta
     assert not any(torch.equal(one, other) for one, other in zip(before, after, strict=True))
 
 
-def test_a_model_that_recalls_still_writes_answers(tmp_path: Path) -> None:
+def test_a_model_with_cached_activations_still_generates_text(tmp_path: Path) -> None:
     given = language(tmp_path)
     prompts = [list(example["input_ids"][:5]) for example in given.examples]
     writer = DecodingOptions(given.collator.tokenizer, 6, ())  # type: ignore[attr-defined]
@@ -172,39 +172,39 @@ def test_top_layers_are_counted_from_above(tmp_path: Path) -> None:
     assert top_layers(base, names, 2) == tuple(names[1:])
     with pytest.raises(ModelError, match="has 3 layers; 4 of them cannot be trained"):
         top_layers(base, names, 4)
-    with pytest.raises(ModelError, match="stand in no list of layers"):
+    with pytest.raises(ModelError, match="are not in a list of layers"):
         top_layers(base, ["pre_classifier"], 1)
 
 
-def test_what_is_trained_below_is_refused(tmp_path: Path) -> None:
+def test_trained_parameters_below_the_first_lora_layer_are_refused(tmp_path: Path) -> None:
     given = texts(tmp_path)
     given.model.base.distilbert.embeddings.word_embeddings.weight.requires_grad_(True)
     with pytest.raises(ModelError, match=r"word_embeddings\.weight is trained below the first layer with LoRA"):
         layers_of(given.model)
 
 
-def test_a_model_whose_layers_need_more_than_the_last_one_gave_is_refused(tmp_path: Path) -> None:
+def test_a_model_whose_layers_need_more_than_the_previous_output_is_refused(tmp_path: Path) -> None:
     given = texts(tmp_path)
     first, top = layers_of(given.model).frozen[0], layers_of(given.model).first
     for parameter in first.parameters():
-        torch.nn.init.normal_(parameter)  # so that what it gives is far from what it is given
+        torch.nn.init.normal_(parameter)  # makes the layer's output differ clearly from its input
     recalling(given)
     check_cached_forward(given.model, given.collator, given.examples[0])
     seen: list[torch.Tensor] = []
     first.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0]))
-    top.register_forward_hook(lambda _, __, hidden: hidden + 10 * seen[-1])  # as if it looked further back
-    with pytest.raises(ModelError, match="on what was kept it computes something else"):
+    top.register_forward_hook(lambda _, __, hidden: hidden + 10 * seen[-1])  # simulates a skip connection
+    with pytest.raises(ModelError, match="cached activations change its output"):
         check_cached_forward(given.model, given.collator, given.examples[0])
 
 
-def test_a_record_s_states_do_not_depend_on_its_company(tmp_path: Path) -> None:
+def test_activations_do_not_depend_on_other_records_in_the_batch(tmp_path: Path) -> None:
     given = texts(tmp_path)
     together = run_frozen(given.model, given.collator([given.examples[0], given.examples[1]]))
     alone = run_frozen(given.model, given.collator([given.examples[1]]))
     np.testing.assert_allclose(together[1], alone[0], atol=1e-6)
 
 
-def test_a_site_that_keeps_trains_on_light_examples(tmp_path: Path) -> None:
+def test_caching_replaces_the_inputs_with_placeholders(tmp_path: Path) -> None:
     given = pictures(tmp_path)
     preparation = given.model.task.prepare(tmp_path, given.model.base, SIDES, DataConfig(train="none"))
     data = LocalData(given.examples[:4], given.examples[4:])
@@ -217,16 +217,16 @@ def test_a_site_that_keeps_trains_on_light_examples(tmp_path: Path) -> None:
     assert kept.num_examples == 4
     assert not any(example["pixel_values"].any() for example in (*kept.train, *kept.test))
     assert evaluate(given.model, kept.test, collator=keeping.collator, **how).metrics == pytest.approx(whole, rel=1e-5)
-    with pytest.raises(ModelError, match="packed examples cannot be kept"):
+    with pytest.raises(ModelError, match="packed examples cannot be cached"):
         keep_frozen(given.model, preparation, replace(data, num_packed=2))
 
 
-def test_pictures_of_another_size_are_taken_or_refused(tmp_path: Path) -> None:
+def test_another_image_size_is_applied_or_refused_depending_on_the_model(tmp_path: Path) -> None:
     folder = save_dinov2(tmp_path / "any")
     model, processor = Dinov2ForImageClassification.from_pretrained(folder), image_processor_in(folder)
     scale_to(56, processor, model)
     picture = Image.new("RGB", (20, 30))
     assert processor(images=picture, return_tensors="pt")["pixel_values"].shape == (1, 3, 56, 56)
     fixed = ViTForImageClassification.from_pretrained(save_vit(tmp_path))
-    with pytest.raises(ModelError, match=r"data\.image_size 12: ViTForImageClassification does not take such pictures"):
+    with pytest.raises(ModelError, match=r"data\.image_size 12: ViTForImageClassification does not accept this size"):
         scale_to(12, ViTImageProcessorPil.from_pretrained(tmp_path), fixed)

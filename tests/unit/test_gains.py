@@ -1,4 +1,4 @@
-"""What sites say that the federation gained them: in the journal, in the status, on the screens."""
+"""The gains over local-only training that sites report: in the journal, the status and the terminal."""
 
 import math
 from dataclasses import asdict, replace
@@ -32,7 +32,7 @@ def test_a_gain_is_kept_also_when_its_site_joins_again() -> None:
     assert state.clients[BOB].gain is None
 
 
-def test_the_same_again_writes_nothing() -> None:
+def test_a_repeated_report_records_nothing() -> None:
     state = after(ReportGain(ADA, GAIN), start=started())
     assert transition(state, ReportGain(ADA, GAIN)).events == ()
 
@@ -40,17 +40,17 @@ def test_the_same_again_writes_nothing() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"alone": math.nan}, {"home": 90.0}, {"together": -0.1}, {"give_or_take": math.inf}, {"kept": "mine"}]
 )
-def test_what_can_be_no_gain_is_refused(wrong: dict[str, float]) -> None:
+def test_an_invalid_gain_is_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(InvalidRequest, match="expected"):
         transition(started(), ReportGain(ADA, replace(GAIN, **wrong)))
 
 
-def test_nobody_tells_for_a_stranger() -> None:
+def test_a_gain_of_an_unknown_client_is_refused() -> None:
     with pytest.raises(UnknownClient):
         transition(started(), ReportGain("eve", GAIN))
 
 
-def test_only_what_is_clear_makes_a_site_better_or_worse_off() -> None:
+def test_only_a_significant_difference_counts_as_better_or_worse() -> None:
     worse = replace(GAIN, alone=0.97, kept="alone")
     unclear = replace(GAIN, together=0.82, kept="together")
     found = gains_of([GAIN, worse, unclear])
@@ -58,14 +58,14 @@ def test_only_what_is_clear_makes_a_site_better_or_worse_off() -> None:
     assert gains_of([]) is None
 
 
-def test_screens_and_metrics_tell_it() -> None:
+def test_screens_and_metrics_show_the_gains() -> None:
     status = pb.FederationStatus(gains=pb.GainsSummary(sites=3, better=1, worse=1, mean=0.0167))
-    line = "Gain over training alone: +1.7 points; 1 of 3 sites better off, 1 worse off, 1 too close to tell"
+    line = "Gain over local-only training: +1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive"
     assert str(gains_line(status.gains)) == line
     assert line in shown(status_screen(status))
     status.clients_known = 9
     status.last_round.evaluations.add(client_id="eve", central=True)
-    assert f"{line}, 5 more did not say" in shown(status_screen(status)), "an evaluator has nothing to gain"
+    assert f"{line}, 5 more did not report" in shown(status_screen(status)), "an evaluator has nothing to gain"
     readings = {reading.name: reading for reading in readings_of(status)}
     assert readings["raflora_gain_clients"].values == {("better",): 1, ("worse",): 1, ("unclear",): 1}
 

@@ -1,4 +1,4 @@
-"""What a language model says and finds likely, against one forward pass a token of the same tiny model."""
+"""Generation and log-likelihoods, checked against one forward pass per token of the same tiny model."""
 
 import copy
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ def model(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     folder = tmp_path_factory.mktemp(request.param)
     llama = request.param == "llama"
     folder = tiny_llama(folder, longest=64) if llama else tiny_gpt2(folder)
-    # GPT-2's positions are learnt numbers of their own: padding on the left must not move them.
+    # GPT-2 has learned position embeddings, which left padding must not shift.
     order = LLAMA_ORDER if llama else replace(LLAMA_ORDER, target_modules=("c_attn",))
     loaded = load_model(ModelConfig(path=str(folder), device="cpu", offline=True), order)
     write_adapter(loaded, random_adapter(loaded.spec, 4), scaling=0.5)
@@ -72,15 +72,13 @@ def said(
 
 
 @pytest.mark.parametrize("batch", [1, 2, 4])
-def test_each_prompt_gets_the_likeliest_tokens_whatever_is_beside_it(
-    model: AdaptedModel, tokenizer: Any, batch: int
-) -> None:
+def test_generation_is_greedy_and_independent_of_the_batch(model: AdaptedModel, tokenizer: Any, batch: int) -> None:
     expected = [tokenizer.decode(greedy(model, prompt, 6), skip_special_tokens=True) for prompt in PROMPTS]
     assert said(model, tokenizer, batch=batch) == expected
-    assert len(set(expected)) > 1, "the prompts must matter, or nothing is shown"
+    assert len(set(expected)) > 1, "the prompts must matter, or the test proves nothing"
 
 
-def test_an_answer_ends_where_training_ends_it_or_the_checkpoint(
+def test_an_answer_stops_at_an_end_token_of_the_training_or_the_checkpoint(
     model: AdaptedModel, tokenizer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = greedy(model, PROMPTS[0], 6)
@@ -91,7 +89,7 @@ def test_an_answer_ends_where_training_ends_it_or_the_checkpoint(
     assert said(model, tokenizer)[0] == cut
 
 
-def test_what_the_checkpoint_says_of_sampling_and_penalties_counts_for_nothing(
+def test_sampling_and_penalty_settings_of_the_checkpoint_are_ignored(
     model: AdaptedModel, tokenizer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = said(model, tokenizer)
@@ -102,14 +100,16 @@ def test_what_the_checkpoint_says_of_sampling_and_penalties_counts_for_nothing(
     assert model.base.generation_config is own
 
 
-def test_of_a_prompt_that_leaves_no_room_the_end_counts(model: AdaptedModel, tokenizer: Any) -> None:
+def test_a_prompt_that_is_too_long_is_truncated_on_the_left(model: AdaptedModel, tokenizer: Any) -> None:
     long = [0, *range(60, 160)]
     assert longest_input(model.base) == 64
     (text,) = generate(model, [long], writer=DecodingOptions(tokenizer, 4, (1,)), batch=1, report=lambda *_: None)
     assert text == tokenizer.decode(greedy(model, long[-60:], 4), skip_special_tokens=True)
 
 
-def test_every_token_is_heard_and_what_is_raised_ends_it(model: AdaptedModel, tokenizer: Any) -> None:
+def test_progress_is_reported_for_every_token_and_an_exception_stops_generation(
+    model: AdaptedModel, tokenizer: Any
+) -> None:
     class Enough(Exception):
         pass
 
@@ -124,7 +124,7 @@ def test_every_token_is_heard_and_what_is_raised_ends_it(model: AdaptedModel, to
     settings = model.base.generation_config
     with pytest.raises(Enough):
         generate(model, PROMPTS, writer=DecodingOptions(tokenizer, 6, (1,)), batch=4, report=report)
-    assert heard == [(0, 1)] * 3, "in the midst of the first batch"
+    assert heard == [(0, 1)] * 3, "during the first batch"
     assert model.base.generation_config is settings
     assert all(module.training for module in model.live.modules())
     assert torch.is_grad_enabled()
@@ -142,7 +142,7 @@ def test_a_batch_is_reported_when_it_is_done(model: AdaptedModel, tokenizer: Any
     assert list(dict.fromkeys(heard)) == [(0, 2), (1, 2), (2, 2)]
 
 
-def test_modes_that_differ_by_layer_are_all_as_they_were(model: AdaptedModel, tokenizer: Any) -> None:
+def test_the_training_mode_of_every_layer_is_restored(model: AdaptedModel, tokenizer: Any) -> None:
     model.live.train()
     odd = next(module for name, module in model.base.named_modules() if name.endswith("q_proj") or "attn" in name)
     odd.eval()
@@ -168,7 +168,7 @@ def test_the_likelihood_of_an_answer_is_that_of_its_tokens_one_by_one(model: Ada
     assert found == pytest.approx(expected, rel=1e-4)
 
 
-def test_of_a_text_that_is_too_long_the_answer_is_kept(model: AdaptedModel) -> None:
+def test_truncating_a_long_text_keeps_the_answer(model: AdaptedModel) -> None:
     prompt, answer = [0, *range(60, 160)], [7, 8]
     (found,) = log_likelihoods(model, [PromptedAnswer(prompt, answer)], batch=1, report=lambda *_: None)
     scores = next_scores(model, [*prompt, *answer][-64:])

@@ -1,4 +1,4 @@
-"""Whose turn it is, and the queue that tells it to everybody."""
+"""GPU time-sharing: which claim goes next, and the queue that the workers share."""
 
 from pathlib import Path
 
@@ -11,35 +11,35 @@ def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: fl
     return Claim(worker, "lungs", 1, since, deadline_at, needs_seconds)
 
 
-def test_who_has_waited_longest_is_first() -> None:
+def test_the_longest_waiting_claim_goes_first() -> None:
     ada, bob = claim("ada", since=1), claim("bob", since=2, deadline_at=1000)
     assert next_claim([bob, ada], now=5) == ada
 
 
 def test_a_near_deadline_goes_first_where_it_would_be_missed() -> None:
     ada, bob, cyd = claim("ada", since=1), claim("bob", since=2, deadline_at=30), claim("cyd", since=3, deadline_at=18)
-    assert next_claim([ada, bob], now=5) == ada  # which ends at 15, and bob at 25
+    assert next_claim([ada, bob], now=5) == ada  # ada finishes at 15, and bob at 25
     assert next_claim([ada, bob, cyd], now=5) == cyd
 
 
-def test_a_task_of_unknown_length_is_taken_for_a_long_one() -> None:
+def test_a_task_of_unknown_length_is_assumed_to_be_long() -> None:
     ada, bob = claim("ada", since=1, needs_seconds=0), claim("bob", since=2, deadline_at=300)
     assert next_claim([ada, bob], now=5) == bob
 
 
-def test_who_cannot_make_it_any_more_overtakes_nobody() -> None:
+def test_a_claim_that_cannot_meet_its_deadline_gets_no_priority() -> None:
     ada, bob = claim("ada", since=1), claim("bob", since=2, deadline_at=14)
     assert next_claim([ada, bob], now=5) == ada
 
 
-def test_nobody_is_overtaken_for_ever() -> None:
+def test_no_claim_is_overtaken_forever() -> None:
     ada, now = claim("ada", since=0), LONGEST_OVERTAKEN_SECONDS + 1
     bob = claim("bob", since=2, deadline_at=now + 12)
     assert next_claim([ada, bob], now=now - 2) == bob
     assert next_claim([ada, bob], now=now) == ada
 
 
-def test_the_device_is_one_worker_s_until_it_gives_it_back(tmp_path: Path) -> None:
+def test_a_worker_holds_the_device_until_it_releases_it(tmp_path: Path) -> None:
     queue = Queue(tmp_path / "gpu")
     first, second = Ticket(queue, claim("ada", since=1)), Ticket(queue, claim("bob", since=2))
     assert not second.is_called(now=3)  # although the device is free
@@ -56,14 +56,14 @@ def test_the_device_is_one_worker_s_until_it_gives_it_back(tmp_path: Path) -> No
     second.give_back()
 
 
-def test_who_gives_up_waiting_is_out_of_the_queue(tmp_path: Path) -> None:
+def test_a_worker_that_stops_waiting_leaves_the_queue(tmp_path: Path) -> None:
     queue = Queue(tmp_path / "gpu")
     Ticket(queue, claim("ada", since=1)).give_back()
     assert queue.waiting() == []
     assert Ticket(queue, claim("bob", since=2)).is_called(now=3)
 
 
-async def test_a_device_that_was_given_back_is_free_until_somebody_else_has_it(tmp_path: Path) -> None:
+async def test_a_released_device_is_free_until_another_worker_acquires_it(tmp_path: Path) -> None:
     def turns_of(name: str) -> DeviceScheduler:
         meeting = TurnsConfig(wait="always", folder=tmp_path)
         model = ModelConfig(path="base", device="cpu")

@@ -1,4 +1,4 @@
-"""How a group is launched, and what a process of it is told."""
+"""Launching a process group, and the environment that its processes receive."""
 
 from pathlib import Path
 
@@ -11,36 +11,36 @@ from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.distributed.launch import check_launch, group_command, group_environment
 
 
-def test_a_process_alone_has_nobody_to_share_the_base_with() -> None:
-    with pytest.raises(ConfigError, match=r"launch\.shard_base: there is one process"):
+def test_a_single_process_cannot_shard_the_base_model() -> None:
+    with pytest.raises(ConfigError, match=r"launch\.shard_base: sharding the base model needs more than one process"):
         check_launch(LaunchConfig(shard_base=True))
     check_launch(LaunchConfig(processes=2, shard_base=True))
 
 
-def test_a_quantised_base_cannot_be_sharded() -> None:
+def test_a_quantized_base_model_cannot_be_sharded() -> None:
     settings = {"model": {"path": "m", "quantization": "4bit"}, "data": {"train": "t"}}
-    with pytest.raises(ValidationError, match="quantised weights cannot be sharded"):
+    with pytest.raises(ValidationError, match="quantized weights cannot be sharded"):
         WorkerConfig.model_validate({**settings, "launch": {"processes": 2, "shard_base": True}})
 
 
-def test_one_way_to_launch_is_enough() -> None:
+def test_two_ways_to_launch_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"launch\.processes and launch\.command are both set"):
         check_launch(LaunchConfig(processes=2, command=("srun",)))
 
 
-def test_a_launcher_that_is_not_there() -> None:
+def test_a_missing_launcher_is_refused() -> None:
     with pytest.raises(ConfigError, match="no program 'no-such-launcher' is found on PATH"):
         check_launch(LaunchConfig(command=("no-such-launcher", "-n", "2")))
 
 
-def test_a_launcher_of_ones_own_stands_before_the_trainer() -> None:
+def test_a_custom_launcher_precedes_the_trainer_command() -> None:
     command = group_command(
         LaunchConfig(command=("env", "A=1")), ("python", "-m", "raflora.worker.trainer"), Path("/tmp/x")
     )
     assert command == ("env", "A=1", "python", "-m", "raflora.worker.trainer", "--socket", "/tmp/x")
 
 
-def test_the_processes_of_one_machine_meet_on_loopback_and_know_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_processes_on_one_machine_use_loopback_and_inherit_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFLORA__COORDINATOR__JOIN_TOKEN", "secret")
     monkeypatch.setenv("WORLD_SIZE", "8")
     environment = group_environment(LaunchConfig(processes=2))
@@ -49,7 +49,7 @@ def test_the_processes_of_one_machine_meet_on_loopback_and_know_no_secret(monkey
     assert "WORLD_SIZE" not in environment
 
 
-def test_a_lone_trainer_does_not_take_itself_for_one_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_single_trainer_does_not_inherit_launcher_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "TORCHELASTIC_RUN_ID", "ACCELERATE_USE_FSDP"):
         monkeypatch.setenv(name, "1")
     monkeypatch.setenv("RANKED", "1")
@@ -68,7 +68,7 @@ def test_a_lone_trainer_does_not_take_itself_for_one_of_a_group(monkeypatch: pyt
         {"OMPI_COMM_WORLD_RANK": "3", "OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_RANK": "1"},
     ],
 )
-def test_torchrun_srun_and_mpirun_each_say_it_in_their_own_words(said: dict[str, str]) -> None:
+def test_the_variables_of_torchrun_srun_and_mpirun_are_read(said: dict[str, str]) -> None:
     environment = {**said, "MASTER_ADDR": "node-1", "MASTER_PORT": "29500", "HOME": "/home/ada"}
     launched = take_launch(environment)
     assert (launched.rank, launched.size, launched.local_rank) == (3, 4, 1)
@@ -85,7 +85,7 @@ def test_torchrun_srun_and_mpirun_each_say_it_in_their_own_words(said: dict[str,
         ({"ACCELERATE_USE_DEEPSPEED": "true"}, False, True),
     ],
 )
-def test_what_accelerate_was_told_is_kept_from_the_libraries(
+def test_accelerate_variables_are_read_and_hidden_from_the_libraries(
     said: dict[str, str], is_sharded: bool, is_foreign: bool
 ) -> None:
     environment = {**said, "RANK": "0", "WORLD_SIZE": "2", "LOCAL_RANK": "0", "MASTER_ADDR": "x", "MASTER_PORT": "1"}
@@ -94,8 +94,8 @@ def test_what_accelerate_was_told_is_kept_from_the_libraries(
     assert not environment
 
 
-def test_a_launcher_that_says_too_little_is_told_what_is_missing() -> None:
+def test_missing_or_invalid_launcher_variables_are_reported() -> None:
     with pytest.raises(ConfigError, match=r"none of the variables MASTER_ADDR is set.*export MASTER_ADDR"):
         take_launch({"RANK": "0", "WORLD_SIZE": "2", "LOCAL_RANK": "0"})
-    with pytest.raises(ConfigError, match=r"no number: .*'two'"):
+    with pytest.raises(ConfigError, match=r"not a number: .*'two'"):
         take_launch({"RANK": "0", "WORLD_SIZE": "two", "LOCAL_RANK": "0"})

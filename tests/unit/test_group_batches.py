@@ -1,4 +1,4 @@
-"""How a batch of the federation is shared by the processes of one worker."""
+"""How the federation's batch is split across the processes of one worker."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -13,17 +13,17 @@ pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("batch_size", "processes", "own"), [(8, 1, 8), (8, 2, 4), (8, 8, 1)])
-def test_a_batch_is_shared_evenly(batch_size: int, processes: int, own: int) -> None:
+def test_a_batch_is_split_evenly(batch_size: int, processes: int, own: int) -> None:
     assert per_process_batch(batch_size, processes) == own
 
 
 @pytest.mark.parametrize(("batch_size", "processes", "sizes"), [(8, 3, "6 or 9"), (2, 4, "4")])
-def test_sizes_that_could_be_shared_are_named(batch_size: int, processes: int, sizes: str) -> None:
+def test_an_uneven_batch_error_suggests_valid_sizes(batch_size: int, processes: int, sizes: str) -> None:
     with pytest.raises(UnevenBatch, match=rf"batch of {batch_size} .* {processes} processes .*batch_size {sizes}, or"):
         per_process_batch(batch_size, processes)
 
 
-def test_the_group_sums_once_before_activations_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_group_runs_one_all_reduce_before_activations_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[object] = []
     monkeypatch.setattr(torch.distributed, "all_reduce", lambda tensor: done.append(tensor.numel()))
 

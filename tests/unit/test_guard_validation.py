@@ -1,4 +1,4 @@
-"""What a coordinator can say at all, one line a case; the rest is in tests/integration/test_hostile_coordinator.py."""
+"""Bounds on the coordinator's messages. See also tests/integration/test_hostile_coordinator.py."""
 
 from dataclasses import replace
 from typing import get_args
@@ -70,7 +70,7 @@ def evaluation(plan: EvaluationPlan, kind: TaskKind = TaskKind.EVALUATE) -> Task
     )
 
 
-def test_what_real_federations_say_is_taken() -> None:
+def test_realistic_messages_are_accepted() -> None:
     check_handshake(WELCOME)
     check_handshake(replace(WELCOME, model=replace(MODEL, labels=tuple(map(str, range(21_841))))))
     check_handshake(replace(WELCOME, model=replace(MODEL, labels=())))
@@ -78,7 +78,7 @@ def test_what_real_federations_say_is_taken() -> None:
     check_join_result(replace(PLACE, heartbeat_seconds=MAX_HEARTBEAT_SECONDS))
 
 
-def test_the_tasks_are_the_coordinators() -> None:
+def test_worker_and_coordinator_know_the_same_tasks() -> None:
     assert get_args(BaseModelConfig.model_fields["task"].annotation) == KNOWN_TASKS
 
 
@@ -96,7 +96,7 @@ def test_one_more_than_a_bound_is_too_many(model: ModelRequest) -> None:
         check_handshake(replace(WELCOME, model=model))
 
 
-def test_what_rounds_will_ask_for_is_within_bounds() -> None:
+def test_batch_size_and_dropout_in_the_handshake_are_bounded() -> None:
     check_handshake(replace(WELCOME, batch_size=MAX_BATCH_SIZE, lora_dropout=0.99))
     with pytest.raises(InvalidRequest, match="handshake: batch_size 65537; expected: up to 65536"):
         check_handshake(replace(WELCOME, batch_size=MAX_BATCH_SIZE + 1))
@@ -109,7 +109,7 @@ def test_the_operator_s_levels_and_share_are_within_bounds() -> None:
     most = tuple(range(1, MAX_RANK_LEVELS + 1))
     check_handshake(replace(WELCOME, rank_levels=most, memory_share=1.0))
     check_handshake(replace(WELCOME, rank_levels=(1, MAX_RANK), memory_share=0.0))
-    with pytest.raises(InvalidRequest, match="handshake: 65 rank levels; at most 64 are taken"):
+    with pytest.raises(InvalidRequest, match="handshake: 65 rank levels; the limit is 64"):
         check_handshake(replace(WELCOME, rank_levels=(*most, 65)))
     for level in (0, MAX_RANK + 1):
         with pytest.raises(InvalidRequest, match=f"handshake: rank level {level}; expected: 1 to 4096"):
@@ -119,9 +119,9 @@ def test_the_operator_s_levels_and_share_are_within_bounds() -> None:
             check_handshake(replace(WELCOME, memory_share=share))
 
 
-def test_a_core_is_bounded_before_anything_is_loaded() -> None:
+def test_the_rank_of_a_core_matrix_is_bounded_before_anything_is_loaded() -> None:
     large = replace(WELCOME, model=replace(WELCOME.model, global_rank=MAX_RANK + 1))
-    check_handshake(large)  # of LoRA factors each site trains no more than it offers
+    check_handshake(large)  # with LoRA factors, a site trains at most the rank that it offers
     with pytest.raises(InvalidRequest, match=f"a core of rank {MAX_RANK + 1}"):
         check_handshake(replace(large, trains_core=True))
 
@@ -135,17 +135,17 @@ def test_a_core_is_bounded_before_anything_is_loaded() -> None:
         ("x" * (MAX_TEXT_CHARACTERS + 1), "x" * (MAX_TEXT_CHARACTERS - 3) + "..."),
     ],
 )
-def test_text_is_cleaned_and_cut(text: str, clean: str) -> None:
+def test_text_is_sanitized_and_truncated(text: str, clean: str) -> None:
     assert printable(text) == clean
     assert PollResult((), is_finished=False, status_sentence=text).status_sentence == clean
     assert replace(PLACE, status_sentence=text).status_sentence == clean
     assert replace(MODEL, base_model=text).base_model == clean
 
 
-def test_patterns_are_fewer_than_layers() -> None:
+def test_patterns_have_a_lower_limit_than_layer_names() -> None:
     most = tuple(f"layers.{number}.*_proj" for number in range(MAX_LAYER_PATTERNS))
     check_handshake(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "query", "value"))))
-    with pytest.raises(InvalidRequest, match="handshake: 65 patterns; at most 64 are taken"):
+    with pytest.raises(InvalidRequest, match="handshake: 65 patterns; the limit is 64"):
         check_handshake(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "*.q_proj"))))
 
 
@@ -157,10 +157,10 @@ def training(**changes: object) -> Task:
     return replace(task, plan=replace(task.plan, **changes))  # type: ignore[arg-type]
 
 
-def test_a_plan_at_its_bounds_is_taken() -> None:
+def test_a_plan_at_its_bounds_is_accepted() -> None:
     check_task(training(lora_dropout=0.999, warmup_steps=MAX_WARMUP_STEPS))
     (most,) = [m.le for m in TrainingConfig.model_fields["warmup_steps"].metadata if hasattr(m, "le")]
-    assert most == MAX_WARMUP_STEPS, "what the operator may write, a worker takes"
+    assert most == MAX_WARMUP_STEPS, "a worker accepts every value that the operator can set"
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_a_plan_at_its_bounds_is_taken() -> None:
         ({"warmup_steps": -1}, "warmup_steps -1; expected"),
     ],
 )
-def test_a_plan_that_cannot_be_meant_is_refused(changes: dict[str, object], sentence: str) -> None:
+def test_an_invalid_plan_is_refused(changes: dict[str, object], sentence: str) -> None:
     with pytest.raises(InvalidRequest) as refusal:
         check_task(training(**changes))
     assert f"round 3: {sentence}" in str(refusal.value)
@@ -182,11 +182,11 @@ def test_a_plan_that_cannot_be_meant_is_refused(changes: dict[str, object], sent
 # --- evaluations
 
 
-def test_the_ways_to_evaluate_are_the_coordinators() -> None:
+def test_worker_and_coordinator_know_the_same_evaluation_methods() -> None:
     assert get_args(EvaluationConfig.model_fields["method"].annotation) == METHODS
     assert get_args(EvaluationConfig.model_fields["match"].annotation) == MATCHES
     (most,) = [m.le for m in EvaluationConfig.model_fields["max_new_tokens"].metadata if hasattr(m, "le")]
-    assert most == MAX_NEW_TOKENS, "what the operator may write, a worker takes"
+    assert most == MAX_NEW_TOKENS, "a worker accepts every value that the operator can set"
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ def test_the_ways_to_evaluate_are_the_coordinators() -> None:
         replace(ANSWERS, max_new_tokens=MAX_NEW_TOKENS),
     ],
 )
-def test_an_evaluation_that_can_be_meant_is_taken(plan: EvaluationPlan) -> None:
+def test_a_valid_evaluation_is_accepted(plan: EvaluationPlan) -> None:
     check_task(evaluation(plan))
 
 
@@ -216,12 +216,12 @@ def test_an_evaluation_that_can_be_meant_is_taken(plan: EvaluationPlan) -> None:
         (EvaluationPlan(max_examples=-1), "max_examples -1"),
     ],
 )
-def test_an_evaluation_that_cannot_be_meant_is_refused(plan: EvaluationPlan, sentence: str) -> None:
+def test_an_invalid_evaluation_is_refused(plan: EvaluationPlan, sentence: str) -> None:
     with pytest.raises(InvalidRequest) as refusal:
         check_task(evaluation(plan))
     assert f"round 3: {sentence}" in str(refusal.value)
     assert "\x1b" not in str(refusal.value)
 
 
-def test_the_evaluation_of_a_task_that_trains_does_not_matter() -> None:
+def test_the_evaluation_plan_of_a_training_task_is_ignored() -> None:
     check_task(evaluation(EvaluationPlan("bleu"), TaskKind.TRAIN))

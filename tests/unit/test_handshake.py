@@ -1,4 +1,4 @@
-"""The answer to a handshake, from the operator's settings to what the worker reads in it."""
+"""The handshake response, from the operator's settings to the values that the worker reads."""
 
 from pathlib import Path
 from typing import Any
@@ -15,27 +15,27 @@ from raflora.worker.transport.wire_messages import handshake_result_of
 
 
 def welcomed(folder: Path, **changes: Any) -> HandshakeResult:
-    """What a worker reads, checked as it checks it."""
+    """Return the handshake result as a worker decodes and validates it."""
     welcome = handshake_result_of(handshake_response(config_of(folder, **changes), "ab" * 32))
     validation.check_handshake(welcome)
     return welcome
 
 
 @pytest.mark.parametrize("policy", ["cycle", "hardware"])
-def test_levels_and_share_are_told(tmp_path: Path, policy: str) -> None:
+def test_rank_levels_and_memory_share_are_sent(tmp_path: Path, policy: str) -> None:
     welcome = welcomed(tmp_path, ranks__policy=policy, ranks__levels=[8, 2, 2], ranks__memory_share=0.5)
     assert (welcome.rank_levels, welcome.memory_share) == ((2, 8), 0.5)
     assert welcome.model.base_model_digest == "ab" * 32
 
 
-def test_a_policy_without_levels_tells_none(tmp_path: Path) -> None:
+def test_a_policy_without_levels_sends_none(tmp_path: Path) -> None:
     welcome = welcomed(tmp_path)
     assert (welcome.rank_levels, welcome.memory_share) == ((), 0.9)
 
 
-def test_no_more_levels_are_accepted_than_workers_take() -> None:
+def test_the_coordinator_accepts_no_more_levels_than_workers_do() -> None:
     assert validation.MAX_RANK_LEVELS == MAX_RANK_LEVELS
     levels = tuple(range(1, MAX_RANK_LEVELS + 2))
     assert RanksConfig(policy="cycle", levels=levels[1:]).levels == levels[1:]  # type: ignore[arg-type]
-    with pytest.raises(ValidationError, match="65 different levels; at most 64"):
+    with pytest.raises(ValidationError, match="65 different levels; workers accept at most 64"):
         RanksConfig(policy="cycle", levels=levels)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What a site evaluates on: nothing that it trains on, in whatever form a record comes twice."""
+"""The test split that a site holds out: duplicates and groups of records do not leak from the training data."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -50,7 +50,9 @@ def held(data: LocalData, column: str = "text") -> list[Any]:
 
 
 def events(logs: Sequence[Mapping[str, Any]]) -> str:
-    told = (entry for entry in logs if entry["log_level"] == "warning" and "unknown" not in entry)  # numbers, to BERT
+    told = (
+        entry for entry in logs if entry["log_level"] == "warning" and "unknown" not in entry
+    )  # skips the warning that the tiny BERT does not know the numbers
     return " | ".join(" ".join([entry["event"], *map(str, entry.values())]) for entry in told)
 
 
@@ -67,7 +69,7 @@ def written(text: str, copy: int) -> str:
 
 
 @pytest.mark.parametrize("copies", [2, 8])
-def test_copies_stay_on_one_side_however_they_are_written_and_labelled(load: Load, copies: int) -> None:
+def test_copies_stay_in_one_split_regardless_of_spelling_and_label(load: Load, copies: int) -> None:
     rows = [{"text": written(f"film {n}", c), "label": c % 3} for c in range(copies) for n in range(40)]
     with capture_logs() as logs:
         data = load(rows, holdout=0.25)
@@ -77,14 +79,14 @@ def test_copies_stay_on_one_side_however_they_are_written_and_labelled(load: Loa
     assert "copies of a record" in str(logs)
 
 
-def test_of_two_texts_alone_copies_are_on_both_sides_and_that_is_said(load: Load) -> None:
+def test_with_only_two_distinct_texts_copies_are_in_both_splits_with_a_warning(load: Load) -> None:
     with capture_logs() as logs:
         data = load([{"text": "good film", "label": 1}, {"text": "bad film", "label": 0}] * 10)
     assert (len(data.train), len(data.test)) == (18, 2)
     assert "held-out records are copies of records that are trained on 2 2" in events(logs)
 
 
-def test_records_of_one_group_stay_on_one_side(load: Load) -> None:
+def test_records_of_one_group_stay_in_one_split(load: Load) -> None:
     rows = [{**row, "patient": n // 6} for n, row in enumerate(numbered(60))]
     whole = held(load(rows, holdout=0.2, group_column="patient"), "patient")
     assert len(whole) == 12
@@ -102,18 +104,18 @@ def test_a_text_that_groups_share_does_not_tie_them_together(load: Load, sharing
     assert "copies of records that are trained on" in events(logs)
 
 
-def test_one_group_alone_cannot_be_divided(load: Load) -> None:
-    with pytest.raises(DataError, match=r"'patient' names one group for all 20 records.*data.test"):
+def test_a_single_group_cannot_be_split(load: Load) -> None:
+    with pytest.raises(DataError, match=r"'patient' has the same group for all 20 records.*data.test"):
         load([{**row, "patient": "x"} for row in numbered(20)], group_column="patient")
 
 
-def test_a_group_column_that_is_not_there_is_refused(load: Load) -> None:
-    with pytest.raises(DataError, match="column 'patient' does not exist; there are text, label"):
+def test_a_missing_group_column_is_refused(load: Load) -> None:
+    with pytest.raises(DataError, match="column 'patient' does not exist; the columns are text, label"):
         load(numbered(20), group_column="patient")
 
 
 @pytest.mark.parametrize("name", ["patient_id", "Subject", "PatientID", "study-uid", "group"])
-def test_a_column_that_says_whose_a_record_is_is_proposed(load: Load, name: str) -> None:
+def test_a_likely_group_column_is_suggested(load: Load, name: str) -> None:
     rows = [{**row, name: f"p{n // 4}"} for n, row in enumerate(numbered(60))]
     with capture_logs() as logs:
         assert held(load(rows)) == held(load(numbered(60)))
@@ -121,13 +123,13 @@ def test_a_column_that_says_whose_a_record_is_is_proposed(load: Load, name: str)
 
 
 @pytest.mark.parametrize("row", [{"grouping": 1}, {"group": "treated"}, {"id": 7}])
-def test_no_other_column_is(load: Load, row: Mapping[str, Any]) -> None:
+def test_other_columns_are_not_suggested(load: Load, row: Mapping[str, Any]) -> None:
     with capture_logs() as logs:
         load([{**known, **row} for known in numbered(60)])
     assert not events(logs)
 
 
-def test_a_share_that_groups_do_not_allow_is_said(load: Load) -> None:
+def test_a_holdout_share_that_the_groups_prevent_causes_a_warning(load: Load) -> None:
     with capture_logs() as logs:
         data = load([{**row, "patient": n // 20} for n, row in enumerate(numbered(60))], group_column="patient")
     assert len(data.test) == 20
@@ -142,7 +144,7 @@ def test_test_records_that_are_trained_on_are_counted(load: Load) -> None:
     assert "test records are copies of training records 1 2" in events(logs)
 
 
-def test_pictures_of_the_same_bytes_are_copies(load: Load, tmp_path: Path) -> None:
+def test_images_with_the_same_bytes_are_copies(load: Load, tmp_path: Path) -> None:
     from PIL import Image  # noqa: PLC0415
 
     folder = save_vit(tmp_path / "vit")
@@ -157,7 +159,7 @@ def test_pictures_of_the_same_bytes_are_copies(load: Load, tmp_path: Path) -> No
     assert len({name[:-5] for name in names}) == 4
 
 
-def test_answers_to_one_question_stay_together_but_not_all_that_an_instruction_got(load: Load, tmp_path: Path) -> None:
+def test_answers_to_one_question_stay_together_unless_all_records_share_the_prompt(load: Load, tmp_path: Path) -> None:
     folder = tiny_llama(tmp_path / "llama")
     model = AutoModelForCausalLM.from_pretrained(folder)
     language = CausalLanguageModel().prepare(folder, model, (), DataConfig())

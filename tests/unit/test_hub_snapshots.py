@@ -1,4 +1,4 @@
-"""A model by its hub id: from the hub's cache folder as huggingface_hub lays it out, without any network."""
+"""Loading a model by its hub id from a cache folder in huggingface_hub's layout, without a network."""
 
 import dataclasses
 import socket
@@ -64,7 +64,7 @@ def test_offline_a_cached_model_is_loaded_and_no_network_touched(cache: Path, ca
     assert calls == []
 
 
-def test_a_commit_is_found_by_its_number(cache: Path, calls: list[Any]) -> None:
+def test_a_revision_is_found_by_its_commit_hash(cache: Path, calls: list[Any]) -> None:
     config = ModelConfig(path="lab/tiny", revision=COMMIT, device="cpu", offline=True)
     assert resolve_folder(config) == cache
     with pytest.raises(ModelError, match="nor in the local hub cache"):
@@ -80,7 +80,7 @@ def test_offline_a_model_that_is_not_cached_is_an_error_without_a_network(cache:
 
 @pytest.mark.parametrize("offline", [True, False])
 @pytest.mark.parametrize("name", ["./modles/phi", "modles/phi", "a/b/phi"])
-def test_a_mistyped_folder_is_told_where_it_was_looked_for(
+def test_the_error_for_a_mistyped_folder_says_where_it_was_looked_for(
     cache: Path, calls: list[Any], name: str, offline: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(cache)
@@ -89,12 +89,12 @@ def test_a_mistyped_folder_is_told_where_it_was_looked_for(
     assert f"there is no {name.removeprefix('./')} in {cache}, and a hub id is ORG" in str(complaint.value)
 
 
-def test_without_a_network_the_cache_is_taken(cache: Path, calls: list[Any]) -> None:
+def test_without_a_network_the_cache_is_used(cache: Path, calls: list[Any]) -> None:
     assert resolve_folder(ModelConfig(path="lab/tiny")) == cache
-    assert calls, "the guard sees what would leave"
+    assert calls, "the fixture intercepts network calls"
 
 
-def test_of_a_hub_model_only_what_is_read_is_downloaded() -> None:
+def test_only_the_needed_files_of_a_hub_model_are_downloaded() -> None:
     files = {
         "config.json": True,
         "generation_config.json": True,

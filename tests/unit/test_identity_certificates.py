@@ -1,4 +1,4 @@
-"""common/auth/certificates.py and the authority: what stands in a certificate, and what cannot be one."""
+"""Certificates and the certificate authority: what a certificate contains, and which inputs are invalid."""
 
 from pathlib import Path
 
@@ -46,7 +46,7 @@ def issued(subject: Subject = ADA, names: tuple[str, ...] = (), seconds: float =
 # ---------------------------------------------------------------- reading
 
 
-def test_a_certificate_says_who_when_and_which_key() -> None:
+def test_a_certificate_holds_its_subject_validity_and_key() -> None:
     authority, key = new_one(), new_key()
     found = read_certificate(authority.issue(ADA, private_key(key).public_key(), 3000.0))
     expected = Certificate(
@@ -92,26 +92,26 @@ def test_a_certificate_names_exactly_one_subject(uris: tuple[str, ...]) -> None:
         read_certificate(certificate_with(uris, private_key(new_key()), new_one()))
 
 
-def test_a_certificate_without_any_names_names_nobody() -> None:
+def test_a_certificate_without_a_subject_is_refused() -> None:
     with pytest.raises(NotAuthenticated, match="names 0 subjects"):
         read_certificate(new_one().certificate)
 
 
 @pytest.mark.parametrize("pem", [b"", b"\xff" * 50, b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"])
-def test_what_is_no_certificate_no_request_and_no_key_says_so(pem: bytes) -> None:
+def test_a_malformed_certificate_request_or_key_is_refused(pem: bytes) -> None:
     with pytest.raises(NotAuthenticated, match="cannot be read"):
         read_certificate(pem)
     with pytest.raises(InvalidRequest, match="not a PEM"):
         digest_of_key(key_of_request(pem))
-    with pytest.raises(NotAuthenticated, match="not an unencrypted PEM key"):
+    with pytest.raises(NotAuthenticated, match="not an unencrypted ECDSA P-256 key in PEM format"):
         private_key(pem)
 
 
-def test_a_certificate_and_a_key_belong_together_or_not() -> None:
+def test_a_certificate_must_match_its_key() -> None:
     authority, key = new_one(), new_key()
     certificate = authority.issue(ADA, private_key(key).public_key(), 3000.0)
     check_pair(certificate, key)
-    with pytest.raises(NotAuthenticated, match="not of this key"):
+    with pytest.raises(NotAuthenticated, match="does not match this key"):
         check_pair(certificate, new_key())
     with pytest.raises(NotAuthenticated, match="cannot be read"):
         check_pair(certificate, b"nothing")
@@ -120,7 +120,7 @@ def test_a_certificate_and_a_key_belong_together_or_not() -> None:
 # ---------------------------------------------------------------- issuing
 
 
-def test_the_authority_signs_certificates_and_no_further_authority() -> None:
+def test_the_authority_can_sign_certificates_but_no_intermediate_authority() -> None:
     certificate = x509.load_pem_x509_certificate(new_one().certificate)
     constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     usage = certificate.extensions.get_extension_for_class(x509.KeyUsage)
@@ -132,7 +132,7 @@ def test_the_authority_signs_certificates_and_no_further_authority() -> None:
 @pytest.mark.parametrize(
     ("subject", "use"), [(ADA, ExtendedKeyUsageOID.CLIENT_AUTH), (COORDINATOR, ExtendedKeyUsageOID.SERVER_AUTH)]
 )
-def test_a_certificate_is_good_for_one_thing(subject: Subject, use: x509.ObjectIdentifier) -> None:
+def test_a_certificate_has_exactly_one_extended_key_usage(subject: Subject, use: x509.ObjectIdentifier) -> None:
     certificate = issued(subject)
     constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
     uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage)
@@ -140,7 +140,7 @@ def test_a_certificate_is_good_for_one_thing(subject: Subject, use: x509.ObjectI
     assert (uses.critical, list(uses.value)) == (True, [use])
 
 
-def test_host_names_and_addresses_stand_in_the_coordinators_certificate() -> None:
+def test_the_coordinator_certificate_lists_host_names_and_addresses() -> None:
     certificate = issued(COORDINATOR, names=("fl.example.org", "10.0.0.7", "::1"))
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["fl.example.org"]
@@ -148,8 +148,8 @@ def test_host_names_and_addresses_stand_in_the_coordinators_certificate() -> Non
 
 
 @pytest.mark.parametrize("name", ["", "a b", "host:7070", "https://host", "bücher.example"])
-def test_what_is_no_host_name_is_refused(name: str) -> None:
-    with pytest.raises(ConfigError, match="no host name"):
+def test_an_invalid_host_name_is_refused(name: str) -> None:
+    with pytest.raises(ConfigError, match="not a host name"):
         issued(COORDINATOR, names=(name,))
 
 

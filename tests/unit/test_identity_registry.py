@@ -1,4 +1,4 @@
-"""The registry: who was let in, durably and one at a time, and who was shut out."""
+"""The identity registry: durable, serialized enrollment, and revocation."""
 
 import threading
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ def worker(client_id: str, site: str, key_digest: str) -> Certificate:
     return Certificate(Subject(Role.WORKER, client_id, site), key_digest, 0.0, 1.0, 1)
 
 
-def test_a_place_is_used_before_anybody_is_answered(identities: Identities) -> None:
+def test_a_token_use_is_recorded_before_the_response(identities: Identities) -> None:
     token = token_of(identities, "clinic-a")
     seen = []
 
@@ -48,21 +48,21 @@ def test_a_place_is_used_before_anybody_is_answered(identities: Identities) -> N
     arm(None)
     assert seen[0] is not None
     assert seen[0].keys == {"clinic-a": "k1"}
-    with pytest.raises(BadJoinToken, match="has let in its 1 worker"):
+    with pytest.raises(BadJoinToken, match="has already enrolled its 1 worker"):
         identities.registry.admit(token, "k2", "")
     assert identities.registry.admit(token, "k1", "").name == "clinic-a"
 
 
-def test_another_process_is_noticed_by_the_next_call(identities: Identities) -> None:
+def test_a_change_by_another_process_is_seen_by_the_next_call(identities: Identities) -> None:
     token = token_of(identities, "clinic-a")
     identities.registry.admit(token, "k1", "")
     identities.registry.check(worker("clinic-a", "clinic-a", "k1"))
-    Registry(identities.folder).revoke_site("clinic-a")  # the command line, say
+    Registry(identities.folder).revoke_site("clinic-a")  # as the CLI would
     with pytest.raises(Revoked, match="worker clinic-a"):
         identities.registry.check(worker("clinic-a", "clinic-a", "k1"))
 
 
-def test_two_that_write_at_once_lose_nothing(identities: Identities) -> None:
+def test_concurrent_writers_lose_nothing(identities: Identities) -> None:
     token = token_of(identities, "clinic-b", workers=20)
     registries = [Registry(identities.folder) for _ in range(4)]
     threads = [threading.Thread(target=registries[i % 4].admit, args=(token, f"k{i}", f"gpu{i}")) for i in range(20)]
@@ -76,14 +76,14 @@ def test_two_that_write_at_once_lose_nothing(identities: Identities) -> None:
 
 
 @pytest.mark.parametrize(("client_id", "key"), [("clinic-b", "k1"), ("clinic-a", "k2"), ("clinic-a.gpu1", "k1")])
-def test_only_the_key_that_was_let_in_under_the_name_may_call(identities: Identities, client_id: str, key: str) -> None:
+def test_only_the_key_enrolled_under_a_name_may_call(identities: Identities, client_id: str, key: str) -> None:
     identities.registry.admit(token_of(identities, "clinic-a"), "k1", "")
     token_of(identities, "clinic-b")
     with pytest.raises(Revoked):
         identities.registry.check(worker(client_id, organisation_of(client_id), key))
 
 
-def test_a_site_that_is_known_needs_a_word_before_it_gets_another_token(identities: Identities) -> None:
+def test_a_known_site_needs_the_again_flag_for_another_token(identities: Identities) -> None:
     old = token_of(identities, "clinic-a")
     with pytest.raises(ConfigError, match="--again"):
         identities.invite("clinic-a")
@@ -93,7 +93,7 @@ def test_a_site_that_is_known_needs_a_word_before_it_gets_another_token(identiti
     assert identities.registry.admit(new, "k1", "").name == "clinic-a"
 
 
-def test_a_revoked_site_begins_anew(identities: Identities) -> None:
+def test_a_revoked_site_enrolls_from_scratch(identities: Identities) -> None:
     identities.registry.admit(token_of(identities, "clinic-a"), "k1", "")
     identities.registry.revoke_site("clinic-a")
     new = token_of(identities, "clinic-a")
@@ -111,20 +111,20 @@ def test_workers_of_one_token_cannot_take_each_others_names(identities: Identiti
 
 
 @pytest.mark.parametrize("name", ["", "a.b", "../x", "a/b", "-a", "a" * 51, "ä", "a b"])
-def test_a_sites_name_cannot_reach_into_another_site(identities: Identities, name: str) -> None:
+def test_a_site_name_cannot_collide_with_the_workers_of_another_site(identities: Identities, name: str) -> None:
     # "clinic.gpu1" as a site would have the client id of a worker of the site "clinic".
     with pytest.raises(ConfigError, match="no dot"):
         identities.invite(name)
 
 
-def test_a_damaged_file_lets_nobody_in_and_is_named(identities: Identities) -> None:
+def test_a_damaged_file_denies_access_and_is_named(identities: Identities) -> None:
     token = token_of(identities, "clinic-a")
     (identities.folder / "sites/clinic-a.json").write_text("{")
     with pytest.raises(CorruptStore, match=r"clinic-a\.json"):
         identities.registry.check(token)
 
 
-def test_files_are_for_their_owner_alone(identities: Identities) -> None:
+def test_only_the_owner_can_read_the_files(identities: Identities) -> None:
     identities.worker("clinic-a")
     identities.person("eve", Role.OBSERVER)
     for path in identities.folder.rglob("*.json"):
@@ -132,11 +132,11 @@ def test_files_are_for_their_owner_alone(identities: Identities) -> None:
         assert path.parent.stat().st_mode & 0o777 == 0o700
 
 
-def test_people_are_let_in_and_shut_out(identities: Identities) -> None:
+def test_people_are_added_and_revoked(identities: Identities) -> None:
     registry = identities.registry
     registry.add_person(Person("eve", Role.OBSERVER, "k1"), again=False)
     registry.check(Certificate(Subject(Role.OBSERVER, "eve", "eve"), "k1", 0.0, 1.0, 1))
-    with pytest.raises(Revoked):  # more than she was given
+    with pytest.raises(Revoked):  # a higher role than she was granted
         registry.check(Certificate(Subject(Role.OPERATOR, "eve", "eve"), "k1", 0.0, 1.0, 1))
     with pytest.raises(ConfigError, match="--again"):
         registry.add_person(Person("eve", Role.OPERATOR, "k2"), again=False)
@@ -146,19 +146,19 @@ def test_people_are_let_in_and_shut_out(identities: Identities) -> None:
     assert [person.is_revoked for person in registry.people()] == [True]
 
 
-def test_what_nobody_knows_cannot_be_revoked(identities: Identities) -> None:
+def test_an_unknown_name_cannot_be_revoked(identities: Identities) -> None:
     with pytest.raises(ConfigError, match="not known"):
         identities.registry.revoke_site("nowhere")
     with pytest.raises(ConfigError, match="not known"):
         identities.registry.revoke_person("nobody")
 
 
-def test_the_same_key_is_the_same_key_after_another_name(identities: Identities) -> None:
+def test_an_enrolled_key_keeps_its_first_name(identities: Identities) -> None:
     token = token_of(identities, "clinic-b", workers=2)
     assert identities.registry.admit(token, "k1", "gpu1") == identities.registry.admit(token, "k1", "gpu2")
 
 
-# ---------------------------------------------------------------- keys that were taken back
+# ---------------------------------------------------------------- revoked keys
 
 
 def test_no_key_of_a_revoked_site_returns_with_a_new_token(identities: Identities) -> None:
@@ -166,12 +166,12 @@ def test_no_key_of_a_revoked_site_returns_with_a_new_token(identities: Identitie
     for _ in range(2):  # nor after a second time
         identities.registry.revoke_site("clinic-a")
         token = token_of(identities, "clinic-a")
-        with pytest.raises(Revoked, match="key was taken back when site clinic-a was revoked"):
+        with pytest.raises(Revoked, match="key was revoked together with site clinic-a"):
             identities.registry.admit(token, "k1", "")
     assert identities.registry.admit(token, "k2", "").name == "clinic-a"
 
 
-def test_a_key_is_forgotten_when_no_certificate_of_it_can_be_good(tmp_path: Path) -> None:
+def test_a_revoked_key_is_forgotten_when_all_its_certificates_have_expired(tmp_path: Path) -> None:
     identities, at = Identities(tmp_path / "authority"), [1000.0]
     registry = Registry(identities.folder, lambda: at[0])
     token = Token("1", 2, is_for_one_name=False, expires_at=2e9)
@@ -184,7 +184,7 @@ def test_a_key_is_forgotten_when_no_certificate_of_it_can_be_good(tmp_path: Path
     assert not registry.add_site("clinic-a", token, again=True).taken_back
 
 
-def test_the_issuer_renews_nothing_that_the_registry_took_back(identities: Identities) -> None:
+def test_the_issuer_does_not_renew_a_revoked_certificate(identities: Identities) -> None:
     pem = identities.worker("clinic-a")
     assert pem.certificate is not None
     assert pem.key is not None

@@ -1,4 +1,4 @@
-"""From [server] to who may do what: the rules of the gate, the papers, and what a coordinator refuses to start with."""
+"""The [server] security settings: access rules, server certificates, and settings rejected at startup."""
 
 from pathlib import Path
 from typing import Any
@@ -40,34 +40,34 @@ def written(folder: Path, identities: Identities) -> dict[str, str]:
 # ---------------------------------------------------------------- settings
 
 
-def test_in_the_clear_on_loopback_the_status_says_so() -> None:
+def test_the_status_reports_no_tls_on_loopback() -> None:
     security = security_of(server())
-    assert security.sentence == "in the clear: everybody on this machine may do everything"
+    assert security.sentence == "no TLS: anyone on this machine has full access"
     assert (security.gate, security.papers, security.issuer) == (None, None, None)
     assert security.organisation_of("ada.gpu1") == "ada.gpu1"
 
 
-def test_in_the_clear_elsewhere_needs_a_word_and_is_said_in_capitals() -> None:
+def test_no_tls_on_a_public_address_needs_insecure_and_is_reported_in_capitals() -> None:
     with pytest.raises(ConfigError, match=r"\[server.tls\] is not set.*`raflora init FOLDER`"):
         security_of(server(listen="0.0.0.0:7070"))
     sentence = security_of(server(listen="0.0.0.0:7070", insecure=True)).sentence
-    assert sentence == "INSECURE: in the clear: EVERYBODY WHO REACHES THIS ADDRESS may do everything"
+    assert sentence == "INSECURE: no TLS: ANYONE WHO CAN REACH THIS ADDRESS has full access"
 
 
-def test_tls_that_asks_nobody_for_a_certificate_is_as_good_as_none(tmp_path: Path) -> None:
+def test_tls_without_client_certificates_counts_as_unauthenticated(tmp_path: Path) -> None:
     tls = written(tmp_path, Identities(tmp_path / "authority"))
     with pytest.raises(ConfigError, match="has no ca_file"):
         security_of(server(listen="0.0.0.0:7070", tls=tls))
     security = security_of(server(listen="0.0.0.0:7070", tls=tls, insecure=True))
-    assert security.sentence.startswith("INSECURE: TLS that asks nobody")
+    assert security.sentence.startswith("INSECURE: TLS without client certificates")
     assert not security.asks_for_certificates
-    assert security_of(server(tls=tls)).sentence.startswith("TLS that asks nobody")
+    assert security_of(server(tls=tls)).sentence.startswith("TLS without client certificates")
 
 
 def test_settings_that_contradict_each_other_are_refused(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     tls, ca_file = written(tmp_path, identities), str(identities.folder / "ca.pem")
-    with pytest.raises(ConfigError, match="exclude each other"):
+    with pytest.raises(ConfigError, match="mutually exclusive"):
         security_of(server(identity=identities.settings(), tls=tls))
     with pytest.raises(ConfigError, match="insecure contradicts"):
         security_of(server(identity=identities.settings(), insecure=True))
@@ -86,18 +86,18 @@ def test_an_authority_that_others_may_read_is_refused(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the gate
 
 
-def test_what_the_table_does_not_name_nobody_may_call() -> None:
+def test_no_role_may_call_an_unlisted_method() -> None:
     for role in Role:
-        with pytest.raises(NotAllowed, match="no role at all"):
+        with pytest.raises(NotAllowed, match=r"it is allowed for no role$"):
             authorise(Subject(role, "eve", "eve"), "/raflora.v1.NewService/Anything")
 
 
-def test_a_refusal_says_who_what_and_who_could() -> None:
-    with pytest.raises(NotAllowed, match=r"^observer eve may not call Pause: that takes operator$"):
+def test_a_refusal_names_the_caller_the_method_and_the_allowed_roles() -> None:
+    with pytest.raises(NotAllowed, match=r"^observer eve may not call Pause: it is allowed for operator$"):
         authorise(Subject(Role.OBSERVER, "eve", "eve"), "/raflora.v1.AdminService/Pause")
 
 
-def test_the_dates_count_at_every_call(tmp_path: Path) -> None:
+def test_validity_dates_are_checked_on_every_call(tmp_path: Path) -> None:
     clock = WallClock()
     identities = Identities(tmp_path / "authority")
     eve, token = identities.person("eve", Role.OBSERVER).certificate, identities.joining("clinic-a").certificate
@@ -115,7 +115,7 @@ def test_the_dates_count_at_every_call(tmp_path: Path) -> None:
         gate.admit(eve, STATUS)
 
 
-def test_organisations_come_from_the_registry_or_from_the_certificate(tmp_path: Path) -> None:
+def test_organizations_come_from_the_registry_or_from_the_certificate(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     assert Gate(identities.registry, WallClock()).organisation_of("clinic-a.gpu1.x") == "clinic-a"
     gate = Gate(None, WallClock())
@@ -129,25 +129,25 @@ def test_organisations_come_from_the_registry_or_from_the_certificate(tmp_path: 
 # ---------------------------------------------------------------- the caller
 
 
-async def test_the_certificate_decides_in_whose_name_a_worker_speaks(tmp_path: Path) -> None:
+async def test_the_certificate_determines_the_client_id(tmp_path: Path) -> None:
     assert current_caller() is None
-    assert (own_client_id("bob"), own_enrol_key("k")) == ("bob", "k")  # in the clear
+    assert (own_client_id("bob"), own_enrol_key("k")) == ("bob", "k")  # without TLS
     pem = Identities(tmp_path / "authority").unregistered(ADA).certificate
     assert pem is not None
     certificate = read_certificate(pem)
     set_current_caller(Caller(certificate, is_registered=True))
     assert own_client_id("") == own_client_id("clinic-a.gpu1") == "clinic-a.gpu1"
     assert own_enrol_key("whatever") == f"certificate:{certificate.key_digest}"
-    with pytest.raises(NotAllowed, match=r"worker clinic-a.gpu1 may not speak for client 'clinic-a.gpu2'"):
+    with pytest.raises(NotAllowed, match=r"worker clinic-a.gpu1 may not act as client 'clinic-a.gpu2'"):
         own_client_id("clinic-a.gpu2")
     set_current_caller(Caller(certificate, is_registered=False))
-    assert own_enrol_key("k") == "k"  # of two certificates of one name, the enrolment key tells them apart
+    assert own_enrol_key("k") == "k"  # the enrollment key distinguishes two certificates with the same name
 
 
-# ---------------------------------------------------------------- papers
+# ---------------------------------------------------------------- server certificates
 
 
-def test_the_coordinators_certificate_is_new_when_a_third_is_left(tmp_path: Path) -> None:
+def test_the_coordinator_certificate_is_renewed_when_a_third_of_its_lifetime_is_left(tmp_path: Path) -> None:
     clock = WallClock()
     papers = IssuedCertificates(Identities(tmp_path / "authority", clock).authority, ("localhost",), 3000.0)
     first = papers()
@@ -181,20 +181,20 @@ def test_files_are_read_again_when_they_change_and_kept_when_they_break(tmp_path
     assert papers() not in (first, second)
 
 
-def test_a_coordinator_does_not_start_with_files_that_do_not_fit(tmp_path: Path) -> None:
+def test_a_coordinator_does_not_start_with_a_mismatched_certificate_and_key(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     files = written(tmp_path, identities)
     (tmp_path / "key.pem").write_bytes(new_key())
-    with pytest.raises(ConfigError, match="not of this key"):
+    with pytest.raises(ConfigError, match="does not match this key"):
         security_of(server(tls=files))
 
 
 # ---------------------------------------------------------------- the log
 
 
-def test_who_knocks_all_day_makes_one_line_a_minute() -> None:
+def test_a_repeated_caller_is_logged_once_per_minute() -> None:
     quiet = LogThrottle(60.0, most=2)
     assert [quiet.unsaid("eve", at) for at in (0.0, 1.0, 59.0, 61.0)] == [0, -1, -1, 2]
     assert quiet.unsaid("bob", 61.0) == 0
-    assert quiet.unsaid("cem", 61.0) == 0  # eve's line makes room
+    assert quiet.unsaid("cem", 61.0) == 0  # evicts eve's entry
     assert quiet.unsaid("eve", 62.0) == 0

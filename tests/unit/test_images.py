@@ -1,4 +1,4 @@
-"""Pictures as phones, drawing programs, scanners and data sets save them: the model sees what a person sees."""
+"""Decoding images from phones, drawing programs, scanners and data sets: the model sees what a person sees."""
 
 import io
 import struct
@@ -33,7 +33,7 @@ def seen(value: object, mode: str = "RGB") -> Image.Image:
 
 
 def half_transparent() -> Image.Image:
-    """Left red, right nothing; what lies there is black."""
+    """Return an image whose left half is red and whose right half is transparent black."""
     image = Image.new("RGBA", (4, 2), (0, 0, 0, 0))
     image.paste((*RED, 255), (0, 0, 2, 2))
     return image
@@ -54,11 +54,11 @@ def with_transparent_index() -> bytes:
     ],
     ids=["alpha", "palette with alpha", "a transparent colour", "a transparent index"],
 )
-def test_what_is_transparent_is_white(picture: bytes) -> None:
+def test_transparent_pixels_are_white(picture: bytes) -> None:
     assert [seen(picture).getpixel((x, 0)) for x in range(4)] == [RED, RED, WHITE, WHITE]
 
 
-def test_transparent_greys_are_white() -> None:
+def test_transparent_gray_pixels_are_white() -> None:
     image = Image.new("LA", (2, 1), (0, 0))
     image.putpixel((0, 0), (80, 255))
     assert seen(saved(image), "L").tobytes() == bytes([80, 255])
@@ -70,7 +70,7 @@ def test_transparent_greys_are_white() -> None:
     ids=["none", "a text for a number", "a maker's own", "a text for a fraction"],
 )
 @pytest.mark.parametrize("kind", ["PNG", "JPEG"])
-def test_a_picture_is_upright_whatever_else_its_camera_wrote(kind: str, tags: dict[int, Any]) -> None:
+def test_exif_orientation_is_applied_despite_malformed_tags(kind: str, tags: dict[int, Any]) -> None:
     upright = Image.new("RGB", (16, 32), WHITE)
     upright.paste((0, 0, 0), (0, 0, 16, 16))
     found = seen(saved(upright.transpose(Image.Transpose.ROTATE_90), kind, exif=exif({ORIENTATION: 6, **tags})), "L")
@@ -79,20 +79,20 @@ def test_a_picture_is_upright_whatever_else_its_camera_wrote(kind: str, tags: di
 
 
 def exif(tags: dict[int, Any]) -> bytes:
-    """By hand: Pillow writes no tag wrongly."""
+    """Build EXIF data by hand, because Pillow does not write malformed tags."""
     entries, values, after = b"", b"", 8 + 2 + 12 * len(tags) + 4
     for tag, value in sorted(tags.items()):
         if isinstance(value, int):
             entries += struct.pack("<HHIHH", tag, 3, 1, value, 0)
             continue
         data = value.encode() + b"\0" if isinstance(value, str) else value
-        data += b"\0" * max(0, 5 - len(data))  # what is shorter would stand in the entry itself
+        data += b"\0" * max(0, 5 - len(data))  # a shorter value would be stored inline in the entry
         entries += struct.pack("<HHII", tag, 2 if isinstance(value, str) else 7, len(data), after + len(values))
         values += data
     return b"Exif\0\0II*\0\x08\0\0\0" + struct.pack("<H", len(tags)) + entries + b"\0" * 4 + values
 
 
-def test_sixteen_bits_are_turned_too() -> None:
+def test_sixteen_bit_images_are_rotated_too() -> None:
     levels = np.array([[0, 65_535]], dtype=np.uint16)
     picture = saved(Image.fromarray(levels), exif=exif({ORIENTATION: 3}))
     assert seen(picture, "L").tobytes() == bytes([255, 0])
@@ -101,19 +101,19 @@ def test_sixteen_bits_are_turned_too() -> None:
 @pytest.mark.parametrize(
     ("mode", "kind"), [("CMYK", "JPEG"), ("P", "PNG"), ("1", "PNG"), ("L", "JPEG"), ("RGB", "JPEG")]
 )
-def test_every_way_to_write_colours_gives_them(mode: str, kind: str) -> None:
+def test_every_color_mode_is_converted_to_rgb(mode: str, kind: str) -> None:
     black_and_white = Image.new("RGB", (32, 16), WHITE)
     black_and_white.paste((0, 0, 0), (0, 0, 16, 16))
     found = seen(saved(black_and_white.convert(mode), kind))
     assert [found.getpixel((x, 8)) for x in (4, 28)] == [(0, 0, 0), WHITE]
 
 
-def test_a_phones_picture_of_several_is_its_first() -> None:
+def test_a_multi_picture_jpeg_gives_its_first_image() -> None:
     first, second = Image.new("RGB", (16, 16), WHITE), Image.new("RGB", (16, 16))
     assert seen(saved(first, "MPO", save_all=True, append_images=[second])).getpixel((8, 8)) == WHITE
 
 
-def test_a_picture_may_stand_in_the_record_as_text() -> None:
+def test_an_image_may_be_embedded_in_the_record_as_text() -> None:
     picture = saved(Image.new("RGB", (2, 2), RED))
     text = b64encode(picture).decode()
     from_databases = f"\\x{picture.hex()}", f"0x{picture.hex().upper()}"
@@ -122,7 +122,7 @@ def test_a_picture_may_stand_in_the_record_as_text() -> None:
 
 
 def damaged() -> bytes:
-    """Its header is right, the checksum of what follows is not."""
+    """Return a PNG with a valid header and a wrong data checksum."""
     picture = bytearray(saved(Image.fromarray(np.random.default_rng(0).integers(0, 255, (8, 8), dtype=np.uint8))))
     picture[picture.index(b"IDAT") + 8] ^= 255
     return bytes(picture)
@@ -133,20 +133,20 @@ def damaged() -> bytes:
     [
         (
             saved(Image.new("L", (2, 2)), "GIF"),
-            "is no PNG, JPEG or TIFF, whatever its name says; save it as one of them",
+            "is not a PNG, JPEG or TIFF, whatever its name; save it in one of these formats",
         ),
-        (damaged(), "is no PNG, JPEG or TIFF that can be decoded"),
-        ("0xFFD8FF1", "is no picture in base64 or hexadecimal digits"),
-        ("iVBORw0KGgo=abc", "is no picture in base64|is no PNG, JPEG or TIFF"),
+        (damaged(), "cannot be decoded as PNG, JPEG or TIFF"),
+        ("0xFFD8FF1", "is not an image in base64 or hexadecimal"),
+        ("iVBORw0KGgo=abc", "is not an image in base64|(is not a|cannot be decoded as) PNG, JPEG or TIFF"),
         ("no\0path", "cannot be read"),
         ("x" * 5000, "cannot be read: File name too long"),
         (
             {"bytes": None, "path": None},
-            "holds None; PNG, JPEG or TIFF bytes, a path or rows of grey values are expected",
+            "holds None; PNG, JPEG or TIFF bytes, a path or rows of gray values are expected",
         ),
     ],
 )
-def test_what_is_no_picture_is_refused_in_a_sentence(value: object, message: str) -> None:
+def test_an_invalid_image_is_refused_with_a_short_message(value: object, message: str) -> None:
     with pytest.raises(DataError, match=f"here.*({message})") as caught:
         seen(value)
     assert len(str(caught.value)) < 500
@@ -171,12 +171,12 @@ def test_a_folder_for_each_class_is_a_data_set(tmp_path: Path) -> None:
     assert [check.verdict for check in check_data(DataConfig(train=str(tmp_path)))] == [Verdict.OK]
 
 
-def test_a_class_of_pictures_that_nobody_reads_is_not_passed_over(tmp_path: Path) -> None:
+def test_a_class_with_only_unsupported_images_is_not_silently_skipped(tmp_path: Path) -> None:
     collection(tmp_path, "apple/1.png")
     (tmp_path / "pear").mkdir()
     Image.new("L", (2, 2)).save(tmp_path / "pear" / "1.webp")
     _, pear = read_source(str(tmp_path), None, "train", offline=True)
-    with pytest.raises(DataError, match=r"pear/1\.webp is no PNG, JPEG or TIFF"):
+    with pytest.raises(DataError, match=r"pear/1\.webp is not a PNG, JPEG or TIFF"):
         check_image(pear["image"], pear.where, pear.file)
 
 
@@ -184,12 +184,12 @@ def classes(folder: Path, part: str) -> list[str]:
     return [row["label"] for row in read_source(str(folder), None, part, offline=True)]
 
 
-def test_parts_are_told_from_classes(tmp_path: Path) -> None:
+def test_split_folders_are_distinguished_from_class_folders(tmp_path: Path) -> None:
     parts = collection(tmp_path / "parts", "train/apple/1.png", "train/pear/2.png", "test/pear/3.png")
     assert [classes(parts, part) for part in ("train", "test")] == [["apple", "pear"], ["pear"]]
     assert classes(parts / "test", "test") == ["pear"]
     assert classes(parts, "Train") == ["apple", "pear"]
     assert [classes(parts, part) for part in ("train[:50%]", "train[1:]")] == [["apple"], ["pear"]]
     assert classes(collection(tmp_path / "vehicles", "train/1.png", "bus/1.png"), "test") == ["bus", "train"]
-    with pytest.raises(DataError, match=r"its pictures are in test, train, and there is no 'validation'; .*test_split"):
+    with pytest.raises(DataError, match=r"its images are in test, train, and there is no 'validation'; .*test_split"):
         classes(parts, "validation")

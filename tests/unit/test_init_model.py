@@ -1,4 +1,4 @@
-"""What `raflora init` writes for a model that is named: settings that run."""
+"""`raflora init --model` writes working settings for the named model."""
 
 import os
 import pty
@@ -41,7 +41,7 @@ def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The folder of a hub's model ada/moods."""
+    """Serve a fake hub on loopback, and yield the folder of its model ada/moods."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), partial(_Quiet, directory=str(tmp_path)))
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()
@@ -55,17 +55,17 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 class _Quiet(SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:
-        """Says nothing."""
+        """Suppress request logging."""
 
 
-def test_the_head_is_what_stands_on_the_base(tmp_path: Path) -> None:
+def test_the_head_is_the_layers_on_top_of_the_base_model(tmp_path: Path) -> None:
     model = save_distilbert(tmp_path / "tiny")
     written = tomllib.loads(model_settings(ModelOptions(str(model), labels=("no, yes",))))
     assert written["model"] == {"base_model": "tiny", "task": "sequence-classification", "labels": ["no", "yes"]}
     assert written["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
-def test_a_machine_without_torch_finds_the_same(tmp_path: Path, without_torch: None) -> None:
+def test_the_head_is_also_found_without_torch(tmp_path: Path, without_torch: None) -> None:
     model = save_distilbert(tmp_path / "tiny")
     written = tomllib.loads(model_settings(ModelOptions(str(model), labels=("no, yes",))))
     assert written["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
@@ -84,11 +84,11 @@ def test_a_pooler_that_the_checkpoint_lacks_is_trained_with_the_head(tmp_path: P
     adapter = tomllib.loads(model_settings(ModelOptions(str(model), labels=MOODS)))["adapter"]
     assert adapter["modules_to_save"] == ([] if with_pooler else ["pooler"]) + ["classifier"]
     order = replace(BERT_ORDER, modules_to_save=tuple(adapter["modules_to_save"]))
-    load_model(ModelConfig(path=str(model), device="cpu"), order)  # a worker takes it as it is
+    load_model(ModelConfig(path=str(model), device="cpu"), order)  # a worker accepts these settings unchanged
 
 
 @pytest.mark.parametrize(("save", "order"), [(save_distilbert, BERT_ORDER), (tiny_llama, LLAMA_ORDER)])
-def test_no_rank_is_higher_than_the_narrowest_layer_is_wide(tmp_path: Path, save, order) -> None:
+def test_the_global_rank_does_not_exceed_the_narrowest_layer(tmp_path: Path, save, order) -> None:
     save(tmp_path / "tiny")
     order = replace(order, target_modules=("all-linear",), modules_to_save=())
     spec = load_model(ModelConfig(path=str(tmp_path / "tiny"), device="cpu"), order).spec
@@ -96,34 +96,32 @@ def test_no_rank_is_higher_than_the_narrowest_layer_is_wide(tmp_path: Path, save
     assert main(["init", str(tmp_path / "fed"), "--model", str(tmp_path / "tiny"), "--task", "custom"]) == 0
     written = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
     assert written["adapter"]["global_rank"] == spec.largest_rank
-    assert written["evaluation"] == {"metric": "eval_loss"}, "own code may return another, which is to be named there"
+    assert written["evaluation"] == {"metric": "eval_loss"}, "a custom script's own metric is set here"
 
 
-def test_a_head_that_nobody_knows_is_asked_for_in_the_file(without_torch: None) -> None:
+def test_an_unknown_head_leaves_a_placeholder_in_the_file(without_torch: None) -> None:
     text = model_settings(ModelOptions("ada/moods", labels=("no", "yes")))
     assert UNKNOWN_HEAD in text
-    with pytest.raises(ValueError, match="a layer's name, or the end of one, is expected"):
+    with pytest.raises(ValueError, match="expected a layer name or name suffix"):
         AdapterConfig(**tomllib.loads(text)["adapter"], global_rank=8)
     told = model_settings(ModelOptions("ada/moods", labels=("no", "yes"), head=("pre_classifier, classifier",)))
     assert tomllib.loads(told)["adapter"]["modules_to_save"] == ["pre_classifier", "classifier"]
 
 
-def test_what_a_model_cannot_learn_is_not_written(tmp_path: Path) -> None:
+def test_a_model_that_does_not_generate_text_needs_labels(tmp_path: Path) -> None:
     for model in (save_distilbert(tmp_path / "bert"), save_vit(tmp_path / "vit")):
-        with pytest.raises(
-            ConfigError, match=r"--model .*writes no text, so it needs the names of the classes.*--labels"
-        ):
+        with pytest.raises(ConfigError, match=r"--model .*does not generate text, so it needs class labels.*--labels"):
             model_settings(ModelOptions(str(model)))
     written = tomllib.loads(model_settings(ModelOptions(str(tmp_path / "vit"), labels=("no", "yes"))))
     assert written["model"]["task"] == "image-classification"
 
 
-def test_a_checkpoint_whose_head_has_these_labels_is_told_apart(tmp_path: Path) -> None:
+def test_a_checkpoint_with_a_head_for_these_labels_gets_a_hint(tmp_path: Path) -> None:
     model = save_vit(tmp_path / "vit", labels=("left", "right"))
-    assert "without this line the checkpoint's own stays" in model_settings(
+    assert "remove this line to keep the checkpoint's head frozen" in model_settings(
         ModelOptions(str(model), labels=("left,right",))
     )
-    assert "without this line" not in model_settings(ModelOptions(str(model), labels=("right,left",)))
+    assert "remove this line" not in model_settings(ModelOptions(str(model), labels=("right,left",)))
 
 
 def test_a_language_model_has_neither_classes_nor_a_new_head(tmp_path: Path) -> None:
@@ -132,7 +130,7 @@ def test_a_language_model_has_neither_classes_nor_a_new_head(tmp_path: Path) -> 
     assert written["adapter"] == {"target_modules": ["all-linear"]}
 
 
-def test_sites_with_code_of_their_own_need_no_classes() -> None:
+def test_a_custom_training_script_needs_no_labels() -> None:
     written = tomllib.loads(model_settings(ModelOptions("any", "custom")))
     assert written == {"model": {"base_model": "any", "task": "custom"}, "adapter": {"target_modules": ["all-linear"]}}
 
@@ -143,15 +141,15 @@ def test_sites_with_code_of_their_own_need_no_classes() -> None:
         (ModelOptions("any", "causal-lm", ("no", "yes")), "--labels: task 'causal-lm' has no classes"),
         (ModelOptions("any", "image-classification"), "--labels: task 'image-classification' needs the names"),
         (ModelOptions("any", labels=("yes",)), "at least two classes"),
-        (ModelOptions("any", labels=("no", "yes", "no")), "--labels: 'no' stands there twice"),
-        (ModelOptions("any", "regression"), "there is no such task; they are sequence-classification"),
+        (ModelOptions("any", labels=("no", "yes", "no")), "--labels: 'no' is listed twice"),
+        (ModelOptions("any", "regression"), "unknown task; expected one of sequence-classification"),
         (ModelOptions(task="causal-lm"), "name it with --model"),
         (ModelOptions(labels=("no", "yes")), "name it with --model"),
         (ModelOptions(head=("classifier",)), "name it with --model"),
         (ModelOptions("/no/such/folder", labels=("no", "yes")), "--model /no/such/folder"),
     ],
 )
-def test_what_does_not_fit_together_is_told(subject: ModelOptions, sentence: str) -> None:
+def test_inconsistent_options_are_refused(subject: ModelOptions, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         model_settings(subject)
 
@@ -161,7 +159,7 @@ def test_without_a_model_an_example_is_written() -> None:
 
 
 def init_at_a_terminal(folder: Path, *flags: str) -> "subprocess.CompletedProcess[bytes]":
-    """Where somebody ends the input at the first question."""
+    """Run `raflora init` on a terminal whose input ends at the first prompt."""
     master, terminal = pty.openpty()
     os.write(master, b"\x04")  # Ctrl-D
     command = [sys.executable, "-m", "raflora.cli.main", "init", str(folder), *flags]
@@ -172,14 +170,14 @@ def init_at_a_terminal(folder: Path, *flags: str) -> "subprocess.CompletedProces
         os.close(master)
 
 
-def test_a_question_that_nobody_answers_is_no_traceback(tmp_path: Path) -> None:
+def test_end_of_input_at_a_prompt_gives_no_traceback(tmp_path: Path) -> None:
     done = init_at_a_terminal(tmp_path / "fed", "--ask")
     assert done.returncode == 2
     assert b"Traceback" not in done.stderr
     assert not (tmp_path / "fed").exists()
 
 
-def test_nobody_is_asked_otherwise(tmp_path: Path) -> None:
+def test_init_does_not_prompt_by_default(tmp_path: Path) -> None:
     done = init_at_a_terminal(tmp_path / "fed")
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "fed/federation.toml").is_file()

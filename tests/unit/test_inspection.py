@@ -1,4 +1,4 @@
-"""Files are looked at in processes that may die: the coordinator goes on, and the next file gets a new process."""
+"""Updates are inspected in subprocesses. If one dies, the coordinator starts a new one for the next file."""
 
 import asyncio
 import sys
@@ -63,7 +63,7 @@ async def test_a_good_file_passes_and_its_norms_come_back(good: Inspection) -> N
         (lambda c: b"\xff" * len(c), AdapterMismatch),
     ],
 )
-async def test_what_is_wrong_comes_back_with_its_type(good: Inspection, change, error: type[Exception]) -> None:
+async def test_an_inspection_error_keeps_its_type(good: Inspection, change, error: type[Exception]) -> None:
     good.path.write_bytes(change(good.path.read_bytes()))
     inspectors = Inspectors(PLENTY)
     with pytest.raises(error, match="client 'ada', round 1") as raised:
@@ -72,7 +72,7 @@ async def test_what_is_wrong_comes_back_with_its_type(good: Inspection, change, 
     inspectors.close()
 
 
-def test_a_file_is_plainly_right_or_somebody_else_has_to_look(good: Inspection) -> None:
+def test_the_quick_check_passes_only_valid_files_that_need_no_further_inspection(good: Inspection) -> None:
     assert passes_quick_check(good)
     assert not passes_quick_check(replace(good, bounds=(1, 3)))
     assert not passes_quick_check(replace(good, handed_out=good.path))
@@ -95,16 +95,16 @@ def test_a_file_is_plainly_right_or_somebody_else_has_to_look(good: Inspection) 
 @pytest.mark.parametrize(
     ("name", "says"),
     [
-        ("abort", "was ended by SIGABRT"),
-        ("leave", "ended with status 3"),
+        ("abort", "was killed by SIGABRT"),
+        ("leave", "exited with status 3"),
         ("hog", f"needed more than {1 << 30} bytes"),
         ("bug", "failed with ZeroDivisionError"),
-        ("garbage", "was ended by SIGKILL"),
+        ("garbage", "was killed by SIGKILL"),
     ],
 )
 async def test_a_process_that_dies_costs_its_upload_alone(good: Inspection, name: str, says: str) -> None:
     inspectors = planted(name)
-    for _ in range(2):  # the second one meets a new process, and not a broken pipe
+    for _ in range(2):  # the second inspection gets a new process, not a broken pipe
         with pytest.raises(InspectionFailed, match=says):
             await inspectors.inspect(good)
     inspectors.close()
@@ -114,14 +114,14 @@ async def test_a_process_that_dies_costs_its_upload_alone(good: Inspection, name
 
 
 @pytest.mark.parametrize("name", ["loop", "stop"])
-async def test_a_process_that_takes_too_long_is_ended(good: Inspection, name: str) -> None:
+async def test_a_process_that_takes_too_long_is_killed(good: Inspection, name: str) -> None:
     inspectors = planted(name, InspectionLimits(seconds=0.5, memory_bytes=1 << 30))
     with pytest.raises(InspectionFailed, match=r"took longer than 0.5 s"):
         await inspectors.inspect(good)
     inspectors.close()
 
 
-async def test_a_death_among_many_harms_no_other(good: Inspection) -> None:
+async def test_a_crash_does_not_affect_concurrent_inspections(good: Inspection) -> None:
     inspectors = planted("first_name")
     bad = replace(good, whose="client 'bob', round 1")
     results = await asyncio.gather(
@@ -132,23 +132,23 @@ async def test_a_death_among_many_harms_no_other(good: Inspection) -> None:
     inspectors.close()
 
 
-async def test_a_coordinator_that_ends_waits_for_nobody(good: Inspection) -> None:
+async def test_closing_kills_running_inspections(good: Inspection) -> None:
     inspectors = planted("loop")
     waiting = asyncio.create_task(inspectors.inspect(good))
-    while not inspectors._busy:  # noqa: ASYNC110 - a thread begins it, and tells nobody
+    while not inspectors._busy:  # noqa: ASYNC110 - a thread starts the inspection without signaling
         await asyncio.sleep(0)
     inspectors.close()
     with pytest.raises(InspectionFailed, match="SIGKILL"):
         await waiting
 
 
-async def test_the_smallest_allowance_is_enough_for_a_file_that_is_larger(tmp_path: Path) -> None:
+async def test_the_smallest_memory_limit_is_enough_for_a_larger_file(tmp_path: Path) -> None:
     spec = AdapterSpec((ModuleShape("wide", 1 << 16, 1 << 22),))
     layout = Layout(spec, 16)
     path = tmp_path / "update"
     with path.open("wb") as file:
         file.write(layout.header)
-        file.truncate(layout.size_bytes)  # zeros, and no space on disk
+        file.truncate(layout.size_bytes)  # a sparse file of zeros
     assert layout.size_bytes > 256 << 20
     inspectors = Inspectors(InspectionLimits(60.0, 256 << 20))
     assert await inspectors.inspect(Inspection(path, layout, "ada", bounds=(4, 16))) == (0.0, 0.0)
@@ -163,7 +163,7 @@ async def test_the_smallest_allowance_is_enough_for_a_file_that_is_larger(tmp_pa
     seed=st.integers(0, 9),
 )
 @settings(deadline=None, max_examples=40)
-def test_the_norms_are_those_of_the_products(  # noqa: PLR0917 - hypothesis hands them over
+def test_the_norms_are_those_of_the_products(  # noqa: PLR0917 - hypothesis passes the arguments
     tmp_path_factory: pytest.TempPathFactory, rank: int, cuts: set[int], scaling: float, dtype: WireDtype, seed: int
 ) -> None:
     adapter, bounds = filled(rank, seed), tuple(sorted({min(cut, rank) for cut in cuts} | {rank}))
@@ -175,7 +175,7 @@ def test_the_norms_are_those_of_the_products(  # noqa: PLR0917 - hypothesis hand
         assert norm == pytest.approx(expected, rel=2e-2 if dtype is not WireDtype.FLOAT32 else 1e-5, abs=1e-6)
 
 
-async def test_a_lora_A_that_was_trained_is_seen(tmp_path: Path, good: Inspection) -> None:
+async def test_a_trained_lora_A_is_detected(tmp_path: Path, good: Inspection) -> None:
     slice_path = tmp_path / "slice"
     slice_path.write_bytes(good.path.read_bytes())
     asked = replace(good, handed_out=slice_path)

@@ -1,4 +1,4 @@
-"""Which numbers of an evaluation a whole coordinator takes, without a network; what it refuses changes nothing."""
+"""Which evaluation metrics a coordinator accepts, tested without a network. A rejection changes nothing."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,14 +12,14 @@ from raflora.coordinator.federation.rounds import Evaluation, Kind
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.stores.journal import MemoryJournal
 
-# What worker/trainer tells in updates and evaluations.
+# The metrics that worker/trainer reports in updates and evaluations.
 OF_SHARES = ("accuracy", "accuracy_norm", "exact_match", "token_accuracy", "whole_answers", "f1", "precision", "recall")
 OWN = ("train_loss", "micro_batch", "eval_loss", *OF_SHARES)
 GOOD = Evaluation(10, {**dict.fromkeys(OWN, 1.0), "eval_loss": 12.5, "accuracy": 0.0, "x" * 63: -1e30})
 
 
 async def answers(folder: Path, *evaluations: Evaluation) -> list[Outcome | RafloraError]:
-    """What Ada, who joined with 10 examples where 10 are allowed, is answered in the evaluation of round 1."""
+    """Return the responses to Ada's evaluations of round 1. She joined with 10 examples, which is the limit."""
     config = lonely(folder, rounds__num_rounds=2, rounds__evaluate_every=1, limits__max_examples=10)
     found: list[Outcome | RafloraError] = []
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
@@ -37,20 +37,20 @@ async def answers(folder: Path, *evaluations: Evaluation) -> list[Outcome | Rafl
     return found
 
 
-async def test_what_our_own_trainer_tells_is_taken(tmp_path: Path) -> None:
+async def test_the_metrics_of_the_built_in_trainer_are_accepted(tmp_path: Path) -> None:
     assert await answers(tmp_path, GOOD) == [Outcome.ACCEPTED]
 
 
 REFUSED: list[tuple[Mapping[str, float], str]] = [
-    *(({name: value}, f"{name} is {value:g}; 0 to 1 is accepted")
+    *(({name: value}, f"{name} is {value:g}; expected a fraction from 0 to 1")
       for name in OF_SHARES for value in (1.01, -0.01, 1e30)),
-    *(({name: 1.0}, "cannot be a metric's name")
+    *(({name: 1.0}, "is not a valid metric name")
       for name in ("", "Accuracy", "f1 ", "federated/f1", "9", "_f1", "a" * 64, "a\n", "a.b", "\u00e4")),
     ({"eval_loss": float("nan")}, "eval_loss is not finite"),
 ]  # fmt: skip
 
 
-async def test_what_is_no_share_and_no_name_is_refused_and_the_round_goes_on(tmp_path: Path) -> None:
+async def test_invalid_fractions_and_names_are_refused_and_the_round_continues(tmp_path: Path) -> None:
     *refusals, last = await answers(tmp_path, *(Evaluation(10, metrics) for metrics, _ in REFUSED), GOOD)
     for (metrics, sentence), refusal in zip(REFUSED, refusals, strict=True):
         assert type(refusal) is InvalidRequest, metrics

@@ -1,4 +1,4 @@
-"""The journal keeps what it acknowledged, in order, and notices a second writer and every change from outside."""
+"""The journal keeps acknowledged entries in order, and detects a second writer and outside modifications."""
 
 import os
 import signal
@@ -105,7 +105,7 @@ def test_every_acknowledged_entry_survives_kill_9(tmp_path: Path) -> None:
         journal = SqlJournal(url(tmp_path))
         found = list(journal.read("digits"))
         journal.close()
-        # The last one may be durable without its answer having been heard.
+        # The last entry may be durable even though its acknowledgment was not received.
         assert found in (entries(1, acknowledged), entries(1, acknowledged + 1))
         acknowledged = len(found)
 
@@ -113,13 +113,13 @@ def test_every_acknowledged_entry_survives_kill_9(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "column", ["at = at + 1", "kind = 'ClientLeft'", "body = '{ }'", "checksum = 'none'"], ids=str.split
 )
-def test_a_changed_entry_is_named_and_never_handed_out(tmp_path: Path, column: str) -> None:
+def test_a_modified_entry_is_named_and_never_returned(tmp_path: Path, column: str) -> None:
     write_and_close(tmp_path, 3)
     tamper(tmp_path, f"UPDATE journal SET {column} WHERE sequence = 2")  # noqa: S608
     journal = SqlJournal(url(tmp_path))
     reader = journal.read("digits")
     assert next(reader) == entry(1)
-    with pytest.raises(CorruptStore, match="digits: entry 2 is not what was written"):
+    with pytest.raises(CorruptStore, match="digits: entry 2 is corrupt"):
         next(reader)
     journal.close()
 
@@ -137,7 +137,7 @@ def test_a_changed_snapshot_is_named(tmp_path: Path) -> None:
     write_and_close(tmp_path, 3)
     tamper(tmp_path, "UPDATE snapshot SET body = '{}'")
     journal = SqlJournal(url(tmp_path))
-    with pytest.raises(CorruptStore, match="snapshot 3 is not what was written"):
+    with pytest.raises(CorruptStore, match="snapshot 3 is corrupt"):
         journal.latest_snapshot("digits")
     journal.close()
 
@@ -171,7 +171,7 @@ def test_a_journal_of_a_later_version_is_left_alone(tmp_path: Path) -> None:
         ("sqlite://", "names no file"),
         ("journal.db", "not a database URL"),
         ("nosuchdatabase://host/name", "nosuchdatabase"),
-        ("sqlite:////dev/null/journal.db", "cannot be made"),
+        ("sqlite:////dev/null/journal.db", "cannot be created"),
         ("sqlite:////dev", "cannot be opened"),
     ],
 )
@@ -204,7 +204,7 @@ def test_a_database_that_somebody_else_locks_is_unavailable_and_usable_again_aft
 
 def test_a_database_that_cannot_be_opened_again_fails_alike_for_readers_and_writers(tmp_path: Path) -> None:
     journal = SqlJournal(url(tmp_path))
-    journal.close()  # the next use connects anew
+    journal.close()  # the next use reconnects
     (tmp_path / "journal.db").rename(tmp_path / "elsewhere")
     (tmp_path / "journal.db").mkdir()
     for use in (lambda: journal.latest_snapshot("digits"), lambda: journal.append("digits", [entry(1)])):
@@ -224,7 +224,7 @@ def test_sqlite_is_set_to_survive_a_power_cut(tmp_path: Path) -> None:
     assert found == expected
 
 
-def test_a_new_journal_has_a_durable_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_creating_a_journal_syncs_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[str] = []
     real = os.fsync
 
@@ -237,7 +237,7 @@ def test_a_new_journal_has_a_durable_name(tmp_path: Path, monkeypatch: pytest.Mo
     assert synced == [str(tmp_path)]
 
 
-def test_the_journal_is_nobody_else_s_to_read(tmp_path: Path) -> None:
+def test_only_the_owner_can_read_the_journal(tmp_path: Path) -> None:
     journal = SqlJournal(url(tmp_path))
     journal.append("digits", [entry(1)])
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("journal.db*")}
@@ -254,7 +254,9 @@ def test_the_journal_is_nobody_else_s_to_read(tmp_path: Path) -> None:
         (sqlite3.SQLITE_FULL, TooBusy),
     ],
 )
-def test_a_disk_that_fails_under_the_journal_has_a_name(tmp_path: Path, code: int, error: type[RafloraError]) -> None:
+def test_a_disk_failure_under_the_journal_raises_a_specific_error(
+    tmp_path: Path, code: int, error: type[RafloraError]
+) -> None:
     failure = sqlite3.OperationalError("disk")
     failure.sqlite_errorcode = code
     journal = SqlJournal(url(tmp_path))

@@ -1,4 +1,4 @@
-"""Entries are bound to those before them, and a lost end is noticed: the chain, the head, and journals of version 1."""
+"""The journal's hash chain, the head file that detects lost entries at its end, and migration from version 1."""
 
 import hashlib
 import shutil
@@ -52,11 +52,11 @@ def read(folder: Path, after: int = 0) -> list[Entry]:
 @pytest.mark.parametrize(
     ("statements", "sentence"),
     [
-        (["DELETE FROM journal WHERE sequence = 5"], "it ends at entry 4, but entry 5 was recorded and answered"),
+        (["DELETE FROM journal WHERE sequence = 5"], "it ends at entry 4, but entry 5 was acknowledged"),
         (["DELETE FROM journal"], "it ends at entry 0, but entry 5 .* 5 entries were lost"),
         (
             ["DELETE FROM journal WHERE sequence = 3", "UPDATE journal SET sequence = sequence - 1 WHERE sequence > 3"],
-            "entry 3 is not what was written after entry 2",
+            "entry 3 is corrupt or does not follow entry 2",
         ),
         (
             [
@@ -64,22 +64,20 @@ def read(folder: Path, after: int = 0) -> list[Entry]:
                 "UPDATE journal SET sequence = 2 WHERE sequence = 3",
                 "UPDATE journal SET sequence = 3 WHERE sequence = 99",
             ],
-            "entry 2 is not what was written",
+            "entry 2 is corrupt",
         ),
-        (["UPDATE journal SET checksum = 'x' WHERE sequence = 5"], "entry 5 is not what was written"),
+        (["UPDATE journal SET checksum = 'x' WHERE sequence = 5"], "entry 5 is corrupt"),
     ],
     ids=["end", "everything", "middle", "order", "checksum"],
 )
-def test_what_was_removed_moved_or_replaced_is_found_by_name(
-    tmp_path: Path, statements: list[str], sentence: str
-) -> None:
+def test_a_removed_moved_or_replaced_entry_is_named(tmp_path: Path, statements: list[str], sentence: str) -> None:
     tamper(written(tmp_path), *statements)
     with pytest.raises(CorruptStore, match=sentence):
         read(tmp_path)
 
 
-def test_an_entry_of_another_journal_does_not_fit_in(tmp_path: Path) -> None:
-    """Every entry is whole by itself, and still it is not the one that was written here."""
+def test_an_entry_from_another_journal_is_detected(tmp_path: Path) -> None:
+    """The entry is valid in its own journal, but does not continue this journal's chain."""
     database = written(tmp_path / "here")
     other = SqlJournal(url(tmp_path / "other"))
     other.append("digits", [Entry(1, 0.0, "PauseSet", "{}"), *entries(2, 5)])
@@ -90,42 +88,42 @@ def test_an_entry_of_another_journal_does_not_fit_in(tmp_path: Path) -> None:
         "DELETE FROM journal WHERE sequence = 5",
         "INSERT INTO journal SELECT * FROM other.journal WHERE sequence = 5",
     )
-    with pytest.raises(CorruptStore, match="entry 5 is not what was written after entry 4"):
+    with pytest.raises(CorruptStore, match="entry 5 is corrupt or does not follow entry 4"):
         read(tmp_path / "here")
 
 
-def test_a_reader_in_the_middle_checks_what_it_goes_on_from(tmp_path: Path) -> None:
+def test_a_read_from_the_middle_checks_the_preceding_entry(tmp_path: Path) -> None:
     database = written(tmp_path)
     assert read(tmp_path, after=3) == entries(4, 5)
     tamper(database, "UPDATE journal SET checksum = 'x' WHERE sequence = 3")
-    with pytest.raises(CorruptStore, match="entry 4 is not what was written after entry 3"):
+    with pytest.raises(CorruptStore, match="entry 4 is corrupt or does not follow entry 3"):
         read(tmp_path, after=3)
     tamper(database, "DELETE FROM journal WHERE sequence = 3")
     with pytest.raises(CorruptStore, match="entry 3 is missing"):
         read(tmp_path, after=3)
 
 
-def test_an_older_journal_put_in_place_of_the_newest_is_found(tmp_path: Path) -> None:
+def test_a_journal_replaced_by_an_older_copy_is_detected(tmp_path: Path) -> None:
     older = tmp_path / "older.db"
     shutil.copy(written(tmp_path, 3), older)
     journal = SqlJournal(url(tmp_path))
     journal.append("digits", entries(4, 6))
     journal.close()
     shutil.copy(older, tmp_path / "journal.db")
-    with pytest.raises(CorruptStore, match="it ends at entry 3, but entry 6 was recorded and answered"):
+    with pytest.raises(CorruptStore, match="it ends at entry 3, but entry 6 was acknowledged"):
         read(tmp_path)
-    head_file(tmp_path / "journal.db", "digits").unlink()  # what the sentence offers
+    head_file(tmp_path / "journal.db", "digits").unlink()  # as the error message advises
     assert read(tmp_path) == entries(1, 3)
 
 
 # ---------------------------------------------------------------- the head
 
 
-def test_the_head_is_the_newest_slot_that_is_whole(tmp_path: Path) -> None:
+def test_the_head_is_the_newest_intact_slot(tmp_path: Path) -> None:
     file = HeadFile(tmp_path / "head")
     assert file.read() is None
     file.prepare(Head(3, "c"))
-    file.prepare(Head(9, "never"))  # it is there
+    file.prepare(Head(9, "never"))  # no effect: the file already exists
     for sequence in (4, 5, 6):
         file.advance(Head(sequence, f"link-{sequence}"))
         assert file.read() == Head(sequence, f"link-{sequence}")
@@ -138,7 +136,7 @@ def test_the_head_is_the_newest_slot_that_is_whole(tmp_path: Path) -> None:
     assert [line["log_level"] for line in said] == ["warning"]
     content[slots[b"5"] * 512] ^= 1
     (tmp_path / "head").write_bytes(content)
-    with pytest.raises(CorruptStore, match=r"neither slot is what was written; .* remove this file"):
+    with pytest.raises(CorruptStore, match=r"both slots are corrupt; .* remove this file"):
         file.read()
 
 
@@ -160,7 +158,7 @@ def test_a_crash_between_a_commit_and_its_head_loses_nothing(tmp_path: Path) -> 
     assert read(tmp_path) == entries(1, 3)
 
 
-def test_the_first_head_is_durable_before_anything_is_recorded_and_nobody_else_s_to_read(tmp_path: Path) -> None:
+def test_the_first_head_is_durable_before_the_first_commit_and_private_to_its_owner(tmp_path: Path) -> None:
     journal, seen = SqlJournal(url(tmp_path)), list[str]()
     failpoints.arm(seen.append)
     try:
@@ -175,9 +173,9 @@ def test_the_first_head_is_durable_before_anything_is_recorded_and_nobody_else_s
     assert head_file(tmp_path / "journal.db", "digits").stat().st_mode & 0o777 == 0o600
 
 
-def test_the_first_head_finds_no_room_before_anything_is_recorded(tmp_path: Path) -> None:
+def test_nothing_is_recorded_if_the_first_head_cannot_be_created(tmp_path: Path) -> None:
     journal = SqlJournal(url(tmp_path))
-    head_file(tmp_path / "journal.db", "digits").mkdir()  # as good as a disk on which nothing can be made
+    head_file(tmp_path / "journal.db", "digits").mkdir()  # simulates a disk on which no file can be created
     with pytest.raises(OSError, match="directory"):
         journal.append("digits", entries(1, 1))
     head_file(tmp_path / "journal.db", "digits").rmdir()
@@ -204,7 +202,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("where", [0.0, 0.1, 0.5, 0.9, 0.999])
-def test_sqlite_drops_commits_behind_a_flipped_bit_of_its_log_and_the_head_tells(
+def test_the_head_detects_commits_that_sqlite_drops_after_a_flipped_bit_in_its_log(
     killed: Path, tmp_path: Path, where: float
 ) -> None:
     shutil.copytree(killed, tmp_path / "state")
@@ -212,7 +210,7 @@ def test_sqlite_drops_commits_behind_a_flipped_bit_of_its_log_and_the_head_tells
     content = bytearray(log.read_bytes())
     content[int(where * len(content))] ^= 0x10
     log.write_bytes(content)
-    with pytest.raises(CorruptStore, match=r"it ends at entry \d+, but entry 20 was recorded and answered"):
+    with pytest.raises(CorruptStore, match=r"it ends at entry \d+, but entry 20 was acknowledged"):
         read(tmp_path / "state")
 
 
@@ -234,7 +232,7 @@ def of_version_1(folder: Path, last: int = 2_500) -> Path:
     return database
 
 
-def test_a_journal_of_version_1_is_brought_forward(tmp_path: Path) -> None:
+def test_a_journal_of_version_1_is_migrated(tmp_path: Path) -> None:
     of_version_1(tmp_path)
     journal = SqlJournal(url(tmp_path))
     assert list(journal.read("digits")) == entries(1, 2_500)
@@ -243,13 +241,13 @@ def test_a_journal_of_version_1_is_brought_forward(tmp_path: Path) -> None:
     assert read(tmp_path) == entries(1, 2_501)
 
 
-MIGRATION = [  # every step of it, with three pages of entries
+MIGRATION = [  # every migration step, with three pages of entries
     *("schema.migrating:1", "schema.migrating:2", "schema.migrating:3", "schema.migrated"),
     *("schema.committing", "schema.committed", "folder.syncing", "bytes.syncing", "bytes.synced", "folder.synced"),
 ]
 
 
-def test_these_are_all_steps_of_bringing_it_forward(tmp_path: Path) -> None:
+def test_the_list_of_migration_steps_is_complete(tmp_path: Path) -> None:
     of_version_1(tmp_path)
     seen: list[str] = []
     failpoints.arm(seen.append)
@@ -261,11 +259,11 @@ def test_these_are_all_steps_of_bringing_it_forward(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", MIGRATION)
-def test_bringing_it_forward_may_be_killed_half_way(tmp_path: Path, step: str) -> None:
+def test_a_migration_survives_being_killed_at_any_step(tmp_path: Path, step: str) -> None:
     of_version_1(tmp_path)
     program = (
         "import sys\n"
-        "from common import failpoints\n"
+        "from raflora.common.system import failpoints\n"
         "from raflora.coordinator.stores.journal import SqlJournal\n"
         "failpoints.arm_as_planned(sys.argv[2])\n"
         "SqlJournal(sys.argv[1])\n"
@@ -275,10 +273,10 @@ def test_bringing_it_forward_may_be_killed_half_way(tmp_path: Path, step: str) -
     assert read(tmp_path) == entries(1, 2_500)
 
 
-def test_a_damaged_journal_of_version_1_is_not_sealed_as_it_is(tmp_path: Path) -> None:
+def test_a_damaged_journal_of_version_1_is_not_migrated(tmp_path: Path) -> None:
     database = of_version_1(tmp_path, 9)
     tamper(database, "UPDATE journal SET body = '\"other\"' WHERE sequence = 7")
-    with pytest.raises(CorruptStore, match="digits: entry 7 is missing or not what was written"):
+    with pytest.raises(CorruptStore, match="digits: entry 7 is missing or corrupt"):
         read(tmp_path)
     tamper(database, "UPDATE journal SET body = '\"7\"' WHERE sequence = 7")
     assert read(tmp_path) == entries(1, 9)
