@@ -29,7 +29,7 @@ KILLED_BY: Mapping[str, frozenset[str]] = MappingProxyType(
         "tests/scenarios/test_two_coordinators.py::test_a_kill_at_every_step_of_a_takeover_changes_nothing": frozenset(
             {"seat.locked", "seat.taken", "room.linked", "seat.moved"}
         ),
-        "tests/unit/test_journal_chain.py::test_the_list_of_migration_steps_is_complete": frozenset(
+        "tests/unit/test_journal_chain.py::test_a_migration_survives_being_killed_at_any_step": frozenset(
             {"schema.migrating", "schema.migrated"}
         ),
     }
