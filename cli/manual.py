@@ -12,7 +12,7 @@ from raflora.common.errors import ConfigError
 PARTS = {"tutorials": "Tutorials", "how-to": "How-to guides", "reference": "Reference", "explanation": "Explanation"}
 # A page or section, and the other names that lead to it: the field's terms, and page names that earlier releases print.
 _TOPICS = {
-    "access-control": "authentication mtls mutual-tls site tls",
+    "access-control": "access authentication mtls mutual-tls site tls",
     "comparison": "flower nvflare nvidia-flare",
     "configuration": "settings",
     "data-and-models#named-entity-recognition-ner": "named-entity-recognition ner token-classification",
@@ -28,12 +28,12 @@ _TOPICS = {
     "glossary#non-iid-data": "data-heterogeneity dirichlet label-skew non-iid",
     "join-a-federation": "join joining worker",
     "language-models": "causal-lm chat-template instruction-tuning llm sft",
-    "local-federation": "try-it",
+    "local-federation": "demo try-it",
     "method": "aggregation methods",
     "method#core-matrix": "core core-matrix fed-sb",
     "method#other-aggregation-methods": "baselines fedavg fedit flexlora flora",
     "method#rank-collapse": "rank-collapse",
-    "monitoring": "grafana mlflow prometheus status tensorboard tracking wandb",
+    "monitoring": "clients grafana health mlflow prometheus rounds status tensorboard tracking wandb",
     "monitoring#web-dashboard": "dashboard web",
     "multi-gpu": "data-parallel ddp deepspeed fsdp several-gpus zero-3",
     "object-store": "presigned-urls s3",
@@ -50,7 +50,7 @@ _TOPICS = {
     "run-a-federation#run-with-docker-compose": "docker docker-compose",
     "secure-aggregation": "masked-sums secagg",
     "security": "poisoning threat-model",
-    "simulation": "experiments",
+    "simulation": "compare experiments simulate",
     "simulation#tune-the-learning-rate": "hyperparameter-tuning",
     "site-policy": "egress",
     "text-classification": "quickstart tutorial",
@@ -118,7 +118,7 @@ def _page_about(word: str, pages: Mapping[str, str]) -> str:
     guides = {name: text for name, text in pages.items() if name != "cli"}
     for pattern in (rf"^raflora {word}\b", rf"`raflora {word}\b", rf"^### `\[+{word}\]"):
         counts = {name: len(re.findall(pattern, text, flags=re.MULTILINE)) for name, text in guides.items()}
-        best = max(reversed(counts), key=counts.__getitem__)  # in a tie, a guide wins over a tutorial
+        best = max(reversed(counts), key=counts.__getitem__)  # the later page wins a tie, so a guide beats a tutorial
         if counts[best]:
             return best
     return ""

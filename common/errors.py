@@ -55,7 +55,7 @@ The hierarchy, with the reason of each class:
       CorruptStore            corrupt_store          a journal row or blob has changed since it was written
       StorageFailed           storage_failed         the disk failed to persist a write
       JournalConflict         journal_conflict       another coordinator wrote to the same journal
-        NotFirst              not_first              this coordinator is no longer the leader
+        NotLeader             not_first              this coordinator is no longer the leader
       StateInUse              state_in_use           another coordinator holds the same state folder
       Refused                 refused                the peer rejected a call without a known reason
 

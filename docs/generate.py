@@ -137,7 +137,7 @@ def _configuration() -> Iterator[str]:
     yield _NOTICE.format("coordinator/config.py, worker/config.py and simulation/experiment.py")
     yield (
         "Each process reads one TOML settings file at startup. "
-        f"`raflora config coordinator` and `raflora config worker`\n"
+        "`raflora config coordinator` and `raflora config worker`\n"
         f"print these tables.\n{OVERRIDES}"
     )
     yield (

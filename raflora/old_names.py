@@ -133,10 +133,15 @@ def _resolve_old_name(module: str, name: str) -> object:
     from importlib import import_module  # noqa: PLC0415
 
     tables = _tables()
+    namespace = vars(sys.modules[f"raflora.{module}"])
+    if name == "__all__" and (module in tables.RENAMED or module in tables.SPLIT):  # for `from module import *`
+        homes = (module, *tables.SPLIT.get(module, ()))
+        defined = [vars(import_module(f"raflora.{home}")) for home in homes]
+        old = [tables.RENAMED.get(home, {}) for home in homes]
+        return [each for names in (*defined, *old) for each in names if not each.startswith("_")]
     if current := tables.RENAMED.get(module, {}).get(name):
         home, _, current = current.rpartition(".")
         return getattr(import_module(home or f"raflora.{module}"), current)
-    namespace = vars(sys.modules[f"raflora.{module}"])
     # The module may have imported the name from elsewhere, and now imports it under its new name.
     for home, names in tables.RENAMED.items():
         new = names.get(name)

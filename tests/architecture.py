@@ -86,6 +86,7 @@ HANDS_ENVIRONMENT_ON = "common/system/fork_client.py"  # passes the entire envir
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
 MAX_FILE_LINES = 600
+LOOKUP_TABLES = frozenset({"raflora/old_name_tables.py"})  # data with one entry per line, of any length
 MAX_FUNCTION_LINES = 60
 
 
@@ -316,7 +317,7 @@ def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 def length_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     """Files and functions that are too long. A function's docstring does not count."""
     for source in sources:
-        if source.lines > MAX_FILE_LINES:
+        if source.lines > MAX_FILE_LINES and source.path not in LOOKUP_TABLES:
             yield Breach(source.path, 1, f"{source.lines} lines; at most {MAX_FILE_LINES} are allowed")
         for node in ast.walk(source.tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):

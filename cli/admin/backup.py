@@ -91,12 +91,12 @@ def restore(
 def _source_of(path: Path, overrides: tuple[str, ...], *, with_authority: bool) -> BackupSource:
     if path.is_dir():
         if overrides:
-            raise ConfigError(f"--set changes settings, but {path} is a folder; name the settings file instead")
+            raise ConfigError(f"--set changes settings, but {path} is a folder; pass the settings file instead")
         if not (path / OWNER_FILE).is_file():
             raise ConfigError(f"{path}: not a coordinator's state folder ({OWNER_FILE} is missing)")
         owner = owner_of(path)
         if owner.journal:
-            raise ConfigError(f"{path}: its journal is elsewhere ({owner.journal}); name the settings file instead")
+            raise ConfigError(f"{path}: its journal is elsewhere ({owner.journal}); pass the settings file instead")
         return BackupSource(owner.federation, path, path / JOURNAL_FILE)
     settings = load_settings(CoordinatorConfig, path, overrides=overrides)
     state_dir = existing_folder("state_dir", settings.state_dir, path)

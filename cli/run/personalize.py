@@ -21,6 +21,12 @@ from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.personalization.progress import PersonalizationProgress
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
+# The worker names its phases by released log event names. The screen uses the field's terms.
+_PHASES = {
+    "training on at home": "local fine-tuning",
+    "training alone, to compare": "training the local-only baseline",
+    "training on at home, with what was learnt alone": "fine-tuning the combined adapter",
+}
 _WAITS = "the running worker will train it between rounds if there is time, or else when the federation finishes"
 _BAR_WIDTH = 24
 _MINUTE = 60.0
@@ -81,11 +87,12 @@ class _Screen(LiveScreen):
         for answer in progress.answers[len(self._last.answers) :]:
             self._console.print(answer, soft_wrap=not self._console.is_terminal)
         left = f"step {progress.step} of {progress.steps}, about {_about(progress.seconds_left)} left"
+        phase = _PHASES.get(progress.doing, progress.doing)
         if progress.doing and progress.doing != self._last.doing and not self._console.is_terminal:
-            self._console.print(f"... {progress.doing}: {left}", soft_wrap=True)
+            self._console.print(f"... {phase}: {left}", soft_wrap=True)
         if progress.doing:
             self._progress.update(
-                self._bar, description=progress.doing, total=progress.steps, completed=progress.step, left=left
+                self._bar, description=phase, total=progress.steps, completed=progress.step, left=left
             )
         # After a federation task interrupts the work, earlier results are reported again. Do not print them twice.
         self._last = progress if progress.doing else replace(self._last, doing="")

@@ -175,7 +175,7 @@ class CertificateDescription:
     def validity(self, now: float) -> str:
         """Format the validity period together with this machine's current time."""
         return (
-            f"valid from {format_timestamp(self.not_before)} to {format_timestamp(self.not_after)};"
+            f"valid from {format_timestamp(self.not_before)} to {format_timestamp(self.not_after)}; "
             f"this machine's clock: {format_timestamp(now)}"
         )
 

@@ -247,7 +247,7 @@ def _why_rejected(pem: Pem, now: float) -> str:
     return (
         f"the coordinator does not accept this side's certificate from the CA {mine.issuer!r} "
         f"(valid until {format_timestamp(mine.not_after)}): "
-        f"the coordinator trusts a different CA, or its clock is wrong"
+        "the coordinator trusts a different CA, or its clock is wrong"
     )
 
 

@@ -71,7 +71,7 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     waiting = f"; waiting for {names}" if missing else ""
     if opened.kind is Kind.EVALUATE:
         return (
-            f"evaluating round {opened.number}: {done} of {total} clients,"
+            f"evaluating round {opened.number}: {done} of {total} clients, "
             f"at most {_format_duration(left)} more{waiting}"
         )
     if opened.step is not MaskedStep.WORK:

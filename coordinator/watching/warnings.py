@@ -97,7 +97,9 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
     for (low, high), rounds in uncovered_rounds(state.history).items():
         if rounds >= UNCOVERED_ROUNDS and (names := _missing_owners(state, high)):
             about, more = f"{_ranks(low, high)} were trained by nobody", ", ..." if len(names) > _SHOWN else ""
-            signs.append(HealthWarning(about, f"{about} for {rounds} rounds: {', '.join(names[:_SHOWN])}{more}"))
+            owners = f"{', '.join(names[:_SHOWN])}{more}"
+            message = f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}"
+            signs.append(HealthWarning(about, message))
     return tuple(signs)
 
 

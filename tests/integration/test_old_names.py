@@ -147,6 +147,10 @@ assert Walk is resumable_run.ResumableRun and Means is raflora.worker.context.Wo
 assert plain is raflora.common.text.formatting.plain and Desk is raflora.coordinator.stores.upload_slot.UploadSlot
 assert NotFirst is raflora.errors.NotLeader
 assert not hasattr(selection, "Walk")
+del Walk, Means
+from raflora.worker.home.walk import *
+from raflora.worker.assignment import *
+assert Walk is ResumableRun and Means and Assignment
 """
     run(installed, program, tmp_path)
 

@@ -199,7 +199,7 @@ def test_an_untrained_partition_triggers_a_warning() -> None:
     rounds = [record(1, [CEM, CEM]), *(record(number, [ADA, BOB, BOB]) for number in (2, 3))]
     assert warnings_of(federation(*rounds), PAPER) == []
     rounds.append(record(4, [ADA, BOB, BOB]))
-    told = "ranks 5-8 were trained by nobody for 3 rounds: cem ({})"
+    told = "ranks 5-8 were not trained by any client for 3 rounds: cem ({})"
     assert warnings_of(federation(*rounds), PAPER) == [], "cem may be new or not sampled"
     failing = after(claims(CEM), fails(CEM, "out_of_memory: rank 8"), start=federation(*rounds))
     assert warnings_of(failing, PAPER) == [told.format("failed: out_of_memory")]

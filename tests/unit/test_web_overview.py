@@ -64,7 +64,7 @@ def test_the_time_left_is_estimated_from_the_last_rounds() -> None:
 
 def test_advice_is_added_to_warnings_that_have_none() -> None:
     assert "`raflora resume`" in advice_for("the federation paused itself")
-    assert "site of that rank" in advice_for("ranks 9-16 were trained by nobody for 3 rounds")
+    assert "site of that rank" in advice_for("ranks 9-16 were not trained by any client for 3 rounds")
     assert (
         advice_for("ranks 9-16 had at most one client in each of the last 3 rounds: let more clients take part") == ""
     )
