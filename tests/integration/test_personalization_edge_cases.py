@@ -1,4 +1,4 @@
-"""What is trained for a site alone: in the gaps of rounds, after a stop or a kill, and never in a federation's way."""
+"""Personalization runs between rounds, resumes after a stop or a kill, and never disrupts the federation."""
 
 import asyncio
 import sys
@@ -53,14 +53,14 @@ A_TASK = PollResult((task_of(train()),), is_finished=False, status_sentence="")
 
 
 async def worked(config: WorkerConfig, trainer: Sequence[str] = TRAINER) -> list[str]:
-    """What the log said of a worker's whole life."""
+    """Run a worker until it exits and return its log events."""
     config.state_dir.mkdir(parents=True, exist_ok=True)
     with capture_logs() as lines:
         await work(config, trainer)
     return [line["event"] for line in lines]
 
 
-async def test_one_setting_turns_it_off_until_somebody_asks(tmp_path: Path) -> None:
+async def test_home_off_disables_personalization_until_it_is_requested(tmp_path: Path) -> None:
     state = tmp_path / "ada" / "state"
     async with serving(tiny_federation(tmp_path / "c")) as address:
         await worked(worker_config(address, tmp_path / "ada", "ada").model_copy(update={"home": "off"}))
@@ -68,12 +68,12 @@ async def test_one_setting_turns_it_off_until_somebody_asks(tmp_path: Path) -> N
     assert [path.name for path in (state / history.WORK).iterdir()] == ["past.json"]
     with (
         lock_state_dir(state),
-        pytest.raises(ConfigError, match='at work with home = "off"; ask again when it has ended'),
+        pytest.raises(ConfigError, match='running with home = "off"; try again after it has exited'),
     ):
         await request_personalization(state)
 
 
-async def test_a_trainer_that_fails_at_home_fails_no_federation(tmp_path: Path) -> None:
+async def test_a_trainer_failure_during_personalization_does_not_fail_the_federation(tmp_path: Path) -> None:
     config = worker_config("", tmp_path / "ada", "ada")
     (tmp_path / "ada" / "mishaps").write_text("\nout_of_memory\n")
     async with serving(tiny_federation(tmp_path / "c", rounds__evaluate_every=0)) as address:
@@ -83,43 +83,43 @@ async def test_a_trainer_that_fails_at_home_fails_no_federation(tmp_path: Path) 
     assert not (config.state_dir / "home").exists()
 
 
-async def test_answers_come_on_the_way_and_who_looks_sees_how_far_it_is(tmp_path: Path) -> None:
+async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> None:
     config = worker_config("", tmp_path / "ada", "ada")
     federation = tiny_federation(tmp_path / "c", rounds__num_rounds=4, rounds__evaluate_every=0)
     async with serving(federation) as address:
         where = config.coordinator.model_copy(update={"address": address})
         headed = (sys.executable, headed_trainer.__file__)
         said = await worked(config.model_copy(update={"coordinator": where}), headed)
-    # With each training this trainer gets four records of 40 more right: in four rounds, and once more at home.
-    first, *provisional, last = [line for line in said if "alone" in line and "%" in line]
-    assert first.startswith("First answer, on your 40 held-out records: the federation's adapter ")
-    assert [line[:55] for line in provisional] == [
-        "Provisional, after 33 % of the steps alone: alone 20.0 ",
-        "Provisional, after 67 % of the steps alone: alone 40.0 ",
+    # Each training gets 4 more of the 40 records right. There are four rounds, then one local fine-tuning.
+    first, *provisional, last = [line for line in said if "local-only" in line and "%" in line]
+    assert first.startswith("First result, on your 40 test records: global adapter ")
+    assert [line[:64] for line in provisional] == [
+        "Provisional, after 33 % of local-only training: local-only 20.0 ",
+        "Provisional, after 67 % of local-only training: local-only 40.0 ",
     ]
-    assert last.startswith("On your 40 held-out records: alone 50.0 %")
+    assert last.startswith("On your 40 test records: local-only 50.0 %")
 
     (config.state_dir / "home" / "gain.json").unlink()
     seen: list[PersonalizationProgress] = []
     course = ProgressReporter(config.state_dir, seconds_per_step=1.0)
     course.begin("training alone", [10])
-    with lock_state_dir(config.state_dir):  # as the worker does that makes it
+    with lock_state_dir(config.state_dir):  # like a running worker
         asking = asyncio.create_task(request_personalization(config.state_dir, on_standing=seen.append))
         while not seen and not asking.done():
             await asyncio.wait({asking}, timeout=0.05)
         history.answer(config.state_dir)
-        with pytest.raises(ConfigError, match="as its log says"):
+        with pytest.raises(ConfigError, match=r"\(see its log\)"):
             await asking
     assert seen[0] == PersonalizationProgress("training alone", 0, 10, seconds_left=10.0)
 
 
-# ---------------------------------------------------------------- in the gaps of rounds
+# ---------------------------------------------------------------- between rounds
 
 
 @asynccontextmanager
 async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationContext]:
-    """A site that has trained two rounds, and its trainer."""
-    config = worker_config("127.0.0.1:0", folder, "ada")  # nobody is called
+    """Yield the context of a site that has trained two rounds, with a loaded trainer."""
+    config = worker_config("127.0.0.1:0", folder, "ada")  # no connection is made
     order = ModelOrder("sequence-classification", (), (), (), RANK, 7)
     trainer = TrainerProcess(60.0, TRAINER)
     try:
@@ -133,13 +133,13 @@ async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationCon
 
 
 def second_hangs(site: PersonalizationContext) -> bool:
-    """Whether the first round is trained alone, and the second one has taken its mishap."""
+    """Return whether the first local-only round is done and the second has reached its scripted fault."""
     folder = site.work / f"alone-{RANK}"
     return (folder / "1-0.safetensors").exists() and not (site.config.state_dir.parent / "mishaps").read_text()
 
 
 async def trained_two_rounds(site: PersonalizationContext, config: WorkerConfig) -> PersonalizationScheduler:
-    """The agent's side of it, in a federation that goes on."""
+    """Return the agent's scheduler after two rounds of a federation that is still running."""
     client = CoordinatorClient(config.coordinator, Credentials("ada", "key", "0"))
     means = WorkerContext(config, client, site.trainer, Retrier(config.state_dir, Clock()), InstantClock().clock)
     at_home = PersonalizationScheduler(means)
@@ -151,10 +151,10 @@ async def trained_two_rounds(site: PersonalizationContext, config: WorkerConfig)
 
 
 @pytest.mark.parametrize("home", ["auto", "off"])
-async def test_who_asks_while_the_worker_runs_is_answered_by_it(tmp_path: Path, home: str) -> None:
-    """Here with what went wrong: the federation's adapter is not on this disk, or nobody shall train on it.
+async def test_a_running_worker_answers_a_personalization_request(tmp_path: Path, home: str) -> None:
+    """The answer here is an error: the global adapter is not on disk, or personalization is off.
 
-    What was said of an earlier one is no answer.
+    The result stored for an earlier adapter must not be returned instead.
     """
     async with bench(tmp_path) as site:
         await trained_two_rounds(site, site.config)
@@ -170,12 +170,12 @@ async def test_who_asks_while_the_worker_runs_is_answered_by_it(tmp_path: Path, 
 
             while not asking.done():
                 await at_home.meanwhile(poll())
-            with pytest.raises(ConfigError, match="could not do it, as its log says"):
+            with pytest.raises(ConfigError, match=r"could not personalize \(see its log\)"):
                 asking.result()
 
 
-async def test_a_gap_is_used_until_a_task_comes(tmp_path: Path) -> None:
-    """The second round's training alone hangs; what was waited for comes all the same, and the first one is kept."""
+async def test_idle_time_is_used_until_a_task_arrives(tmp_path: Path) -> None:
+    """The second local-only round hangs. The task still arrives, and the first round's result is kept."""
     async with bench(tmp_path, "", "wait_for_stop") as site:
         config = site.config.model_copy(update={"home": "meanwhile"})
         at_home = await trained_two_rounds(site, config)
@@ -184,7 +184,7 @@ async def test_a_gap_is_used_until_a_task_comes(tmp_path: Path) -> None:
             return NOTHING
 
         async def comes() -> PollResult:
-            while not second_hangs(site):  # noqa: ASYNC110 # another process's doing
+            while not second_hangs(site):  # noqa: ASYNC110 # another process changes the condition
                 await asyncio.sleep(0)
             return A_TASK
 
@@ -193,7 +193,7 @@ async def test_a_gap_is_used_until_a_task_comes(tmp_path: Path) -> None:
         assert [path.name for path in (site.work / f"alone-{RANK}").iterdir()] == ["1-0.safetensors"]
 
 
-async def test_what_is_trained_alone_goes_on_where_a_task_broke_it_off(tmp_path: Path) -> None:
+async def test_local_only_training_resumes_after_a_task_interrupts_it(tmp_path: Path) -> None:
     async with bench(tmp_path, "", "wait_for_stop") as site:
         alone = asyncio.create_task(site.train_alone(RANK, 1.0))
         while not (second_hangs(site) or alone.done()):
@@ -207,7 +207,7 @@ async def test_what_is_trained_alone_goes_on_where_a_task_broke_it_off(tmp_path:
         assert [path.name for path in folder.iterdir()] == [finished.name] == ["2-0.safetensors"]
 
 
-async def test_steps_that_were_kept_are_not_made_again(tmp_path: Path) -> None:
+async def test_saved_steps_are_not_repeated(tmp_path: Path) -> None:
     async with bench(tmp_path) as site:
         folder = tmp_path / "walk"
         walk = ResumableRun(folder, AdapterShape(RANK, 1.0), site.trainer)
@@ -219,9 +219,9 @@ async def test_steps_that_were_kept_are_not_made_again(tmp_path: Path) -> None:
     assert rest_of(Stage(PLAN), 7).plan.local_steps == 3
 
 
-def test_a_rate_that_sinks_goes_on_sinking_after_a_stop() -> None:
+def test_learning_rate_decay_continues_after_a_stop() -> None:
     leg = fine_tuning_stage([PLAN, PLAN])
     assert (leg.plan.local_steps, leg.plan.warmup_steps, leg.plan.learning_rate, leg.decays) == (20, 2, 0.1, True)
     rest = rest_of(leg, 11)
     assert (rest.plan.local_steps, rest.plan.warmup_steps) == (9, 0)
-    assert rest.plan.learning_rate == pytest.approx(0.05)  # half of the way down
+    assert rest.plan.learning_rate == pytest.approx(0.05)  # halfway through the decay

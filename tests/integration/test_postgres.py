@@ -1,4 +1,4 @@
-"""The journal in PostgreSQL, where there is one."""
+"""The journal in PostgreSQL. These tests are skipped if no server is available."""
 
 import asyncio
 import subprocess
@@ -33,7 +33,7 @@ class TestPostgresJournal(JournalPromises):
         yield journal
         journal.close()
 
-    def test_a_connection_that_was_cut_is_made_anew(self, journal: SqlJournal, database: str) -> None:
+    def test_a_terminated_connection_is_reopened(self, journal: SqlJournal, database: str) -> None:
         journal.append("digits", entries(1, 2))
         other = sql.create_engine(database, isolation_level="AUTOCOMMIT")
         with other.connect() as connection:
@@ -44,7 +44,7 @@ class TestPostgresJournal(JournalPromises):
         assert list(journal.read("digits")) == entries(1, 3)
 
 
-def test_a_server_that_goes_away_and_comes_back_is_waited_out(tmp_path: Path, database: str, postgres: str) -> None:
+def test_the_journal_recovers_from_a_server_outage(tmp_path: Path, database: str, postgres: str) -> None:
     journal = SqlJournal(database)
     journal.append("digits", entries(1, 2))
     server, name = sql.create_engine(postgres, isolation_level="AUTOCOMMIT"), make_url(database).database
@@ -53,14 +53,14 @@ def test_a_server_that_goes_away_and_comes_back_is_waited_out(tmp_path: Path, da
         connection.exec_driver_sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname LIKE 'raflora_test_%%'"
         )
-        with pytest.raises(Unavailable, match=f"{name}: out of reach: .* not currently accepting connections"):
+        with pytest.raises(Unavailable, match=f"{name}: unreachable: .* not currently accepting connections"):
             journal.append("digits", [entry(3)])
-        with pytest.raises(Unavailable, match="out of reach"):
+        with pytest.raises(Unavailable, match="unreachable"):
             SqlJournal(database)
         (tmp_path / "federation.toml").write_text(to_toml(settings_of(tmp_path, store__journal=database)))
         command = [sys.executable, "-m", "raflora.cli.main", "coordinator", "--config", tmp_path / "federation.toml"]
         ended = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
-        assert (ended.returncode, "out of reach" in ended.stderr) == (4, True)  # a service then tries again
+        assert (ended.returncode, "unreachable" in ended.stderr) == (4, True)  # a service manager then retries
         connection.exec_driver_sql(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
     server.dispose()
     journal.append("digits", [entry(3)])
@@ -74,27 +74,27 @@ def doctor_says(folder: Path, journal: str) -> dict[str, Check]:
 
 @pytest.fixture
 def read_only(database: str) -> str:
-    """The URL of the same database, by which nobody can write."""
+    """A read-only URL of the same database."""
     return make_url(database).set(query={"options": "-c default_transaction_read_only=on"}).render_as_string(False)
 
 
-def test_a_doctor_only_looks_at_the_database(tmp_path: Path, database: str, read_only: str) -> None:
+def test_doctor_does_not_write_to_the_database(tmp_path: Path, database: str, read_only: str) -> None:
     found = doctor_says(tmp_path, read_only)
-    assert "answers, and the first start can make its tables" in found["journal"].found
-    assert found["first place"].found == "free for the next coordinator that starts"
+    assert "is reachable, and the first start can create its tables" in found["journal"].found
+    assert found["first place"].found == "no leader; the next coordinator to start will take the leader lock"
     SqlJournal(database).close()
-    assert "answers, and its tables are there" in doctor_says(tmp_path, read_only)["journal"].found
+    assert "is reachable, and its tables exist" in doctor_says(tmp_path, read_only)["journal"].found
 
 
-def test_a_doctor_leaves_an_older_journal_to_the_start(tmp_path: Path, database: str, read_only: str) -> None:
+def test_doctor_does_not_migrate_an_older_journal(tmp_path: Path, database: str, read_only: str) -> None:
     SqlJournal(database).close()
     server = sql.create_engine(database)
     with server.begin() as connection:
         for change in ("UPDATE raflora_schema SET version = 1", "DROP TABLE coordinator_seat"):
             connection.exec_driver_sql(change)
-    assert "the next start brings its tables forward" in doctor_says(tmp_path, read_only)["journal"].found
+    assert "the next start will migrate its tables" in doctor_says(tmp_path, read_only)["journal"].found
     SqlJournal(database).close()
-    assert "its tables are there" in doctor_says(tmp_path, read_only)["journal"].found
+    assert "its tables exist" in doctor_says(tmp_path, read_only)["journal"].found
     with server.begin() as connection:
         connection.exec_driver_sql("UPDATE raflora_schema SET version = 99")
     found = doctor_says(tmp_path, read_only)["journal"]
@@ -102,7 +102,7 @@ def test_a_doctor_leaves_an_older_journal_to_the_start(tmp_path: Path, database:
     server.dispose()
 
 
-def test_a_user_who_may_make_no_tables_is_told_what_to_do(tmp_path: Path, postgres: str, database: str) -> None:
+def test_a_user_who_cannot_create_tables_is_told_what_to_do(tmp_path: Path, postgres: str, database: str) -> None:
     server, guest = sql.create_engine(postgres, isolation_level="AUTOCOMMIT"), "raflora_test_guest"
     with server.connect() as connection:
         connection.exec_driver_sql(f"CREATE USER {guest} PASSWORD '{guest}'")
@@ -117,14 +117,14 @@ def test_a_user_who_may_make_no_tables_is_told_what_to_do(tmp_path: Path, postgr
     server.dispose()
 
 
-def test_a_doctor_names_a_database_that_does_not_answer(tmp_path: Path) -> None:
+def test_doctor_reports_an_unreachable_database(tmp_path: Path) -> None:
     found = doctor_says(tmp_path, "postgresql+psycopg://raflora@127.0.0.1:1/digits")
-    assert (found["journal"].verdict, "out of reach" in found["journal"].found) == (Verdict.FAILED, True)
-    assert found["journal"].advice == "start it, or correct store.journal"
+    assert (found["journal"].verdict, "unreachable" in found["journal"].found) == (Verdict.FAILED, True)
+    assert found["journal"].advice == "start the database, or correct store.journal"
     assert "first place" not in found
 
 
-def test_a_server_that_goes_away_while_it_is_read_from_can_be_asked_again(database: str, postgres: str) -> None:
+def test_a_read_that_loses_its_connection_can_be_retried(database: str, postgres: str) -> None:
     journal, server = SqlJournal(database), sql.create_engine(postgres, isolation_level="AUTOCOMMIT")
 
     def cut(*about: object) -> None:
@@ -136,7 +136,7 @@ def test_a_server_that_goes_away_while_it_is_read_from_can_be_asked_again(databa
 
     sql.event.listen(sql.Engine, "before_cursor_execute", cut)
     try:
-        with pytest.raises(Unavailable, match="out of reach"):
+        with pytest.raises(Unavailable, match="unreachable"):
             journal.latest_snapshot("digits")
     finally:
         sql.event.remove(sql.Engine, "before_cursor_execute", cut)
@@ -145,7 +145,7 @@ def test_a_server_that_goes_away_while_it_is_read_from_can_be_asked_again(databa
     journal.close()
 
 
-def test_a_snapshot_that_a_sleep_interrupts_can_be_made_again(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_interrupted_by_a_suspend_can_be_retried(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores_database, "SILENCE_SECONDS", 1.0)
     journal, other = SqlJournal(database), sql.create_engine(database, isolation_level="AUTOCOMMIT")
     journal.append("digits", entries(1, 2))
@@ -159,7 +159,7 @@ def test_a_snapshot_that_a_sleep_interrupts_can_be_made_again(database: str, mon
 
     arm(sleep)
     try:
-        with pytest.raises(Unavailable, match="out of reach"):
+        with pytest.raises(Unavailable, match="unreachable"):
             journal.save_snapshot("digits", 2, "{}")
     finally:
         arm(None)
@@ -169,7 +169,7 @@ def test_a_snapshot_that_a_sleep_interrupts_can_be_made_again(database: str, mon
     journal.close()
 
 
-async def test_a_killed_coordinator_goes_on_from_postgres(tmp_path: Path, database: str) -> None:
+async def test_a_killed_coordinator_resumes_from_postgres(tmp_path: Path, database: str) -> None:
     settings = settings_of(tmp_path, store__journal=database)
     first, second = None, None
     try:
@@ -190,7 +190,7 @@ async def test_a_killed_coordinator_goes_on_from_postgres(tmp_path: Path, databa
                 process.close()
 
 
-async def test_a_backup_goes_back_into_postgres_or_into_a_file(tmp_path: Path, postgres: str, database: str) -> None:
+async def test_a_backup_is_restored_into_postgres_or_into_a_file(tmp_path: Path, postgres: str, database: str) -> None:
     config = config_of(tmp_path, store__journal=database, rounds__num_rounds=1)
     async with serving(config) as address, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
@@ -203,6 +203,6 @@ async def test_a_backup_goes_back_into_postgres_or_into_a_file(tmp_path: Path, p
             longer = config_of(tmp_path, state_dir=str(tmp_path / folder), store__journal=journal)
             async with serving(longer) as address, observing(address) as observer:
                 assert (await observer.see()).last_round.round == 1
-        with pytest.raises(ConfigError, match="nothing is ever restored over it"):
+        with pytest.raises(ConfigError, match="a restore never overwrites it"):
             restore(tmp_path / "backup", tmp_path / "once-more", journal=another)
         assert not (tmp_path / "once-more").exists()

@@ -1,4 +1,4 @@
-"""Two sites whose tokenizers differ: both the operator and the site are told, and nobody is refused."""
+"""If the tokenizers of two sites differ, the operator and the site are warned, and no site is rejected."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from raflora.common.version import PROTOCOL
 from raflora.worker.messages import JoinDetails, RankProfile
 
 
-async def test_who_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> None:
+async def test_a_site_that_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> None:
     ranks, warnings = {"ada": 4, "bob": 4, "cleo": 4}, []
     async with serving(config_of(tmp_path, rounds__min_clients=4)) as address, clients_of(address, ranks) as clients:
         for client, digest in zip(clients, ("1", "2", ""), strict=True):
@@ -18,5 +18,5 @@ async def test_who_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> Non
         async with observing(address) as observer:
             told = (await observer.see()).warnings
     assert warnings[0] == warnings[2] == ""
-    assert warnings[1].startswith("this site's tokenizer does something else than that of ada: every site")
-    assert [each for each in told if each.startswith("the tokenizer of bob does something else than that of ada: ")]
+    assert warnings[1].startswith("this site's tokenizer differs from that of ada: every site")
+    assert [each for each in told if each.startswith("the tokenizer of bob differs from that of ada: ")]

@@ -1,4 +1,4 @@
-"""The experiments on pretrained models, each with a tiny model in the place of the hub's, from its data to its rows."""
+"""End-to-end runs of the experiments on pretrained models, each with a tiny model instead of the Hub's."""
 
 import io
 from collections.abc import Callable, Mapping
@@ -41,7 +41,7 @@ MODELS: Mapping[str, Callable[[Path], object]] = {
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """In the layout that docs/results.md asks for."""
+    """A folder of tiny datasets in the layout that the experiments expect."""
     folder = tmp_path_factory.mktemp("data")
     requests = [
         {
@@ -68,7 +68,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_an_experiment_runs_from_its_data_to_its_rows(name: str, data: Path, tmp_path: Path) -> None:
+def test_an_experiment_runs_end_to_end(name: str, data: Path, tmp_path: Path) -> None:
     MODELS[name](tmp_path / "model")
     settings = {**SMALL, "model.path": str(tmp_path / "model"), "model.offline": "true"}
     if name == "pictures":

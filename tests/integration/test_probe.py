@@ -1,4 +1,4 @@
-"""`raflora probe`: a trainer process that trains, a coordinator that is asked, a worker that takes the rank."""
+"""`raflora probe` with a real trainer process and coordinator, and a worker that uses the proposed rank."""
 
 import asyncio
 import json
@@ -46,7 +46,7 @@ WELCOME = HandshakeResult(
 
 
 def write_worker(folder: Path, model: Path, address: str = "127.0.0.1:1", **more: Any) -> Path:
-    """The settings of a site whose data file does not exist."""
+    """Write the settings of a site whose data file does not exist."""
     settings = {
         "name": "ada",
         "threads": 1,
@@ -64,11 +64,11 @@ def write_worker(folder: Path, model: Path, address: str = "127.0.0.1:1", **more
 
 
 async def run(*arguments: str) -> int:
-    """The command, beside a coordinator in this process."""
+    """Run the command in a thread, so that a coordinator in this process keeps serving."""
     return await asyncio.to_thread(main, list(arguments))
 
 
-async def test_a_language_model_is_measured_for_the_coordinator_that_answers(
+async def test_a_language_model_is_measured_with_the_coordinator_s_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = tiny_llama(tmp_path / "llama")
@@ -90,7 +90,7 @@ async def test_a_language_model_is_measured_for_the_coordinator_that_answers(
         status = await run("probe", "--config", str(settings), "--steps", "3", "--format", "json")
         shown = capsys.readouterr()
     assert status == 0, shown.err
-    said = json.loads(shown.out[shown.out.index("{\n") :])  # before it is what the coordinator logs here
+    said = json.loads(shown.out[shown.out.index("{\n") :])  # skip the coordinator's log lines
     probe = read_probe(tmp_path / "state" / "probe.json")
     assert probe is not None
     assert probe.proposal is not None
@@ -104,7 +104,7 @@ async def test_a_language_model_is_measured_for_the_coordinator_that_answers(
     assert not (tmp_path / "state" / "egress.jsonl").exists(), "a probe sends nothing about site or model"
 
 
-def test_what_a_launch_file_says_is_measured_and_a_worker_with_that_file_takes_the_rank(
+def test_a_launch_file_is_applied_and_a_worker_with_that_file_uses_the_rank(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     own, launch = tmp_path / "deepspeed.json", tmp_path / "accelerate.yaml"
@@ -116,7 +116,7 @@ def test_what_a_launch_file_says_is_measured_and_a_worker_with_that_file_takes_t
     federation.write_text(to_toml(settings_of(tmp_path / "coordinator", **asked)))
     settings = write_worker(tmp_path, save_bert(tmp_path / "bert"), launch={"accelerate_config": str(launch)})
     assert main(["probe", "--config", str(settings), "--federation", str(federation), "--steps", "3"]) == 0
-    assert "one process of the group on one GPU, with the whole base and 4 examples of a batch" in " ".join(
+    assert "one process of the group on one GPU, with the full base model and 4 examples per batch" in " ".join(
         capsys.readouterr().out.split()
     )
     probe = read_probe(tmp_path / "state" / FILE_NAME)
@@ -126,11 +126,11 @@ def test_what_a_launch_file_says_is_measured_and_a_worker_with_that_file_takes_t
     async def give_up(_: float) -> None:
         raise TimeoutError("nobody is there")
 
-    with pytest.raises(TimeoutError):  # it looks for the coordinator, as it knows its rank
+    with pytest.raises(TimeoutError):  # the worker knows its rank, so it tries to connect
         asyncio.run(work(load_settings(WorkerConfig, settings), clock=Clock(sleep=give_up)))
 
 
-def test_where_nothing_fits_it_is_said_what_was_tried_and_what_to_do(
+def test_if_nothing_fits_the_probe_reports_what_it_tried_and_what_to_do(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     federation = tmp_path / "federation.toml"
@@ -142,8 +142,8 @@ def test_where_nothing_fits_it_is_said_what_was_tried_and_what_to_do(
     assert "nothing fits this machine: 1 setting tried; the smallest (rank 1, micro-batch 1) takes" in shown
     for advice in (
         "try a smaller data.max_length (now 32)",
-        'leave model.quantization (now "none") out',
-        "leave model.gradient_checkpointing out",
+        'remove model.quantization (now "none")',
+        "remove model.gradient_checkpointing",
         "fewer target_modules",
     ):
         assert advice in shown
@@ -156,12 +156,12 @@ def test_where_nothing_fits_it_is_said_what_was_tried_and_what_to_do(
     [
         (["--steps", "2"], "at least 3"),
         (["--memory-share", "1.5"], "at most 1"),
-        (["--levels", "a,b"], "ranks with commas between them"),
-        (["--levels", "16,32"], "none is from 1 to 8"),
-        (["--set", "evaluator=true", "--set", "data.test=x.csv"], "an evaluator trains nothing"),
+        (["--levels", "a,b"], "expected comma-separated ranks"),
+        (["--levels", "16,32"], "none is between 1 and 8"),
+        (["--set", "evaluator=true", "--set", "data.test=x.csv"], "an evaluator does not train"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_before_anything_is_loaded(
+def test_invalid_arguments_are_rejected_before_anything_is_loaded(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], complaint: str
 ) -> None:
     federation = tmp_path / "federation.toml"
@@ -171,7 +171,7 @@ def test_what_cannot_be_meant_is_refused_before_anything_is_loaded(
     assert complaint in capsys.readouterr().err
 
 
-def test_without_a_coordinator_the_operator_s_file_is_asked_for(
+def test_without_a_coordinator_the_probe_asks_for_the_federation_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = write_worker(tmp_path, tmp_path)
@@ -179,7 +179,7 @@ def test_without_a_coordinator_the_operator_s_file_is_asked_for(
     assert "--federation federation.toml" in capsys.readouterr().err
 
 
-# --- measured in a trainer process that may die
+# --- measuring in a trainer process that may die
 
 
 def bench_of(folder: Path) -> ProbeContext:
@@ -211,7 +211,7 @@ async def test_a_trainer_that_dies_costs_one_measurement(tmp_path: Path, capsys:
     assert "rank 4, micro-batch 1: not measured: trainer was ended by signal SIGKILL" in capsys.readouterr().err
 
 
-async def test_the_line_of_a_trainer_is_found_again(tmp_path: Path) -> None:
+async def test_the_fit_recovers_the_trainer_s_memory_model(tmp_path: Path) -> None:
     answer = await run_measurements(bench_of(tmp_path), QUESTION, ProbeScreen())
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.micro_batch) == (4, 4)
@@ -219,7 +219,7 @@ async def test_the_line_of_a_trainer_is_found_again(tmp_path: Path) -> None:
     assert (line.base_bytes, line.bytes_per_rank, line.deviation) == (140 * MIB, MIB, 0.0)
 
 
-# --- the worker that has a probe
+# --- a worker with a probe result
 
 
 @pytest.fixture
@@ -229,7 +229,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 
 def probe_of(rank: int, *, base_model_digest: str = tiny_trainer.BASE_MODEL_DIGEST, **asked: Any) -> Probe:
-    """As if the probe had run on the tiny trainer for the scripted federation."""
+    """Return the result that a probe of the tiny trainer would give for the scripted federation."""
     found = tuple(
         Measurement(lora_rank=each, micro_batch=2, peak_bytes=(120 + each) * MIB, seconds_per_step=0.5)
         for each in (1, rank)
@@ -260,7 +260,7 @@ def open_rank(config: WorkerConfig) -> WorkerConfig:
     return config.model_copy(update={"rank": 0})
 
 
-async def test_a_worker_without_a_rank_joins_at_the_proposed_one_and_tells_what_was_measured(site: Site) -> None:
+async def test_a_worker_without_a_rank_joins_at_the_proposed_one_and_sends_the_measurements(site: Site) -> None:
     write_probe(site.state_dir, probe_of(3))
     await work(open_rank(site.config()), TRAINER, site.time.clock)
     (join,) = site.coordinator.joins
@@ -269,7 +269,8 @@ async def test_a_worker_without_a_rank_joins_at_the_proposed_one_and_tells_what_
         base_bytes=120 * MIB, bytes_per_rank=MIB, micro_batch=2, quantization="none"
     )
     departure = json.loads((site.state_dir / "egress.jsonl").read_text().splitlines()[0])
-    assert f"measured {120 * MIB} bytes and {MIB} a rank at micro-batch 2 (none), 4 examples/s" in departure["words"]
+    measured = f"measured {120 * MIB} bytes plus {MIB} per rank at micro-batch 2 (none), 4 examples/s"
+    assert measured in departure["words"]
 
 
 async def test_a_worker_without_a_rank_and_without_a_probe_does_not_join(site: Site) -> None:
@@ -293,7 +294,7 @@ async def test_a_probe_of_another_base_model_is_not_sent(site: Site) -> None:
     assert len(site.coordinator.joins) == 1
 
 
-async def test_a_bigger_device_probes_again_and_the_federation_goes_on_at_the_new_rank(tmp_path: Path) -> None:
+async def test_after_a_probe_on_a_larger_device_the_federation_continues_at_the_new_rank(tmp_path: Path) -> None:
     folder = tmp_path / "coordinator"
     config = config_of(
         folder,

@@ -1,4 +1,4 @@
-"""Machines whose environment names a proxy for everything: loopback is reached without it, the rest names it."""
+"""Proxy environment variables: loopback connections bypass the proxy, and other connection errors name it."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -17,7 +17,7 @@ VARIABLES = ("grpc_proxy", "https_proxy", "http_proxy", "no_grpc_proxy", "no_pro
 
 @dataclass
 class Proxy:
-    """Refuses whatever it is asked for, and remembers it."""
+    """An HTTP proxy that records and rejects every request."""
 
     url: str = ""
     asked: list[str] = field(default_factory=list)
@@ -42,7 +42,7 @@ async def proxy(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Proxy]:
         yield made
 
 
-async def test_what_runs_on_this_machine_is_reached_without_the_proxy(
+async def test_loopback_connections_bypass_the_proxy(
     proxy: Proxy, tmp_path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with serving(tiny_federation(tmp_path)) as address:
@@ -52,15 +52,15 @@ async def test_what_runs_on_this_machine_is_reached_without_the_proxy(
     assert proxy.asked == []
 
 
-async def test_elsewhere_the_proxy_that_refuses_is_named_with_its_way_out(proxy: Proxy) -> None:
+async def test_a_proxy_that_rejects_the_connection_is_named_with_a_workaround(proxy: Proxy) -> None:
     checks = [check async for check in check_connection(Target("coordinator.example:7070", None, 10.0))]
     assert proxy.asked[0].startswith("CONNECT coordinator.example:7070 ")
     assert "in https_proxy" in checks[0].found
     assert "cannot be reached through the proxy in https_proxy" in checks[-1].found
-    assert "no_proxy=coordinator.example goes without it" in checks[-1].found
+    assert "no_proxy=coordinator.example bypasses it" in checks[-1].found
 
 
-async def test_the_proxy_is_left_out_as_grpc_leaves_it_out(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_proxy_is_skipped_whenever_grpc_skips_it(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     assert proxy_for("coordinator.example:7070") == "https_proxy"
     monkeypatch.setenv("no_proxy", "localhost,.example")
     assert proxy_for("coordinator.example:7070") == ""
@@ -73,7 +73,7 @@ async def test_the_proxy_is_left_out_as_grpc_leaves_it_out(proxy: Proxy, monkeyp
     ("environ", "expected"),
     [
         ({}, ""),
-        ({"HTTP_PROXY": "http://p:1"}, ""),  # gRPC reads small letters alone
+        ({"HTTP_PROXY": "http://p:1"}, ""),  # gRPC reads only the lowercase names
         ({"http_proxy": "http://p:1"}, "http_proxy"),
         ({"http_proxy": "http://p:1", "https_proxy": ""}, ""),
         ({"http_proxy": "http://p:1", "grpc_proxy": "https://p:1"}, ""),
@@ -83,7 +83,9 @@ async def test_the_proxy_is_left_out_as_grpc_leaves_it_out(proxy: Proxy, monkeyp
         ({"http_proxy": "http://p:1", "no_proxy": "192.168.0.0/16, 10.1.2.3"}, ""),
     ],
 )
-def test_which_variable_counts(environ: dict[str, str], expected: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_for_names_the_variable_that_grpc_uses(
+    environ: dict[str, str], expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
     for name, text in environ.items():

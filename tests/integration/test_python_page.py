@@ -1,4 +1,4 @@
-"""Every line of Python in docs/how-to/python.md, run as it stands there."""
+"""Runs every Python example in docs/how-to/python.md as written."""
 
 import re
 from functools import partial
@@ -30,7 +30,9 @@ def run(words: str, **given: Any) -> None:
     exec(block_with(words), {"raflora": raflora, **given})  # noqa: S102 - the project's own page
 
 
-def test_merging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_merge_example_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.chdir(tmp_path)
     draw = np.random.default_rng(0)
     for site, rank in (("clinic-a", 16), ("clinic-b", 2)):
@@ -45,7 +47,7 @@ def test_merging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest
     assert (tmp_path / "adapter-4/adapter_model.safetensors").is_file()
 
 
-async def test_a_loop_and_a_look(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_training_loop_and_status_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     async with serving(custom_federation(tmp_path, rounds__min_clients=1)) as address:
         site_file(tmp_path, "worker", address, 2)
@@ -59,7 +61,7 @@ async def test_a_loop_and_a_look(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert (status.phase, status.round, status.accuracy) == ("finished", 2, None)
 
 
-async def test_a_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_trainer_example_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     base = save_bert(tmp_path / "base")
     assert model_in(base) is not None

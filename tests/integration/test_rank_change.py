@@ -1,6 +1,6 @@
-"""A site that gets a bigger GPU: it joins again with a new measurement, and the next round uses it. A real coordinator.
+"""A site that changes its GPU rejoins a real coordinator with a new measurement, which the next round uses.
 
-The open round keeps its ranks, what an operator set stays, and everybody is told why.
+The open round keeps its ranks, a rank set by the operator stays, and the reason for each rank is reported.
 """
 
 import json
@@ -23,13 +23,13 @@ from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.messages import JoinDetails, JoinResult, MemoryMeasurement, Outcome, RankProfile
 
 GIB = 1 << 30
-# 1 GiB and 1 GiB a rank: the levels 2, 4 and 8 take 3, 5 and 9 GiB.
+# 1 GiB plus 1 GiB per rank: the levels 2, 4 and 8 take 3, 5 and 9 GiB.
 MEASURED = MemoryMeasurement(base_bytes=GIB, bytes_per_rank=GIB, micro_batch=2, quantization="4bit")
 
 
 @dataclass
 class MeasuredClient(NumpyClient):
-    """A client that shows what its device was measured to hold."""
+    """A client that sends a memory measurement when it joins."""
 
     memory_bytes: int = 4 * GIB
     measured: MemoryMeasurement | None = MEASURED
@@ -42,7 +42,7 @@ class MeasuredClient(NumpyClient):
         self.places.append(await self.rpc.join(JoinDetails(PROTOCOL, profile, base_model, SPEC)))
 
     async def move_to(self, memory_bytes: int) -> None:
-        """Another card: the worker starts again and joins with a new measurement."""
+        """Simulate a GPU change: the worker restarts and joins with a new measurement."""
         self.memory_bytes = memory_bytes
         await self.restart()
         await self.join()
@@ -50,7 +50,7 @@ class MeasuredClient(NumpyClient):
 
 @asynccontextmanager
 async def federation(folder: Path, **changes: Any) -> AsyncIterator[tuple[str, list[MeasuredClient], Observer]]:
-    """Three clients of 4 GiB under the policy hardware, in round 1."""
+    """Start a federation in round 1, with three 4 GiB clients and the `hardware` rank policy."""
     config = hardware(folder, **changes)
     async with serving(config) as address, observing(address) as observer:
         clients = [MeasuredClient(address, name, 8) for name in ("ada", "bob", "cem")]
@@ -68,7 +68,7 @@ def hardware(folder: Path, **changes: Any) -> CoordinatorConfig:
 
 
 async def one_task(client: NumpyClient) -> int:
-    """Does what is asked, and returns at which rank it was asked."""
+    """Complete the next task and return its rank."""
     task = await client.fetch_task()
     assert await client.do(task) is Outcome.ACCEPTED
     return task.lora_rank
@@ -80,7 +80,7 @@ async def rank_and_reason(observer: Observer, client_id: str) -> tuple[int, str]
     return found.lora_rank, found.rank_reason
 
 
-async def test_a_larger_card_between_rounds_is_used_in_the_next_round(tmp_path: Path) -> None:
+async def test_a_larger_gpu_between_rounds_is_used_in_the_next_round(tmp_path: Path) -> None:
     async with federation(tmp_path) as (_, (ada, bob, cem), observer):
         assert [client.places[0].lora_rank for client in (ada, bob, cem)] == [2, 2, 2]
         small = "hardware: 2 of 2, 4, 8 is the largest that fits 90 % of 4.0 GiB (measured 1.0 GiB + 1.0 GiB a rank)"
@@ -98,7 +98,7 @@ async def test_a_larger_card_between_rounds_is_used_in_the_next_round(tmp_path: 
         assert len((await observer.finished()).last_round.contributions) == 3
 
 
-async def test_a_larger_card_in_the_middle_of_a_task_does_not_change_that_task(tmp_path: Path) -> None:
+async def test_a_larger_gpu_in_the_middle_of_a_task_does_not_change_that_task(tmp_path: Path) -> None:
     async with federation(tmp_path) as (_, (ada, bob, cem), _observer):
         task = await bob.fetch_task()
         await bob.move_to(12 * GIB)
@@ -109,7 +109,7 @@ async def test_a_larger_card_in_the_middle_of_a_task_does_not_change_that_task(t
         assert await one_task(bob) == 8
 
 
-async def test_a_smaller_card_is_heeded_too_from_the_round_after_the_open_one_on(tmp_path: Path) -> None:
+async def test_a_smaller_gpu_lowers_the_rank_after_the_open_round(tmp_path: Path) -> None:
     async with federation(tmp_path, rounds__num_rounds=3) as (_, (ada, bob, cem), observer):
         await bob.move_to(12 * GIB)
         assert [await one_task(client) for client in (ada, bob, cem)] == [2, 2, 2]
@@ -120,7 +120,7 @@ async def test_a_smaller_card_is_heeded_too_from_the_round_after_the_open_one_on
         assert await one_task(bob) == 4
 
 
-async def test_what_an_operator_set_stays(tmp_path: Path) -> None:
+async def test_a_rank_set_by_the_operator_stays(tmp_path: Path) -> None:
     async with federation(tmp_path) as (_, (_, bob, _cem), observer):
         await observer.admin.SetClientRank(admin_pb2.SetClientRankRequest(client_id="bob", lora_rank=3))
         assert await rank_and_reason(observer, "bob") == (3, "set by the operator")
@@ -128,7 +128,7 @@ async def test_what_an_operator_set_stays(tmp_path: Path) -> None:
         assert (bob.places[-1].lora_rank, bob.places[-1].rank_reason) == (3, "set by the operator")
 
 
-async def test_who_was_not_measured_is_named_in_the_status_until_it_is(tmp_path: Path) -> None:
+async def test_the_status_warns_about_a_client_until_it_is_measured(tmp_path: Path) -> None:
     async with federation(tmp_path) as (_, (_, bob, _cem), observer):
         bob.measured = None
         await bob.move_to(4 * GIB)
@@ -139,7 +139,7 @@ async def test_who_was_not_measured_is_named_in_the_status_until_it_is(tmp_path:
         assert not [w for w in (await observer.see()).warnings if w.startswith("not measured")]
 
 
-async def test_a_measurement_that_no_device_has_is_refused_and_changes_nothing(tmp_path: Path) -> None:
+async def test_an_implausible_measurement_is_rejected_and_changes_nothing(tmp_path: Path) -> None:
     async with federation(tmp_path) as (_, (_, bob, _cem), observer):
         before = await rank_and_reason(observer, "bob")
         bob.measured = MemoryMeasurement(base_bytes=1 << 60, bytes_per_rank=1, micro_batch=1, quantization="none")
@@ -148,7 +148,7 @@ async def test_a_measurement_that_no_device_has_is_refused_and_changes_nothing(t
         assert await rank_and_reason(observer, "bob") == before
 
 
-async def test_ranks_and_reasons_outlive_a_restart(tmp_path: Path) -> None:
+async def test_ranks_and_reasons_survive_a_restart(tmp_path: Path) -> None:
     async with federation(tmp_path) as (_, (_, bob, _cem), observer):
         await bob.move_to(12 * GIB)
         before = await rank_and_reason(observer, "bob")
@@ -166,7 +166,7 @@ async def test_a_worker_logs_why_it_has_its_rank(tmp_path: Path) -> None:
     assert (joined["rank"], joined["why"]) == (4, "declared 4")
 
 
-def test_the_list_of_clients_says_why_in_json_and_whose_decision_it_was_in_80_columns(
+def test_the_client_list_shows_the_rank_reason_in_json_and_its_source_in_the_table(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     from canned_coordinator import Canned, client  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""kill -9 at the worst moments: nothing acknowledged is lost, nothing is asked for twice, the bytes stay the same."""
+"""Coordinator restarts after kill -9: no acknowledged work is lost or repeated, and the results are identical."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -49,7 +49,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 async def undisturbed(folder: Path) -> list[str]:
-    """The adapters' digests of a federation to which nothing happened."""
+    """Return the adapter digests of an uninterrupted federation."""
     config = config_of(folder)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
@@ -62,7 +62,7 @@ async def digests(stub) -> list[str]:
     return [summary.adapter_digest for summary in answer.rounds]
 
 
-async def test_a_coordinator_killed_in_the_middle_of_a_round_goes_on_as_if_nothing_had_been(
+async def test_a_coordinator_killed_in_the_middle_of_a_round_resumes_with_identical_results(
     tmp_path: Path, start: Start
 ) -> None:
     process = start()
@@ -86,7 +86,7 @@ async def test_a_coordinator_killed_in_the_middle_of_a_round_goes_on_as_if_nothi
     assert await bob.rpc.begin_upload(bob_task.lease_token, Blob(digest_of(bob_update), len(bob_update))) == half
     assert await bob.upload(bob_task, bob_update) == len(bob_update)
     assert await bob.submit(bob_task, bob_update) is Outcome.ACCEPTED
-    await cem.do(await cem.fetch_task())  # the round's last: the next kill comes while it is aggregated, or just after
+    await cem.do(await cem.fetch_task())  # the last update, so the kill comes during or just after aggregation
     process.kill()
     for client in (ada, bob, cem):
         await client.rpc.close()
@@ -107,7 +107,7 @@ async def test_a_clean_end_answers_those_who_wait_and_a_stopped_federation_goes_
         watch = observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=60)
         assert (await watch.read()).status.clients_connected == 1
         poll = asyncio.create_task(ada.rpc.poll_task(45.0))
-        await ada.rpc.heartbeat(0, Progress("waiting"))  # after it, on the same connection, the poll has arrived
+        await ada.rpc.heartbeat(0, Progress("waiting"))  # same connection, so the poll has arrived by now
         assert await asyncio.to_thread(process.terminate) == 0, process.output
         assert (await poll).tasks == ()
         while await watch.read() is not grpc.aio.EOF:
@@ -131,7 +131,7 @@ async def test_a_coordinator_that_died_while_aggregating_aggregates_the_frozen_i
     assert (kinds.count("RoundOpened"), kinds.count("RoundClosed"), kinds.count("AdapterPublished")) == (1, 1, 1)
 
 
-async def test_a_damaged_update_is_told_by_name_and_nothing_is_published(tmp_path: Path) -> None:
+async def test_a_corrupt_update_is_reported_and_nothing_is_published(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1, rounds__max_attempts=1)
     async with serving(config) as address, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
@@ -145,7 +145,7 @@ async def test_a_damaged_update_is_told_by_name_and_nothing_is_published(tmp_pat
         assert answer.status.phase == status_pb2.PHASE_WAITING_FOR_CLIENTS
 
 
-async def test_a_finished_federation_stays_finished_and_goes_on_serving_its_adapter(tmp_path: Path) -> None:
+async def test_a_finished_federation_stays_finished_and_keeps_serving_its_adapter(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
@@ -157,12 +157,12 @@ async def test_a_finished_federation_stays_finished_and_goes_on_serving_its_adap
     assert entries_of(config) == entries
 
 
-async def test_only_what_is_referred_to_stays_on_disk(tmp_path: Path) -> None:
+async def test_only_referenced_blobs_stay_on_disk(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=3, store__keep_rounds=1)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
         status = await observer.finished()
-    async with serving(config):  # sweeps at its start
+    async with serving(config):  # deletes unreferenced blobs at startup
         kept = FileBlobs(config.state_dir / "blobs").digests()
     assert kept == {status.manifest_digest, status.adapter_digest}
     assert [path for path in (config.state_dir / "uploads").rglob("*") if path.is_file()] == []
@@ -188,7 +188,7 @@ def as_it_was_when_the_round_closed(config: CoordinatorConfig, folder: Path, upd
     return dead
 
 
-async def test_who_was_here_before_a_restart_counts_as_connected_once_it_is_heard(start: Start) -> None:
+async def test_after_a_restart_a_client_counts_as_connected_only_once_it_calls(start: Start) -> None:
     process = start()
     async with clients_of(process.wait_until_listening(), {"ada": 2, "bob": 4}):
         process.kill()
@@ -206,7 +206,7 @@ async def test_who_was_here_before_a_restart_counts_as_connected_once_it_is_hear
             ]
 
 
-async def test_a_report_with_news_of_a_later_version_is_refused_at_the_start(tmp_path: Path) -> None:
+async def test_a_report_with_fields_of_a_newer_version_is_rejected_at_startup(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     async with serving(config) as address, clients_of(address, RANKS) as clients, observing(address) as observer:
         await asyncio.gather(*(client.work() for client in clients))
@@ -218,6 +218,6 @@ async def test_a_report_with_news_of_a_later_version_is_refused_at_the_start(tmp
     assert later != entries
     with closing(SqlJournal(f"sqlite:///{config.state_dir / 'journal.sqlite'}")) as journal:
         journal.append(config.name, later)
-    with pytest.raises(CorruptStore, match="'sigma'; a newer version wrote it, start that one"):
+    with pytest.raises(CorruptStore, match="'sigma'; a newer version wrote it, so run that version"):
         async with serving(config):
             pass

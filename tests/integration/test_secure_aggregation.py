@@ -1,4 +1,4 @@
-"""A federation over gRPC whose coordinator learns sums of updates: what it publishes, and what it never gets."""
+"""Secure aggregation over gRPC: what the coordinator publishes, and what it never receives."""
 
 import asyncio
 import shutil
@@ -33,7 +33,7 @@ from raflora.worker.run import work
 
 
 async def played(folder: Path, **changes: object) -> tuple[Adapter, State]:
-    """A whole federation; its last adapter and its journal's end."""
+    """Run a federation to the end. Return its last adapter and its final state."""
     config = masking(folder, **changes)
     async with serving(config) as address, at_work(folder, address) as sites:
         await asyncio.gather(*sites.values())
@@ -42,7 +42,7 @@ async def played(folder: Path, **changes: object) -> tuple[Adapter, State]:
     return decode(content, Layout(SPEC, 4), "published"), state
 
 
-async def test_a_masked_federation_learns_what_an_open_one_does(tmp_path: Path) -> None:
+async def test_secure_aggregation_gives_the_same_adapter_as_plain_aggregation(tmp_path: Path) -> None:
     masked, state = await played(tmp_path / "masked", aggregation__max_change=4.0)
     opened, _ = await played(tmp_path / "open", aggregation__masked=False)
     for name, factors in opened.modules.items():
@@ -55,7 +55,7 @@ async def test_a_masked_federation_learns_what_an_open_one_does(tmp_path: Path) 
     assert train_loss_of(record) == pytest.approx(0.25, abs=2e-3)
 
 
-async def test_a_site_whose_training_goes_wrong_clips_itself(tmp_path: Path) -> None:
+async def test_a_site_clips_its_own_oversized_update(tmp_path: Path) -> None:
     config = masking(tmp_path, aggregation__max_change=4.0)
     (tmp_path / "dan").mkdir()
     (tmp_path / "dan" / "mishaps").write_text("thousandfold\n")
@@ -70,7 +70,7 @@ async def test_a_site_whose_training_goes_wrong_clips_itself(tmp_path: Path) -> 
 async def test_a_coordinator_that_keeps_everything_cannot_tell_two_updates_apart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has the bytes of every vector, and what is in them might as well be noise."""
+    """The coordinator stores every masked vector, and the bytes are indistinguishable from noise."""
     kept: dict[str, bytes] = {}
 
     def keep(self: FileBlobs, path: Path, digest: str) -> None:
@@ -81,13 +81,13 @@ async def test_a_coordinator_that_keeps_everything_cannot_tell_two_updates_apart
     monkeypatch.setattr(FileBlobs, "adopt", keep)
     _, state = await played(tmp_path, rounds__num_rounds=6)
     sent = {(record.number, c.client_id): c.update.digest for record in state.history for c in record.contributions}
-    # Ada and Bob hold the same data and train the same numbers: in the clear their updates are the same bytes.
+    # Ada and Bob have the same data and train the same values, so their unmasked updates are identical.
     assert len(set(sent.values())) == 30
     vectors = [kept[digest] for digest in sent.values()]
     assert {len(vector) for vector in vectors} == {vector_bytes(SPEC, 2), vector_bytes(SPEC, 4)}
     counts = np.bincount(np.frombuffer(b"".join(vectors), np.uint8), minlength=256)
     expected = counts.sum() / 256
-    assert ((counts - expected) ** 2 / expected).sum() < 400  # chi-squared of 255 degrees: once in 1e8
+    assert ((counts - expected) ** 2 / expected).sum() < 400  # chi-squared, 255 degrees of freedom: p = 1e-8
 
 
 async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp_path: Path) -> None:
@@ -104,9 +104,9 @@ async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp
     shutil.copytree(tmp_path / "backup", config.state_dir)
     after = await finished(config, tmp_path)
     assert [(r.number, r.attempts) for r in after.history] == [(1, 2)]
-    assert after.history[0].adapter_digest != before.history[0].adapter_digest, "what is summed was trained anew"
+    assert after.history[0].adapter_digest != before.history[0].adapter_digest, "the summed updates were retrained"
     refusals = (tmp_path / "ada" / "state" / "refusals.jsonl").read_text()
-    assert "this site has taken part in it already" in refusals
+    assert "this site has already taken part in this sum" in refusals
 
 
 async def finished(config: CoordinatorConfig, folder: Path) -> State:
@@ -121,14 +121,14 @@ async def finished(config: CoordinatorConfig, folder: Path) -> State:
         (
             SitePolicy(require_masked=True),
             {"aggregation__masked": False},
-            "the coordinator of this federation sees every site's",
+            "this federation's coordinator sees every site's update",
         ),
-        (SitePolicy(allowed_keys=()), {"aggregation__masked": False}, "updates leave in masked sums alone"),
-        (SitePolicy(min_organisations=4), {}, "min_organisations is 4; the operator can found"),
+        (SitePolicy(allowed_keys=()), {"aggregation__masked": False}, "secure aggregation is required"),
+        (SitePolicy(min_organisations=4), {}, "min_organisations is 4; the operator can initialize"),
     ],
     ids=["not masked", "not masked, but partners named", "too few"],
 )
-async def test_a_site_does_not_join_what_hides_it_too_little(
+async def test_a_site_does_not_join_a_federation_with_less_protection_than_its_policy_requires(
     tmp_path: Path, policy: SitePolicy, changes: dict[str, object], refusal: str
 ) -> None:
     async with serving(masking(tmp_path, **changes)) as address:
@@ -138,33 +138,33 @@ async def test_a_site_does_not_join_what_hides_it_too_little(
             await work(config, TRAINER)
 
 
-async def test_a_site_sums_its_update_only_with_those_it_names(tmp_path: Path) -> None:
+async def test_a_site_sums_its_update_only_with_allowed_organizations(tmp_path: Path) -> None:
     config = masking(tmp_path, rounds__max_failures=1)
     policies = {"ada": SitePolicy(allowed_organisations=("ada", "bob", "cem", "dan"))}
     async with serving(config) as address, at_work(tmp_path, address, policies) as sites:
         await asyncio.gather(*sites.values())
     [record] = stored(config).history
     assert [c.client_id for c in record.contributions] == ["bob", "cem", "dan", "eve"]
-    assert "a sum with organisation 'eve'" in (tmp_path / "ada" / "state" / "refusals.jsonl").read_text()
+    assert "a sum with organization 'eve'" in (tmp_path / "ada" / "state" / "refusals.jsonl").read_text()
 
 
-async def test_the_status_says_what_is_masked_and_what_is_never_learnt(tmp_path: Path) -> None:
+async def test_the_status_reports_secure_aggregation_and_the_ranks_that_cannot_learn(tmp_path: Path) -> None:
     few = masking(tmp_path, ranks__policy="table", ranks__table=[{"client": "cem", "rank": 2}])
     async with serving(few) as address, at_work(tmp_path, address) as sites, observing(address) as observer:
         await asyncio.gather(*sites.values())
         status = await observer.finished()
         diagnosed = [check async for check in check_connection(Target(address, None, timeout_seconds=20))]
-    assert status.privacy == "updates are masked: the coordinator learns sums of 3 organisations or more"
+    assert status.privacy == "secure aggregation: the coordinator sees only sums over 3 or more organizations"
     assert Counter(p.contributors for p in status.last_round.partitions) == {5: 1, 2: 1}
     never = (
-        "ranks 3-4: 2 organisations train them, and no masked sum of fewer than 3 is opened, so nothing is learnt "
-        "there; let more sites train them, or lower the rank of these"
+        "ranks 3-4: 2 organizations train them, but secure aggregation needs at least 3, so nothing is learned "
+        "there; let more sites train them, or lower these sites' rank"
     )
-    assert [warning for warning in status.warnings if "nothing is learnt there" in warning] == [never]
+    assert [warning for warning in status.warnings if "nothing is learned there" in warning] == [never]
     assert warning("status", never) in diagnosed
 
 
-async def test_a_site_brings_to_its_end_what_its_budget_let_it_begin(tmp_path: Path) -> None:
+async def test_a_site_completes_the_sum_for_its_last_allowed_update(tmp_path: Path) -> None:
     config = masking(tmp_path)
     policies = dict.fromkeys(RANKS, SitePolicy(max_updates=1))
     async with serving(config) as address, at_work(tmp_path, address, policies) as sites:
@@ -172,7 +172,7 @@ async def test_a_site_brings_to_its_end_what_its_budget_let_it_begin(tmp_path: P
     assert len(stored(config).history) == 1
 
 
-async def test_masked_updates_under_a_privacy_budget_are_told_as_private(tmp_path: Path) -> None:
+async def test_masked_updates_under_a_privacy_budget_are_reported_as_private(tmp_path: Path) -> None:
     policies = {"ada": SitePolicy(privacy=PrivacyPolicy(epsilon=8))}
     async with serving(masking(tmp_path)) as address, at_work(tmp_path, address, policies) as sites:
         await asyncio.gather(*sites.values())
@@ -187,10 +187,10 @@ async def test_a_training_too_short_to_be_hidden_in_a_sum_is_refused(tmp_path: P
         with pytest.raises(PolicyRefused, match="this site's records fill 3 of the 4 batches of 16"):
             await work(config, TRAINER)
         (warning,) = (await observer.see()).warnings
-        assert "client 'ada': policy_refused: masked sums: this site's records fill 3" in warning
+        assert "client 'ada': policy_refused: secure aggregation: this site's records fill 3" in warning
 
 
-async def test_three_workers_of_two_organisations_are_told_so_before_anything_is_shared(tmp_path: Path) -> None:
+async def test_three_workers_of_two_organizations_abandon_the_round_before_anything_is_shared(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     config = masking(
         tmp_path,
@@ -209,5 +209,5 @@ async def test_three_workers_of_two_organisations_are_told_so_before_anything_is
                 if answer.status.paused:
                     break
     assert stored(config).last_abandoned == (
-        "its 3 sites are of too few organisations for a masked sum: let in more, 3 are the least"
+        "its 3 sites belong to too few organizations for secure aggregation: let more join, at least 3 are required"
     )

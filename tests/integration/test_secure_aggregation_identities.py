@@ -1,4 +1,4 @@
-"""Masked sums between sites with certificates: keys are signed, and a site can insist on those of its partners."""
+"""Secure aggregation between sites with certificates: keys are signed, and a site can pin its partners' keys."""
 
 import asyncio
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ def offer_of(identities: Identities, name: str) -> Offer:
     return read_offer(sign_offer(plain, ATTEMPT, name, papers.certificate, papers.key).to_bytes(), name)
 
 
-def test_keys_belong_to_the_organisation_of_the_certificate_that_signed_them(identities: Identities) -> None:
+def test_keys_belong_to_the_organization_of_the_certificate_that_signed_them(identities: Identities) -> None:
     offer = offer_of(identities, "clinic-a")
     signer = signer_of(offer, ATTEMPT, "clinic-a", identities.authority.certificate)
     assert signer is not None
@@ -46,19 +46,19 @@ def test_keys_that_somebody_else_has_signed_or_changed_are_refused(identities: I
     offer, authority = offer_of(identities, "clinic-a"), identities.authority.certificate
     stranger = Identities(tmp_path / "stranger").authority.certificate
     for changed, attempt, name, trusted, refusal in (
-        (offer, ATTEMPT, "clinic-b", authority, "a signature that is not of"),
-        (offer, Attempt("m", 1, 2), "clinic-a", authority, "a signature that is not of"),
-        (replace(offer, mask_key=bytes(32)), ATTEMPT, "clinic-a", authority, "a signature that is not of"),
-        (replace(offer, plan="another"), ATTEMPT, "clinic-a", authority, "a signature that is not of"),
-        (replace(offer, num_examples=41), ATTEMPT, "clinic-a", authority, "a signature that is not of"),
-        (offer, ATTEMPT, "clinic-a", stranger, "another authority"),
+        (offer, ATTEMPT, "clinic-b", authority, "the signature was not made by"),
+        (offer, Attempt("m", 1, 2), "clinic-a", authority, "the signature was not made by"),
+        (replace(offer, mask_key=bytes(32)), ATTEMPT, "clinic-a", authority, "the signature was not made by"),
+        (replace(offer, plan="another"), ATTEMPT, "clinic-a", authority, "the signature was not made by"),
+        (replace(offer, num_examples=41), ATTEMPT, "clinic-a", authority, "the signature was not made by"),
+        (offer, ATTEMPT, "clinic-a", stranger, "not issued by this federation's CA"),
         (replace(offer, certificate="none"), ATTEMPT, "clinic-a", authority, "cannot be read"),
     ):
         with pytest.raises(InvalidRequest, match=refusal):
             signer_of(changed, attempt, name, trusted)
 
 
-async def test_a_site_insists_on_its_partners_keys(tmp_path: Path, identities: Identities) -> None:
+async def test_a_site_can_pin_its_partners_keys(tmp_path: Path, identities: Identities) -> None:
     tokens = {name: identities.invite(name).text for name in RANKS}
     assert await sums_of(tmp_path, identities, tokens, {}) == [5]
     known = {name: read_certificate(identity_of(tmp_path, name)).key_digest for name in RANKS}
@@ -74,7 +74,7 @@ async def sums_of(
     policies: Mapping[str, SitePolicy],
     num_rounds: int = 1,
 ) -> list[int]:
-    """Plays on until so many rounds are published; how many sites are in each sum."""
+    """Run until `num_rounds` rounds are published. Return the number of sites in each sum."""
     config = masking(
         folder, server__identity=identities.settings(), rounds__num_rounds=num_rounds, rounds__max_failures=1
     )

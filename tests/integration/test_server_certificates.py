@@ -1,4 +1,4 @@
-"""The coordinator's own papers, as openssl and new connections see them: modern TLS, renewed while it runs."""
+"""The coordinator's certificate as openssl and new connections see it: modern TLS, and renewal without a restart."""
 
 import asyncio
 import re
@@ -31,11 +31,11 @@ from raflora.v1 import federation_pb2, federation_pb2_grpc
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 
 
-# ---------------------------------------------------------------- the coordinator's own papers
+# ---------------------------------------------------------------- the coordinator's certificate
 
 
 async def served_certificate(house: House, pem: Pem) -> x509.Certificate:
-    """What a new connection is shown; openssl asks, so that no library of ours does."""
+    """Return the certificate served to a new connection. Uses openssl as an independent client."""
     folder = house.identities.folder.parent
     (folder / "pem").write_bytes((pem.certificate or b"") + (pem.key or b""))
     asked = await asyncio.to_thread(_s_client, house, folder / "pem", "-no_check_time")
@@ -70,7 +70,7 @@ async def test_the_coordinators_certificate_is_renewed_while_it_runs(tmp_path: P
 
 
 @needs_openssl
-async def test_openssl_finds_modern_tls_a_chain_that_holds_and_nothing_else(tmp_path: Path) -> None:
+async def test_openssl_verifies_the_chain_and_negotiates_only_modern_tls(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
         eve = house.identities.person("eve", Role.OBSERVER)
         certificate = await served_certificate(house, eve)
@@ -85,7 +85,7 @@ async def test_openssl_finds_modern_tls_a_chain_that_holds_and_nothing_else(tmp_
     for refused_one in (tls11, anonymous, cbc):
         assert "Cipher is (NONE)" in refused_one
     usage = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    assert [use.dotted_string for use in usage] == ["1.3.6.1.5.5.7.3.1"]  # serves, and cannot call
+    assert [use.dotted_string for use in usage] == ["1.3.6.1.5.5.7.3.1"]  # serverAuth only, no clientAuth
 
 
 async def test_a_worker_cannot_pose_as_the_coordinator(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ async def test_a_worker_cannot_pose_as_the_coordinator(tmp_path: Path) -> None:
     await server.stop(None)
 
 
-async def test_files_of_another_authority_are_read_again_and_broken_ones_are_not_used(tmp_path: Path) -> None:
+async def test_files_of_an_external_ca_are_reloaded_and_broken_ones_are_not_used(tmp_path: Path) -> None:
     mine, fake = Identities(tmp_path / "mine"), Subject(Role.COORDINATOR, "coordinator", "coordinator")
 
     def write(pem_key: bytes | None = None) -> int:
@@ -133,5 +133,5 @@ async def test_files_of_another_authority_are_read_again_and_broken_ones_are_not
             assert (await served_certificate(house, ada)).serial_number == first
             second = write()
             assert (await served_certificate(house, ada)).serial_number == second
-            write(new_key())  # a key that does not belong to it
+            write(new_key())  # a key that does not match the certificate
             assert (await served_certificate(house, ada)).serial_number == second

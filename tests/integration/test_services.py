@@ -1,4 +1,4 @@
-"""The services as strangers meet them: reflection, health, status, admin verbs, and starts that must fail."""
+"""The gRPC services as a client sees them: reflection, health, status, admin commands, and starts that must fail."""
 
 import asyncio
 import json
@@ -65,7 +65,7 @@ async def test_a_call_can_be_made_from_reflection_alone(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address:
         status = await asyncio.to_thread(call, address)
     assert (status["federation"], status["phase"]) == ("digits", "PHASE_WAITING_FOR_SPEC")
-    assert status["explanation"] == "waiting for the first worker to say which layers are adapted"
+    assert status["explanation"] == "waiting for the first worker to report the adapted layers"
 
 
 async def test_reflection_can_be_switched_off(tmp_path: Path) -> None:
@@ -87,10 +87,10 @@ async def test_every_service_is_healthy(tmp_path: Path, service: str) -> None:
     assert answer.status == health_pb2.HealthCheckResponse.SERVING
 
 
-# ---------------------------------------------------------------- looking
+# ---------------------------------------------------------------- monitoring
 
 
-async def test_the_status_says_who_works_and_what_is_waited_for(tmp_path: Path) -> None:
+async def test_the_status_shows_each_assignment_and_what_the_round_waits_for(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__quorum=2)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         ada, bob, _ = clients
@@ -113,7 +113,7 @@ async def test_the_status_says_who_works_and_what_is_waited_for(tmp_path: Path) 
     assert listed[0].slice_bytes == len(ada.received[1])
 
 
-async def test_a_large_cohort_hears_how_far_it_is(tmp_path: Path) -> None:
+async def test_a_large_cohort_receives_the_round_s_progress(tmp_path: Path) -> None:
     many = {f"client-{number}": 2 for number in range(100)}
     async with serving(config_of(tmp_path, rounds__min_clients=100)) as address, clients_of(address, many) as clients:
         for count, client in enumerate(clients[:3], start=1):
@@ -123,7 +123,7 @@ async def test_a_large_cohort_hears_how_far_it_is(tmp_path: Path) -> None:
                     pass
 
 
-async def test_what_will_not_mend_itself_stands_in_the_status_and_once_in_the_log(tmp_path: Path) -> None:
+async def test_a_persistent_problem_appears_in_the_status_and_once_in_the_log(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=5)
     with capture_logs() as logs:
         async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
@@ -143,7 +143,7 @@ async def test_watching_ends_with_the_finished_federation(tmp_path: Path) -> Non
         assert (await watched).explanation == "finished: 2 of 2 rounds are published"
 
 
-async def test_many_changes_at_once_are_watched_as_few(tmp_path: Path) -> None:
+async def test_rapid_changes_are_coalesced_for_watchers(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
         async with clients_of(address, {"ada": 2}):
             seen, changes = 0, 200
@@ -179,7 +179,7 @@ async def test_rounds_and_clients_come_in_pages(tmp_path: Path) -> None:
     assert first.rounds[0].bytes_received == sum(len(client.sent[1]) for client in clients)
 
 
-async def test_an_adapter_is_fetched_on_from_any_byte(tmp_path: Path) -> None:
+async def test_an_adapter_download_resumes_from_any_byte(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1, adapter__scaling="alpha_over_rank", adapter__lora_alpha=16)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
@@ -198,10 +198,10 @@ async def test_an_adapter_is_fetched_on_from_any_byte(tmp_path: Path) -> None:
     assert list(header.modules) == ["encoder.0.query", "encoder.1.dense"]
 
 
-# ---------------------------------------------------------------- levers
+# ---------------------------------------------------------------- admin commands
 
 
-async def test_the_operator_s_levers(tmp_path: Path) -> None:
+async def test_the_operator_can_pause_resume_close_abort_evict_and_set_a_rank(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__min_clients=2, rounds__num_rounds=3)
     async with serving(config) as address, observing(address) as observer, clients_of(address, BOTH) as (ada, bob):
         admin = observer.admin
@@ -212,7 +212,7 @@ async def test_the_operator_s_levers(tmp_path: Path) -> None:
         async for answer in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=60):
             if answer.status.last_round.round == 1:
                 break
-        assert answer.status.explanation == "paused before round 2; `raflora resume` goes on"
+        assert answer.status.explanation == "paused before round 2; run `raflora resume` to continue"
         assert [c.client_id for c in answer.status.last_round.contributions] == ["ada"]
 
         await admin.Resume(admin_pb2.ResumeRequest())
@@ -226,7 +226,7 @@ async def test_the_operator_s_levers(tmp_path: Path) -> None:
             await bob.rpc.poll_task(0.0)
 
 
-async def test_levers_before_there_is_a_federation_are_refused(tmp_path: Path) -> None:
+async def test_admin_commands_are_rejected_before_the_federation_is_initialized(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
         with pytest.raises(grpc.aio.AioRpcError, match="no worker has joined yet"):
             await observer.admin.Pause(admin_pb2.PauseRequest())
@@ -289,10 +289,10 @@ async def test_an_address_that_others_can_reach_needs_tls(tmp_path: Path, listen
     assert not (tmp_path / "state").exists()
 
 
-async def test_a_founded_federation_cannot_be_given_other_settings(tmp_path: Path) -> None:
+async def test_an_initialized_federation_cannot_be_given_other_settings(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, clients_of(address, {"ada": 2}):
         pass
-    with pytest.raises(ConfigError, match=r"rounds\.seed: 9, but federation 'digits' was founded with 11"):
+    with pytest.raises(ConfigError, match=r"rounds\.seed: 9, but federation 'digits' was initialized with 11"):
         async with serving(config_of(tmp_path, rounds__seed=9)):
             pass
 
@@ -309,7 +309,7 @@ async def test_a_restart_may_change_when_rounds_open_and_close(tmp_path: Path) -
     two = {"ada": 2, "bob": 4}
     config = config_of(tmp_path, rounds__min_clients=3)
     async with serving(config) as address, observing(address) as observer, clients_of(address, two):
-        assert "2 of 3 are here" in (await observer.see()).explanation
+        assert "2 of 3 are active" in (await observer.see()).explanation
     smaller = config_of(tmp_path, rounds__min_clients=2)
     async with serving(smaller) as address, observing(address) as observer:
         async for seen in observer.status.WatchStatus(status_pb2.WatchStatusRequest()):
@@ -331,7 +331,7 @@ async def test_the_operator_sees_why_a_worker_could_not_join(tmp_path: Path) -> 
         assert warning.startswith("a worker could not join: client 'eve': base model eeeeeeeeeeee")
 
 
-async def test_a_spec_file_founds_the_federation_before_anybody_joins(tmp_path: Path) -> None:
+async def test_a_spec_file_initializes_the_federation_before_any_worker_joins(tmp_path: Path) -> None:
     config = config_of(tmp_path, adapter__spec=spec_file(tmp_path), rounds__min_clients=1)
     async with serving(config) as address, observing(address) as observer:
         async for answer in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=60):
@@ -345,18 +345,18 @@ async def test_with_a_spec_file_no_worker_is_waited_for(tmp_path: Path) -> None:
     config = config_of(tmp_path, adapter__spec=spec_file(tmp_path))
     service = CoordinatorService(config, MemoryJournal(), FileBlobs(tmp_path / "blobs"))
     try:
-        assert service.explanation() == "being founded on adapter.spec"
+        assert service.explanation() == "initializing from adapter.spec"
     finally:
         service.close()
 
 
-async def test_a_spec_file_whose_layers_are_too_narrow_ends_the_start(tmp_path: Path) -> None:
+async def test_a_spec_file_whose_layers_are_too_narrow_fails_at_startup(tmp_path: Path) -> None:
     config = config_of(tmp_path, adapter__spec=spec_file(tmp_path), adapter__global_rank=12)
     with pytest.raises(ConfigError, match=r"adapter.global_rank: global rank 12: module encoder.1.dense is 11 x 20"):
         await run_coordinator(config)
 
 
-async def test_a_spec_file_of_another_base_model_ends_the_start(tmp_path: Path) -> None:
+async def test_a_spec_file_of_another_base_model_fails_at_startup(tmp_path: Path) -> None:
     other = digest_of(b"another base model")
     config = config_of(tmp_path, adapter__spec=spec_file(tmp_path), model__base_model_digest=other)
     with pytest.raises(BaseModelMismatch, match=f"adapter.spec: base model {BASE_MODEL[:12]}, but .*{other[:12]}"):
@@ -364,9 +364,9 @@ async def test_a_spec_file_of_another_base_model_ends_the_start(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("spec", "complaint"), [("{", "is not what `raflora spec` writes"), (None, "cannot be read: No such file")]
+    ("spec", "complaint"), [("{", "is not a file written by `raflora spec`"), (None, "cannot be read: No such file")]
 )
-async def test_a_bad_spec_file_is_told_as_a_config_error(tmp_path: Path, spec: str | None, complaint: str) -> None:
+async def test_a_bad_spec_file_is_reported_as_a_config_error(tmp_path: Path, spec: str | None, complaint: str) -> None:
     file = tmp_path / "spec.json"
     if spec is not None:
         file.write_text(spec)
@@ -375,12 +375,12 @@ async def test_a_bad_spec_file_is_told_as_a_config_error(tmp_path: Path, spec: s
         assert process.wait() == 2, process.output
         assert complaint in " ".join(" ".join(process.output).split())
         assert "Traceback" not in "".join(process.output)
-        assert "listening" not in "".join(process.output), "who cannot be founded must not be called healthy"
+        assert "listening" not in "".join(process.output), "a coordinator that cannot initialize must not look healthy"
     finally:
         process.close()
 
 
-async def test_the_status_names_whose_worker_is_older_than_the_coordinator(tmp_path: Path) -> None:
+async def test_the_status_names_the_workers_that_are_older_than_the_coordinator(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
         for name, version in (("ada", "0.1.0"), ("bob", software_version())):
             client = NumpyClient(address, name, 2)

@@ -1,4 +1,4 @@
-"""`raflora worker` for a folder of settings: one process, as many federations, a single device."""
+"""`raflora worker` with a folder of settings files: one process serves several federations on a single device."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ FEDERATIONS = ("eyes", "lungs", "skin")
 
 @pytest.fixture
 async def federations(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[dict[str, Observer]]:
-    """Three coordinators that want one client, or as many as asked for, and in the folder `sites` settings for each."""
+    """Three coordinators that wait for `param` clients (default 1), with worker settings for each in `sites`."""
     base, data = save_bert(tmp_path / "base"), tmp_path / "notes.jsonl"
     data.write_text("".join(json.dumps({"text": f"{word} film", "label": word}) + "\n" for word in ("no", "yes") * 8))
     (tmp_path / "sites").mkdir()
@@ -67,7 +67,7 @@ def service(*arguments: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 def ended(process: "subprocess.Popen[str]") -> list[dict[str, Any]]:
-    """The lines of its log that are its own."""
+    """Wait for the process to exit and return its JSON log lines."""
     _, said = process.communicate(timeout=START_SECONDS)
     return [json.loads(line) for line in said.splitlines() if line.startswith("{")]
 
@@ -79,7 +79,7 @@ async def test_one_service_takes_part_in_three_federations_with_one_trainer_at_a
     (tmp_path / "sites/broken.toml").write_text("rank = 4\nrankk = 5\n")
     with service("--config", str(tmp_path / "sites")) as process:
         log = await asyncio.to_thread(ended, process)
-    assert process.returncode == 2  # of the broken one, when the others had ended
+    assert process.returncode == 2  # the broken file's exit code, after the others have finished
     for observer in federations.values():
         status = await observer.see()
         assert (status.last_round.round, status.phase) == (1, status_pb2.PHASE_FINISHED)
@@ -96,8 +96,8 @@ async def test_one_service_takes_part_in_three_federations_with_one_trainer_at_a
     assert named == set(FEDERATIONS)
 
 
-@pytest.mark.parametrize("federations", [2], indirect=True)  # so that none is over before
-async def test_sigterm_ends_all_in_good_order(federations: dict[str, Observer], tmp_path: Path) -> None:
+@pytest.mark.parametrize("federations", [2], indirect=True)  # so that no federation finishes early
+async def test_sigterm_stops_all_workers_cleanly(federations: dict[str, Observer], tmp_path: Path) -> None:
     files = [word for name in FEDERATIONS[:2] for word in ("--config", str(tmp_path / f"sites/{name}.toml"))]
     with service(*files, "--set", "log_level=info") as process:
         for name in FEDERATIONS[:2]:
@@ -129,7 +129,7 @@ def test_settings_that_would_clash_are_refused_with_both_names(tmp_path: Path) -
         assert f"{first} and {second} have the same {key}" in said
 
 
-def test_the_doctor_looks_at_every_file_of_a_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_checks_every_file_in_a_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in FEDERATIONS:
         (tmp_path / f"{name}.toml").write_text("rank = 4\nrankk = 5\n")
     assert main(["doctor", "--config", str(tmp_path), "--role", "worker", "--format", "json"]) == 1

@@ -1,4 +1,4 @@
-"""What a simulation publishes is what a coordinator with real workers publishes, byte for byte, round for round."""
+"""In every round, a simulation publishes the same bytes as a coordinator with real workers."""
 
 import asyncio
 import json
@@ -40,7 +40,7 @@ JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expecta
 @pytest.fixture(autouse=True)
 def _one_thread() -> Iterator[None]:
     before = torch.get_num_threads()
-    torch.set_num_threads(1)  # as the workers: bits can depend on it
+    torch.set_num_threads(1)  # like the workers; the exact results can depend on the thread count
     yield
     torch.set_num_threads(before)
 
@@ -63,7 +63,7 @@ def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPl
 
 
 def material_in(folder: Path, modules_to_save: tuple[str, ...] = ()) -> RunResources:
-    """The tiny ViT, and pictures whose bright side is to be named."""
+    """Build run resources from the tiny ViT and images labeled with their bright side."""
     order = replace(VIT_ORDER, modules_to_save=modules_to_save)
     save_vit(folder)
     rows = side_images(NUM_EXAMPLES)
@@ -89,7 +89,7 @@ def material_in(folder: Path, modules_to_save: tuple[str, ...] = ()) -> RunResou
 
 
 def served(config: CoordinatorConfig, folder: Path, work: LocalWork) -> CoordinatorConfig:
-    """The simulation's own settings for a coordinator in a folder, which is told the spec by a file."""
+    """Adapt the simulation's settings for a real coordinator that reads the adapter spec from a file."""
     folder.mkdir()
     (folder / "spec.json").write_text(spec_json(work.spec, work.base_model_digest))
     return config.model_copy(
@@ -102,7 +102,7 @@ def served(config: CoordinatorConfig, folder: Path, work: LocalWork) -> Coordina
 
 
 def worker_of(folder: Path, base: Path, address: str, client: SimulatedClient) -> WorkerConfig:
-    """A worker that holds what the simulated client trains on."""
+    """Return the settings of a worker that has the simulated client's training data."""
     state_dir, rows = folder / client.client_id, side_images(NUM_EXAMPLES)
     state_dir.mkdir()
     (state_dir / "train.jsonl").write_text("".join(json.dumps(rows[index]) + "\n" for index in client.train))
@@ -118,14 +118,14 @@ def worker_of(folder: Path, base: Path, address: str, client: SimulatedClient) -
 
 
 async def until(observer: Observer, is_so: Callable[[status_pb2.FederationStatus], bool]) -> None:
-    """Follows the federation until its status is so."""
+    """Watch the federation until its status satisfies `is_so`."""
     async for answer in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=JOIN_SECONDS):
         if is_so(answer.status):
             return
 
 
 async def serve(config: CoordinatorConfig, folder: Path, base: Path, clients: tuple[SimulatedClient, ...]) -> None:
-    """The federation over gRPC; like the simulated one it opens no round before everybody has joined."""
+    """Run the federation over gRPC. As in the simulation, no round opens until every client has joined."""
     async with serving(config) as address, observing(address) as observer:
         await until(observer, lambda status: status.phase != status_pb2.PHASE_WAITING_FOR_SPEC)
         await observer.admin.Pause(admin_pb2.PauseRequest())
@@ -149,7 +149,7 @@ def told_by(journal_file: Path) -> tuple[str, list[tuple[str, ...]], list[str]]:
 
 
 def clipped_in(journal_file: Path) -> list[str]:
-    """Whose updates were clipped."""
+    """Return the IDs of the clients whose updates were clipped."""
     journal = SqlJournal(f"sqlite:///{journal_file}")
     try:
         published = [e for entry in journal.read("points") if isinstance(e := event_of(entry), AdapterPublished)]

@@ -1,4 +1,4 @@
-"""`raflora simulate --ray` on a cluster of two nodes: the bytes of one machine, also when a node dies in the middle."""
+"""`raflora simulate --ray` on a two-node cluster gives the same bytes as one machine, even if a node dies."""
 
 import itertools
 import os
@@ -64,7 +64,7 @@ def tables(results: Path) -> Mapping[str, bytes]:
     return {name: (results / f"{name}.csv").read_bytes() for name in ("rounds", "partitions", "accuracy")}
 
 
-def test_a_cluster_gives_the_bytes_of_one_machine_also_when_a_node_dies(
+def test_a_cluster_gives_the_same_bytes_as_one_machine_even_if_a_node_dies(
     cluster: tuple[Any, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "tiny.toml").write_text(SETTINGS, encoding="utf-8")
@@ -81,24 +81,24 @@ def test_a_cluster_gives_the_bytes_of_one_machine_also_when_a_node_dies(
     moved = SimulationScreen.moved
 
     def moved_once(screen: SimulationScreen, plan: RunPlan, progress: RunProgress) -> None:
-        """The first client is done: the others of its round are being trained."""
+        """Kill the node after the first client is done, while the rest of its round is training."""
         monkeypatch.setattr(SimulationScreen, "moved", moved)
         whole.remove_node(mortal, allow_graceful=False)
 
     monkeypatch.setattr(SimulationScreen, "moved", moved_once)
     assert main([*arguments, "--out", str(tmp_path / "torn"), "--ray", whole.address]) == 0
     assert (published(tmp_path / "torn"), tables(tmp_path / "torn")) == expected
-    assert "; others take over" in capsys.readouterr().out
+    assert "; other trainers take over" in capsys.readouterr().out
 
 
 class Endless(PutBase):
-    """An order that whoever receives it never has done with."""
+    """A request that blocks the receiving process forever when it is unpickled."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return signal.pause, ()
 
 
-def test_a_trainer_that_hangs_is_given_up(
+def test_a_trainer_that_hangs_is_reported_as_lost(
     cluster: tuple[Any, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_backend, "SILENCE_SECONDS", 0.0)
@@ -106,7 +106,7 @@ def test_a_trainer_that_hangs_is_given_up(
     trainer = fleet.start(fleet.devices()[0])
     try:
         assert trainer.ask(Hello()) == software_version()
-        with pytest.raises(TrainerLost, match="said nothing for 0 s"):
+        with pytest.raises(TrainerLost, match="did not respond for 0 s"):
             trainer.ask(Endless({}))
     finally:
         trainer.end()
@@ -114,7 +114,7 @@ def test_a_trainer_that_hangs_is_given_up(
 
 
 @pytest.mark.parametrize("ray_tells", [True, False])
-def test_a_cluster_that_is_not_there_is_a_sentence(
+def test_an_unreachable_cluster_gives_a_clear_error(
     ray_tells: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not ray_tells:
@@ -124,22 +124,22 @@ def test_a_cluster_that_is_not_there_is_a_sentence(
         taken.bind(("127.0.0.1", 0))  # and does not listen
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         assert main(["simulate", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "out"), "--ray", address]) == 2
-    assert f"--ray {address}: nobody answers at {address}" in capsys.readouterr().err
+    assert f"--ray {address}: cannot connect to {address}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("kill", "sentence"),
     [
-        ("kill_gcs_server", "the head of the Ray cluster has gone: nobody answers at "),
-        ("kill_raylet", "Ray's node on this machine has gone"),
+        ("kill_gcs_server", "the head of the Ray cluster is unreachable: cannot connect to "),
+        ("kill_raylet", "the Ray node on this machine is down"),
     ],
 )
-def test_without_the_head_or_its_own_node_the_command_says_how_to_go_on(
+def test_without_the_head_or_the_local_node_the_command_explains_how_to_resume(
     kill: str, sentence: str, tmp_path: Path
 ) -> None:
     (tmp_path / "tiny.toml").write_text(SETTINGS.replace("num_rounds = 3", "num_rounds = 100000"), encoding="utf-8")
     arguments = ["simulate", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "out")]
-    patience = {"RAY_gcs_rpc_server_reconnect_timeout_s": "5"}  # Ray's own is a minute
+    patience = {"RAY_gcs_rpc_server_reconnect_timeout_s": "5"}  # Ray's default is a minute
     with (
         two_nodes() as (cluster, _),
         subprocess.Popen(
@@ -160,4 +160,4 @@ def test_without_the_head_or_its_own_node_the_command_says_how_to_go_on(
     assert process.returncode == 1
     assert not any("state-dump" in line for line in said)
     assert any(sentence in line for line in said), said
-    assert any("the same command then goes on from the last finished round" in line for line in said)
+    assert any("the same command then resumes from the last finished round" in line for line in said)

@@ -1,4 +1,4 @@
-"""`execute_on_model` as the command uses it: the digits that come with scikit-learn, the demo's own base model, real training."""
+"""`execute_on_model` with real training, on scikit-learn's digits and the demo's base model."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -38,7 +38,7 @@ RAFLORA, FLORA, FFA = first_plans(EXPERIMENT)
 @pytest.fixture(autouse=True)
 def _one_thread() -> Iterator[None]:
     before = torch.get_num_threads()
-    torch.set_num_threads(1)  # bits can depend on it
+    torch.set_num_threads(1)  # the exact results can depend on the thread count
     yield
     torch.set_num_threads(before)
 
@@ -65,7 +65,7 @@ def test_runs_share_a_model_and_leave_no_trace_on_it(prepared: PreparedExperimen
     )
 
 
-def test_a_script_of_one_s_own_plays_all_clients(prepared: PreparedExperiment, tmp_path: Path) -> None:
+def test_a_custom_training_script_trains_all_clients(prepared: PreparedExperiment, tmp_path: Path) -> None:
     given = EXPERIMENT.model_dump()
     given["model"]["script"] = (own_simulated.__file__, str(tmp_path / "seen"))
     given["model"]["target_modules"] = ("up", "down")
@@ -86,7 +86,7 @@ def test_a_script_of_one_s_own_plays_all_clients(prepared: PreparedExperiment, t
         rounds = read_results(tmp_path / plan.key.arm).rounds
         assert rounds[-1].train_loss < rounds[0].train_loss
     work.close()
-    seen = [line.split() for line in (tmp_path / "seen").read_text().splitlines()]  # the script came to its end
+    seen = [line.split() for line in (tmp_path / "seen").read_text().splitlines()]  # the script ran to its end
     assert len(seen) == 18
     assert {rank for rank, _ in seen} <= {"2", "4"}
     assert all(0 < int(count) < 1700 for _, count in seen)

@@ -1,4 +1,4 @@
-"""A simulated run that is killed goes on where it was: the same bytes and rows as if nothing had happened."""
+"""A killed simulation resumes and produces the same bytes and result rows as an uninterrupted one."""
 
 import os
 import signal
@@ -16,7 +16,7 @@ from raflora.simulation.results import read_results
 
 
 def kill_in_the_middle(folder: Path, method: str, at_training: int) -> None:
-    """Plays the run as a process of its own and kills it, -9, while a client trains."""
+    """Start the run in a subprocess and send it SIGKILL while a client trains."""
     command = [sys.executable, numpy_site.__file__, str(folder), method, str(at_training)]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, text=True) as process:
@@ -43,7 +43,7 @@ def test_a_killed_run_ends_as_an_undisturbed_one(method: str, at_training: int, 
     work = NumpyWork()
     execute_run(plan, material_on(work), killed)
 
-    assert len(work.trained) == 24 - at_training // 6 * 6, "only the round that was cut short is trained again"
+    assert len(work.trained) == 24 - at_training // 6 * 6, "only the interrupted round is trained again"
     one, other = read_results(whole), read_results(killed)
     assert (one.rounds, one.partitions, one.accuracy) == (other.rounds, other.partitions, other.accuracy)
     assert kinds_in(killed) == kinds_in(whole)

@@ -1,4 +1,4 @@
-"""A site withdraws for good: an operator removes it with one command, beside rounds that go on."""
+"""An operator permanently removes a site with one command while rounds continue."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 
 def flags_of(folder: Path, pem: Pem) -> list[str]:
-    """How a person shows these files to the command line."""
+    """Write the TLS files and return the command-line flags that name them."""
     folder.mkdir()
     parts = {"ca-file": pem.authority, "certificate-file": pem.certificate, "key-file": pem.key}
     for name, content in parts.items():
@@ -35,7 +35,7 @@ def flags_of(folder: Path, pem: Pem) -> list[str]:
 
 @asynccontextmanager
 async def member_of(house: House, site: str, pem: Pem | None = None) -> AsyncIterator[NumpyClient]:
-    """The one worker of a site, joined; without a certificate the site was just invited."""
+    """Yield a site's only worker, already joined. Without `pem`, the site is invited and enrolled first."""
     pem = pem or await house.enrol(house.identities.joining(site), new_key())
     client = NumpyClient(house.address, site, 4)
     await client.rpc.close()
@@ -49,7 +49,7 @@ async def member_of(house: House, site: str, pem: Pem | None = None) -> AsyncIte
 
 
 async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    with capture_logs():  # the coordinator in this process writes to the same place
+    with capture_logs():  # the coordinator in this process logs to the same stream
         status = await asyncio.to_thread(main, arguments)
     said = capsys.readouterr()
     return status, said.out, said.err
@@ -60,7 +60,7 @@ async def standing_of(observer: Observer, client_id: str) -> str:
     return next(c.membership for c in clients if c.client_id == client_id)
 
 
-async def test_a_removed_site_leaves_only_what_adapters_are_made_of(
+async def test_a_removed_site_leaves_only_its_contribution_to_published_adapters(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     identities = Identities(tmp_path / "authority")
@@ -82,13 +82,13 @@ async def test_a_removed_site_leaves_only_what_adapters_are_made_of(
                     assert await client.do(await client.fetch_task()) is Outcome.ACCEPTED
             assert await dan.do(await dan.fetch_task()) is Outcome.ACCEPTED
             sent = [path for path in config.state_dir.rglob("*") if path.is_file() and path.read_bytes() == dan.sent[2]]
-            assert sent, "its update of round 2 is kept"
+            assert sent, "its update for round 2 is stored"
 
             before = len(entries_of(config))
             status, out, _ = await run(capsys, *remove, "--preview")
             assert (status, len(entries_of(config))) == (0, before)
-            assert "its update of round 2" in out
-            assert "its part in every adapter since round 1 (1 update)" in out
+            assert "its update for round 2" in out
+            assert "its contribution to every adapter since round 1 (1 update)" in out
 
             status, out, _ = await run(capsys, *remove, "--format", "json")
             said = json.loads(out)
@@ -108,19 +108,19 @@ async def test_a_removed_site_leaves_only_what_adapters_are_made_of(
             parts = {AUTHORITY_FILE: operator.authority, CERTIFICATE_FILE: operator.certificate, KEY_FILE: operator.key}
             for name, content in {**parts, ADDRESS_FILE: address.encode()}.items():
                 IdentityFolder(tmp_path / "operator").write(name, content or b"")
-            for folder in (tmp_path, tmp_path / "authority"):  # as the other verbs take it
+            for folder in (tmp_path, tmp_path / "authority"):  # the other commands accept both, too
                 status, out, _ = await run(capsys, "site", "remove", "dan", "--folder", str(folder))
                 again = out.splitlines()[-1]
-                assert (status, again) == (0, "site dan was removed before, and nothing more of it can be")
+                assert (status, again) == (0, "site dan was already removed; there is nothing more to delete")
             await asyncio.gather(ada.work(), bob.work())
             assert (await observer.finished()).round == 2
     async with serving(config) as address, channel_as(address, operator) as channel:
         assert await standing_of(Observer(channel), "dan") == "withdrawn"
-        async with member_of(House(address, identities, config), "dan"):  # invited anew
+        async with member_of(House(address, identities, config), "dan"):  # invited again
             assert await standing_of(Observer(channel), "dan") == "active"
 
 
-async def test_without_certificates_a_removed_client_is_shut_out_as_well(
+async def test_without_certificates_a_removed_client_cannot_rejoin_either(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with (
@@ -133,14 +133,14 @@ async def test_without_certificates_a_removed_client_is_shut_out_as_well(
         status, out, _ = await run(capsys, "site", "remove", "dan", "--coordinator", address)
         assert (status, out.splitlines()[-1]) == (
             0,
-            "stays: its name in journal and log; no adapter was made with it",
+            "kept: its name in the journal and the log; it contributed to no adapter",
         )
         with pytest.raises(Evicted, match="withdrawn"):
             await dan.join()
         assert await standing_of(observer, "dan") == "withdrawn"
 
 
-async def test_a_backup_from_before_its_first_round_gives_an_adapter_without_it(tmp_path: Path) -> None:
+async def test_a_backup_from_before_a_site_s_first_round_gives_an_adapter_without_that_site(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     rounds = {"num_rounds": 3, "min_clients": 2}
     config = config_of(tmp_path / "fed", server__identity=identities.settings(), rounds=rounds)

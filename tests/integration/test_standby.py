@@ -1,4 +1,4 @@
-"""Two coordinators of one federation, with the journal in PostgreSQL: one serves, the other waits."""
+"""Failover between a leader and a standby coordinator that share a journal in PostgreSQL."""
 
 import asyncio
 import os
@@ -52,7 +52,7 @@ pytestmark = needs_postgres
 
 @pytest.fixture
 def start(tmp_path: Path, database: str) -> Iterator[Start]:
-    """Starts a coordinator on a machine of this name: the same settings, the same state folder."""
+    """A function that starts a coordinator on a named machine. All machines share the settings and state folder."""
     started: list[CoordinatorProcess] = []
 
     def start(machine: str, **changes: object) -> CoordinatorProcess:
@@ -81,7 +81,7 @@ async def test_a_standby_takes_over_from_one_that_sleeps_and_the_sleeper_from_on
         assert await health_at(waiting) == health_pb2.HealthCheckResponse.SERVING
         async with clients_of(waiting, RANKS) as (new_ada, new_bob, _), observing(waiting) as successor:
             await warning_that_nobody_waits(successor)
-            assert await new_ada.submit(ada_task, ada.sent[1]) is Outcome.DUPLICATE, "what was acknowledged is there"
+            assert await new_ada.submit(ada_task, ada.sent[1]) is Outcome.DUPLICATE, "acknowledged updates survive"
             os.kill(first.pid, signal.SIGCONT)
             with pytest.raises(Unavailable):
                 await bob.do(bob_task)
@@ -98,7 +98,7 @@ async def test_a_standby_takes_over_from_one_that_sleeps_and_the_sleeper_from_on
     assert first.terminate() == 0
 
 
-async def test_who_knows_both_goes_on_with_the_other(
+async def test_a_client_that_knows_both_addresses_fails_over(
     start: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = start("a")
@@ -114,22 +114,22 @@ async def test_who_knows_both_goes_on_with_the_other(
         for client, task in zip(others, tasks[1:], strict=True):
             assert await contact.insist(partial(client.do, task)) is Outcome.ACCEPTED
     await health(connection=Connection(coordinator=both))
-    assert capsys.readouterr().out.endswith("serving\n"), "as every command does"
+    assert capsys.readouterr().out.endswith("serving\n"), "commands fail over, too"
 
 
 @asynccontextmanager
 async def line_to(database: str) -> AsyncIterator[tuple[FaultProxy, str]]:
-    """A line that breaks when it is told to, and the database's URL at its other end."""
+    """Yield a fault-injecting proxy to the database, and the database URL through that proxy."""
     async with FaultProxy("{0.host}:{0.port}".format(make_url(database))) as line:
         host, _, port = line.address.rpartition(":")
         yield line, make_url(database).set(host=host, port=int(port)).render_as_string(hide_password=False)
 
 
-async def test_who_had_to_wait_for_the_place_of_a_dead_one_misses_nobody(start: Start, database: str) -> None:
+async def test_a_coordinator_that_waited_for_a_dead_leader_s_lock_does_not_warn(start: Start, database: str) -> None:
     async with line_to(database) as (line, journal):
         first = start("a", store__journal=journal)
         await asyncio.to_thread(first.wait_until_listening)
-        line.hold()  # as when its machine loses power: the database does not hear of its end
+        line.hold()  # like a power loss: the database does not see the connection close
         first.kill()
         async with observing(await asyncio.to_thread(start("a").wait_until_listening)) as observer:
             await asyncio.to_thread(renewed, database, 3)
@@ -137,7 +137,7 @@ async def test_who_had_to_wait_for_the_place_of_a_dead_one_misses_nobody(start: 
 
 
 def renewed(database: str, times: int) -> None:
-    """Returns once the first place was renewed so often."""
+    """Wait until the leader lock has been renewed `times` times."""
     engine = sql.create_engine(database, isolation_level="AUTOCOMMIT")
     newest = "SELECT max(query_start) FROM pg_stat_activity WHERE query LIKE '%%FILTER (WHERE granted)%%' AND pid <> "
     with engine.connect() as connection:
@@ -147,7 +147,7 @@ def renewed(database: str, times: int) -> None:
     engine.dispose()
 
 
-async def test_who_is_first_no_more_refuses_nobody(start: Start, database: str) -> None:
+async def test_a_former_leader_is_unavailable_instead_of_rejecting_requests(start: Start, database: str) -> None:
     async with line_to(database) as (line, journal):
         address = await asyncio.to_thread(start("a", store__journal=journal).wait_until_listening)
         second = start("b")
@@ -155,16 +155,16 @@ async def test_who_is_first_no_more_refuses_nobody(start: Start, database: str) 
         async with clients_of(address, RANKS) as clients:
             await clients[0].fetch_task()
             line.hold()
-            line.cut()  # its place is free at once, and it finds out some seconds later
+            line.cut()  # the leader lock is released at once, and the leader notices a few seconds later
             async with clients_of(await asyncio.to_thread(second.wait_until_listening), RANKS) as others:
                 task = await others[0].fetch_task()
-                with pytest.raises(Unavailable):  # and not "this lease was never given"
+                with pytest.raises(Unavailable):  # rather than an error about an unknown lease
                     await clients[0].upload(task, b"x" * 100)
 
 
-async def test_one_with_another_state_folder_is_refused(start: Start, tmp_path: Path) -> None:
+async def test_a_standby_with_another_state_folder_is_refused(start: Start, tmp_path: Path) -> None:
     address = await asyncio.to_thread(start("a").wait_until_listening)
-    async with clients_of(address, RANKS):  # the first who comes founds the federation
+    async with clients_of(address, RANKS):  # the first client initializes the federation
         second = start("b", state_dir=str(tmp_path / "another"))
         assert await asyncio.to_thread(second.wait) == ExitCode.USAGE
         assert "all coordinators of a federation need the same state_dir" in "".join(second.output)
@@ -182,17 +182,17 @@ async def test_a_standby_is_seen_in_the_status_and_ends_at_sigterm(start: Start,
     async with observing(address) as observer:
         assert (await somebody_waits(observer)).term == 1
     checks = await asyncio.to_thread(lambda: [*check_coordinator(config_of(tmp_path, store__journal=database), 0.0)])
-    assert f"{socket.gethostname()} serves; 1 more waiting to take over" in [check.found for check in checks]
+    assert f"{socket.gethostname()} is the leader; 1 more on standby" in [check.found for check in checks]
     assert await verdict_on_the_ways_to(f"{waiting},{address}") is Verdict.OK
     for is_joining in (False, True):
         found = await verdict_on_the_ways_to(f"{waiting},127.0.0.1:1", is_joining=is_joining)
-        assert found is Verdict.FAILED, "the way to the one that serves may be the broken one"
+        assert found is Verdict.FAILED, "the unreachable address may be the leader's"
     assert await asyncio.to_thread(second.terminate) == 0
     async with observing(address) as observer:
         await warning_that_nobody_waits(observer)
 
 
-async def test_a_doctor_beside_a_standby_knows_whose_its_port_is(start: Start, tmp_path: Path, database: str) -> None:
+async def test_doctor_recognizes_the_port_of_a_local_standby(start: Start, tmp_path: Path, database: str) -> None:
     start("a").wait_until_listening()
     own: dict[str, Any] = {"state_dir": str(tmp_path / "own"), "store__journal": database}
     waiting = start("b", **own, store__blobs="s3://bucket/digits").wait_until("on standby")["address"]
@@ -200,7 +200,7 @@ async def test_a_doctor_beside_a_standby_knows_whose_its_port_is(start: Start, t
         lambda: [*check_coordinator(config_of(tmp_path, **own, server__listen=waiting), 0.0)]
     )
     port = next(check for check in checks if check.name == "port")
-    assert (port.verdict, port.found) == (Verdict.OK, f"{waiting} is taken, by the coordinator that runs")
+    assert (port.verdict, port.found) == (Verdict.OK, f"{waiting} is in use by the running coordinator")
 
 
 async def verdict_on_the_ways_to(addresses: str, *, is_joining: bool = False) -> Verdict:
@@ -217,11 +217,11 @@ async def somebody_waits(observer: Observer) -> status_pb2.FederationStatus:
 
 async def warning_that_nobody_waits(observer: Observer) -> None:
     async with asyncio.timeout(START_SECONDS):
-        while not any("no other coordinator waits" in warning for warning in (await observer.see()).warnings):
+        while not any("no standby coordinator is waiting" in warning for warning in (await observer.see()).warnings):
             pass
 
 
-async def test_who_lost_the_first_place_and_waits_for_the_database_ends_at_sigterm(
+async def test_a_former_leader_that_waits_for_the_database_exits_on_sigterm(
     start: Start, postgres: str, database: str
 ) -> None:
     first = start("a")
@@ -235,7 +235,7 @@ async def test_who_lost_the_first_place_and_waits_for_the_database_ends_at_sigte
     assert await asyncio.to_thread(first.terminate) == -signal.SIGTERM
 
 
-async def test_who_begins_anew_waits_for_a_database_that_has_gone_away_again(
+async def test_a_restarted_coordinator_waits_for_a_database_that_is_unavailable_again(
     start: Start, postgres: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(RESTART_VARIABLE, "1")
@@ -246,7 +246,7 @@ async def test_who_begins_anew_waits_for_a_database_that_has_gone_away_again(
     assert await asyncio.to_thread(first.wait_until_listening)
 
 
-async def test_while_the_database_is_away_who_waits_for_it_says_so(start: Start, postgres: str, database: str) -> None:
+async def test_waiting_coordinators_report_a_database_outage(start: Start, postgres: str, database: str) -> None:
     first = start("a")
     address = await asyncio.to_thread(first.wait_until_listening)
     waiting = (await asyncio.to_thread(start("b").wait_until, "on standby"))["address"]
@@ -254,21 +254,21 @@ async def test_while_the_database_is_away_who_waits_for_it_says_so(start: Start,
         await somebody_waits(observer)
     cut_off(postgres, database)
     await asyncio.to_thread(first.wait_until, "beginning anew, to wait for the first place")
-    with pytest.raises(DatabaseAway, match="the database that holds the journal does not answer"):
+    with pytest.raises(DatabaseAway, match="the journal's database does not respond"):
         await list_clients(Connection(coordinator=f"{address},{waiting}"))
     with pytest.raises(DatabaseAway):
         async with clients_of(waiting, {"ada": 2}):
             pass
 
 
-async def test_who_waits_for_the_manifest_ends_at_sigterm(
+async def test_a_coordinator_that_waits_for_the_manifest_exits_on_sigterm(
     start: Start, tmp_path: Path, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(config_of(tmp_path, store__journal=database)) as address, clients_of(address, {"ada": 2}):
-        pass  # the first who comes founds the federation
+        pass  # the first client initializes the federation
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"):
         monkeypatch.setenv(name, "any")
-    with socket.socket() as silent:  # refuses everybody
+    with socket.socket() as silent:  # refuses every connection
         silent.bind(("127.0.0.1", 0))
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
         monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
@@ -278,7 +278,7 @@ async def test_who_waits_for_the_manifest_ends_at_sigterm(
 
 
 @pytest.mark.parametrize("trouble", [TooBusy, Unavailable])
-async def test_who_finds_the_database_full_or_away_asks_again(
+async def test_a_coordinator_retries_if_the_database_is_busy_or_unavailable(
     tmp_path: Path, database: str, trouble: type[RafloraError]
 ) -> None:
     troubles = [trouble("try again later")]
@@ -296,19 +296,19 @@ async def test_who_finds_the_database_full_or_away_asks_again(
     assert not troubles
 
 
-async def test_who_loses_the_database_while_taking_over_is_to_begin_anew(
+async def test_a_coordinator_that_loses_the_database_during_failover_must_restart(
     tmp_path: Path, postgres: str, database: str
 ) -> None:
     arm(lambda step: cut_off(postgres, database) if step == "seat.taken" else None)
     try:
-        with pytest.raises(NotLeader, match=r"could not go on: .* out of reach"):
+        with pytest.raises(NotLeader, match=r"could not continue: .* unreachable"):
             async with serving(config_of(tmp_path, store__journal=database)):
                 pass
     finally:
         arm(None)
 
 
-def test_a_lost_database_is_told_in_a_sentence_and_not_by_its_library(
+def test_a_lost_database_gives_a_clear_error_and_no_library_logs(
     postgres: str, database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     journal, seat = SqlJournal(database), LeaderLock(database, "digits", "a")
@@ -317,7 +317,7 @@ def test_a_lost_database_is_told_in_a_sentence_and_not_by_its_library(
     journal.serve_in(place.number)
     arm(lambda step: cut_off(postgres, database) if step == "journal.committing" else None)
     try:
-        with pytest.raises(NotLeader, match="went away in a commit"):
+        with pytest.raises(NotLeader, match="lost the journal's server during a commit"):
             journal.append("digits", entries(1, 1))
     finally:
         arm(None)
@@ -345,12 +345,12 @@ def test_who_is_not_the_first_any_more_writes_nothing(database: str) -> None:
     assert first is not None
     old.serve_in(first.number)
     old.append("digits", entries(1, 2))
-    assert seats[1].take(0.1) is None, "there is one first place"
+    assert seats[1].take(0.1) is None, "there is only one leader"
     seats[0].leave()
     second = seats[1].take(1.0)
     assert second is not None
     assert second.number > first.number
-    with pytest.raises(NotLeader):  # though nobody has written since
+    with pytest.raises(NotLeader):  # even though the new leader has not written yet
         old.append("digits", [entry(3)])
     with pytest.raises(NotLeader):
         old.save_snapshot("digits", 2, "{}")

@@ -1,4 +1,4 @@
-"""A coordinator that has lost the first place harms nothing that its successor keeps in the object store."""
+"""A coordinator that has lost the leader lock does not damage its successor's objects in the object store."""
 
 import asyncio
 from contextlib import closing
@@ -23,7 +23,7 @@ END_FIRST_PLACE = (
 
 
 @needs_postgres
-async def test_who_loses_the_place_while_it_starts_deletes_no_update_of_its_successor(
+async def test_a_leader_that_loses_its_lock_at_startup_deletes_no_update_of_its_successor(
     tmp_path: Path, database: str
 ) -> None:
     config = config_of(tmp_path, store__journal=database, store__blobs=URL, rounds__min_clients=2)
@@ -34,14 +34,14 @@ async def test_who_loses_the_place_while_it_starts_deletes_no_update_of_its_succ
         def take_over_before_the_listing(method: str, path: str) -> str:
             if (method, path.strip("/")) == ("GET", BUCKET) and not terms:
                 Bucket(URL).create(update, b"x")
-                while not any(terms):  # the first one may take its place back before the successor asks
+                while not any(terms):  # the old leader may retake the lock before the successor does
                     with server.connect() as connection:
                         connection.exec_driver_sql(END_FIRST_PLACE)
                     terms.append(successor.take(1.0))
             return ""
 
         async with serving(config) as address, clients_of(address, {"ada": 2}):
-            pass  # founded
+            pass  # the federation is initialized
         shelf.fault = take_over_before_the_listing
         with pytest.raises(NotLeader):
             await asyncio.wait_for(run_coordinator(config), 60)

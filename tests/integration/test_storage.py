@@ -1,4 +1,4 @@
-"""What is promised about the disk, over the real service: the order of a submission, whose blobs, a disk that fails."""
+"""Storage guarantees of the real service: the write order of a submission, blob ownership, and disk failures."""
 
 import asyncio
 import errno
@@ -27,7 +27,7 @@ RANKS = {"ada": 2, "bob": 4}
 
 
 class Tape:
-    """What is asked of the operating system, in order; files by their place in the state folder."""
+    """An ordered record of file system calls and journal appends, with paths relative to the state folder."""
 
     def __init__(self, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._state = state
@@ -43,7 +43,7 @@ class Tape:
         def spy(*args: Any) -> Any:
             sentence = said(*args)
             result = real(*args)
-            self.calls.append(sentence)  # when it is done
+            self.calls.append(sentence)  # recorded on completion
             return result
 
         monkeypatch.setattr(owner, call, spy)
@@ -103,10 +103,10 @@ def test_a_blob_is_durable_step_by_step_before_its_name_is_known(
     assert written.endswith(".part")
 
 
-# ---------------------------------------------------------------- whose blobs
+# ---------------------------------------------------------------- blob ownership
 
 
-async def test_what_another_client_sent_can_be_downloaded_by_nobody(config: CoordinatorConfig) -> None:
+async def test_a_client_cannot_download_another_client_s_update(config: CoordinatorConfig) -> None:
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 2}) as (ada, bob):
         await ada.do(await ada.fetch_task())
         sent = Blob(digest_of(ada.sent[1]), len(ada.sent[1]))
@@ -116,7 +116,7 @@ async def test_what_another_client_sent_can_be_downloaded_by_nobody(config: Coor
 
 
 async def finish(config: CoordinatorConfig) -> set[str]:
-    """A whole federation; its blobs afterwards."""
+    """Run a federation to the end and return the digests of its blobs."""
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         await asyncio.gather(*(client.work() for client in clients))
         await observer.finished()
@@ -135,7 +135,9 @@ async def test_another_federation_does_not_start_on_the_blobs_of_the_first(
     assert FileBlobs(config.state_dir / "blobs").digests() == kept
 
 
-async def test_nothing_is_swept_before_there_is_a_federation(tmp_path: Path, config: CoordinatorConfig) -> None:
+async def test_no_blob_is_deleted_before_the_federation_is_initialized(
+    tmp_path: Path, config: CoordinatorConfig
+) -> None:
     kept = await finish(config)
     (config.state_dir / OWNER_FILE).unlink()
     other = config_of(tmp_path, rounds__num_rounds=1, rounds__min_clients=2, name="letters")
@@ -144,11 +146,11 @@ async def test_nothing_is_swept_before_there_is_a_federation(tmp_path: Path, con
     assert FileBlobs(config.state_dir / "blobs").digests() == kept
 
 
-# ---------------------------------------------------------------- a disk that fails
+# ---------------------------------------------------------------- disk failures
 
 
 @pytest.mark.parametrize("call", ["fsync", "replace", "link"])
-async def test_a_disk_that_fails_ends_the_coordinator_and_is_not_asked_again(
+async def test_a_disk_failure_stops_the_coordinator_without_a_retry(
     config: CoordinatorConfig, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     tries: list[OSError] = []
@@ -165,7 +167,7 @@ async def test_a_disk_that_fails_ends_the_coordinator_and_is_not_asked_again(
         monkeypatch.setattr(os, call, fail)
         with pytest.raises(Unavailable):
             await send(ada, task, content)
-        with pytest.raises(StorageFailed, match=r"the disk did not keep what it was given: Input/output error"):
+        with pytest.raises(StorageFailed, match=r"the disk failed to persist a write: Input/output error"):
             await running
         monkeypatch.undo()
     assert len(tries) == 1
@@ -177,10 +179,10 @@ async def send(client: NumpyClient, task: Any, content: bytes) -> None:
     await client.submit(task, content)
 
 
-# ---------------------------------------------------------------- what a crash left undone
+# ---------------------------------------------------------------- crash recovery
 
 
-async def test_an_adapter_that_nobody_exported_is_exported_at_the_next_start(config: CoordinatorConfig) -> None:
+async def test_an_unexported_adapter_is_exported_at_the_next_start(config: CoordinatorConfig) -> None:
     await finish(config)
     exported: asyncio.Queue[PublishedAdapter] = asyncio.Queue()
     loop = asyncio.get_running_loop()
@@ -194,7 +196,7 @@ async def test_an_adapter_that_nobody_exported_is_exported_at_the_next_start(con
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_what_a_client_that_never_comes_back_was_sending_goes_when_its_round_ends(tmp_path: Path) -> None:
+async def test_an_abandoned_upload_is_deleted_when_its_round_ends(tmp_path: Path) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1, rounds__min_clients=2, rounds__quorum=0.5)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as (ada, bob):
         task = await bob.fetch_task()
@@ -202,7 +204,7 @@ async def test_what_a_client_that_never_comes_back_was_sending_goes_when_its_rou
         await bob.upload(task, content, stop_at=len(content) // 2)
         await ada.do(await ada.fetch_task())
         uploads = config.state_dir / "uploads"
-        assert len(list(uploads.iterdir())) == 1  # bob's: its round is open
+        assert len(list(uploads.iterdir())) == 1  # bob's upload, because its round is still open
         await observer.admin.CloseRound(admin_pb2.CloseRoundRequest(round=1))
         await observer.finished()
         async with asyncio.timeout(30):
@@ -210,7 +212,7 @@ async def test_what_a_client_that_never_comes_back_was_sending_goes_when_its_rou
                 await observer.see()
 
 
-async def test_what_a_crash_left_behind_goes_at_the_next_start(config: CoordinatorConfig) -> None:
+async def test_files_left_by_a_crash_are_deleted_at_the_next_start(config: CoordinatorConfig) -> None:
     kept = await finish(config)
     blobs = FileBlobs(config.state_dir / "blobs")
     orphan = blobs.put(b"merged, and never published")
@@ -230,7 +232,7 @@ async def test_what_a_crash_left_behind_goes_at_the_next_start(config: Coordinat
     assert not stray.exists()
 
 
-async def test_helper_processes_change_no_byte(tmp_path: Path) -> None:
+async def test_aggregation_in_subprocesses_gives_the_same_bytes(tmp_path: Path) -> None:
     published = []
     for processes in (0, 2):
         folder = tmp_path / str(processes)

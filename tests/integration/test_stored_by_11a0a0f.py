@@ -1,6 +1,6 @@
-"""What version 11a0a0f left in the middle of a round goes on, whole, with the settings that it had.
+"""A federation that version 11a0a0f left in the middle of a round resumes intact, with its original settings.
 
-Round 1 of 3 was published, ada had submitted in round 2, and bob's upload had been cut after 200 bytes.
+Round 1 of 3 was published, ada had submitted in round 2, and bob's upload had been interrupted after 200 bytes.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ def test_its_settings_files_are_read_and_choose_slices(path: Path) -> None:
         assert load_settings(CoordinatorConfig, path, environ={}).adapter.download == "slice"
 
 
-async def test_a_federation_of_an_earlier_version_goes_on_in_the_middle_of_its_round(tmp_path: Path) -> None:
+async def test_a_federation_of_an_earlier_version_resumes_in_the_middle_of_its_round(tmp_path: Path) -> None:
     with tarfile.open(STORED) as stored:
         stored.extractall(tmp_path, filter="data")
     config = config_of(tmp_path, rounds__num_rounds=3)
@@ -41,22 +41,22 @@ async def test_a_federation_of_an_earlier_version_goes_on_in_the_middle_of_its_r
         ada, bob, cem = (NumpyClient(address, name, rank, 10 * n) for n, (name, rank) in enumerate(RANKS.items(), 1))
         task = await bob.fetch_task()
         content = await bob.train(task)
-        assert await bob.upload(task, content, stop_at=0) == 200, "the upload goes on where it was cut"
+        assert await bob.upload(task, content, stop_at=0) == 200, "the upload resumes where it was interrupted"
         await asyncio.gather(*(client.work() for client in (ada, bob, cem)))
         status = await observer.finished()
         for client in (ada, bob, cem):
             await client.rpc.close()
 
     assert (status.last_round.round, len(status.last_round.contributions)) == (3, 3)
-    assert entries_of(config)[: len(before)] == before, "what was recorded stays"
+    assert entries_of(config)[: len(before)] == before, "existing journal entries are unchanged"
 
 
-async def test_settings_of_today_go_on_with_what_was_founded_where_the_operator_says_so(tmp_path: Path) -> None:
+async def test_as_founded_keeps_the_original_settings_when_the_current_ones_differ(tmp_path: Path) -> None:
     with tarfile.open(STORED) as stored:
         stored.extractall(tmp_path, filter="data")
     today = {"rounds__num_rounds": 3, "adapter__download": "whole", "aggregation__shrinkage": "sqrt-share"}
     with pytest.raises(
-        ConfigError, match=r"adapter.download: 'whole', but federation 'digits' was founded with 'slice'"
+        ConfigError, match=r"adapter.download: 'whole', but federation 'digits' was initialized with 'slice'"
     ):
         async with serving(config_of(tmp_path, **today)):
             pass

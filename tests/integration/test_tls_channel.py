@@ -1,4 +1,4 @@
-"""TLS: who is let in, who is not, with a throw-away authority made by openssl."""
+"""Which TLS connections are accepted and rejected, with a temporary certificate authority (CA) made by openssl."""
 
 import shutil
 import subprocess
@@ -26,7 +26,7 @@ class Status(status_pb2_grpc.StatusServiceServicer):
     async def GetStatus(
         self, _request: status_pb2.GetStatusRequest, context: grpc.ServicerContext
     ) -> status_pb2.GetStatusResponse:
-        # The published types of auth_context say less than it is: lists of bytes by name.
+        # The published type of auth_context is too narrow: it maps names to lists of bytes.
         names: Any = context.auth_context().get("x509_common_name", [b"nobody"])
         status = status_pb2.FederationStatus(explanation=names[0].decode())
         return status_pb2.GetStatusResponse(status=status)
@@ -46,7 +46,7 @@ def make_authority(folder: Path) -> Path:
 
 
 def issue(authority: Path, name: str, subject_alternative_name: str) -> Tls:
-    """A certificate of this authority; as a client's Tls it trusts the same authority."""
+    """Issue a certificate from this CA. The returned settings also trust that CA."""
     key, request, certificate = (authority / f"{name}.{ending}" for ending in ("key", "csr", "pem"))
     extensions = authority / f"{name}.cnf"
     extensions.write_text(f"subjectAltName={subject_alternative_name}\n")
@@ -62,7 +62,7 @@ def issue(authority: Path, name: str, subject_alternative_name: str) -> Tls:
 
 
 class Papers:
-    """What our authority issued, and what a stranger's did."""
+    """Certificates from the trusted CA and from an untrusted one."""
 
     def __init__(self, folder: Path) -> None:
         ours, strangers = make_authority(folder / "ours"), make_authority(folder / "strangers")
@@ -81,7 +81,7 @@ def papers(tmp_path_factory: pytest.TempPathFactory) -> Papers:
 
 
 def credentials_of(tls: Tls) -> grpc.ServerCredentials:
-    """With an authority, callers must show a certificate of it."""
+    """Return server credentials that require a client certificate if `tls` has a CA file."""
     return rotating_server_credentials(tls.read, asks_for_certificates=tls.ca_file is not None)
 
 
@@ -99,7 +99,7 @@ async def serving(tls: Tls | None) -> AsyncIterator[str]:
 
 
 async def ask(address: str, tls: Tls | None) -> str:
-    """Whom the server takes us for."""
+    """Return the caller's name as the server sees it."""
     async with client_channel(address, tls) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
         response = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=CALL_SECONDS)
@@ -117,22 +117,22 @@ def without_ca(tls: Tls) -> Tls:
 
 
 @needs_openssl
-async def test_a_client_that_trusts_the_authority_gets_an_answer(papers: Papers) -> None:
+async def test_a_client_that_trusts_the_ca_gets_an_answer(papers: Papers) -> None:
     async with serving(without_ca(papers.coordinator)) as address:
         assert await ask(address, Tls(ca_file=papers.ca_file)) == "nobody"
 
 
 @needs_openssl
-async def test_without_ca_file_nobody_is_asked_who_he_is(papers: Papers) -> None:
+async def test_without_ca_file_no_client_certificate_is_requested(papers: Papers) -> None:
     async with serving(without_ca(papers.coordinator)) as address:
         assert await ask(address, papers.ada) == "nobody"
 
 
 @needs_openssl
-async def test_a_client_that_trusts_somebody_else_sends_nothing(papers: Papers) -> None:
+async def test_a_client_that_trusts_another_ca_sends_nothing(papers: Papers) -> None:
     async with serving(without_ca(papers.coordinator)) as address:
         assert await is_refused(address, papers.trusts_strangers)
-        assert await is_refused(address, Tls())  # the system's authorities
+        assert await is_refused(address, Tls())  # the system's CAs
 
 
 @needs_openssl
@@ -142,7 +142,7 @@ async def test_a_certificate_for_another_host_is_not_accepted(papers: Papers) ->
 
 
 @needs_openssl
-async def test_one_side_in_the_clear_does_not_work(papers: Papers) -> None:
+async def test_tls_on_only_one_side_does_not_work(papers: Papers) -> None:
     async with serving(without_ca(papers.coordinator)) as address:
         assert await is_refused(address, None)
     async with serving(None) as address:
@@ -156,7 +156,7 @@ async def test_with_ca_file_a_client_must_show_a_certificate_and_is_known_by_it(
 
 
 @needs_openssl
-async def test_with_ca_file_no_certificate_or_a_strangers_is_refused(papers: Papers) -> None:
+async def test_with_ca_file_a_missing_or_untrusted_certificate_is_refused(papers: Papers) -> None:
     async with serving(papers.coordinator) as address:
         assert await is_refused(address, Tls(ca_file=papers.ca_file))
         assert await is_refused(address, papers.stranger)

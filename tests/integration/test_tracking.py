@@ -1,4 +1,4 @@
-"""Tracking on both sides, read back from TensorBoard's own files: a coordinator's rounds and a worker's tasks."""
+"""Experiment tracking of a coordinator's rounds and a worker's tasks, read back from TensorBoard event files."""
 
 import asyncio
 from pathlib import Path
@@ -47,7 +47,7 @@ async def rounds(config: Any, until_round: int) -> None:
         await asyncio.gather(*working, return_exceptions=True)
 
 
-async def test_a_coordinator_s_rounds_are_tracked_each_once_also_over_a_restart(tmp_path: Path) -> None:
+async def test_each_round_is_tracked_once_even_across_a_restart(tmp_path: Path) -> None:
     boards = tmp_path / "boards"
     changes: dict[str, Any] = {"rounds__min_clients": 3, "rounds__num_rounds": 3, "rounds__evaluate_every": 1}
     config = config_of(tmp_path / "c", **changes, tracking={"tensorboard": str(boards), "run_name": "one"})
@@ -58,7 +58,7 @@ async def test_a_coordinator_s_rounds_are_tracked_each_once_also_over_a_restart(
     assert found["round/updates"] == [(1, 3.0), (2, 3.0), (3, 3.0)]
     assert found["federated/accuracy"] == [(1, 0.25), (2, 0.5), (3, 0.75)]
     assert found["federated_rank_2/accuracy"] == found["federated/accuracy"]
-    assert not [name for name in found if name.startswith("federated_rank_4")]  # ada's own number
+    assert not [name for name in found if name.startswith("federated_rank_4")]  # that would reveal ada's score
     assert {"energy/1-2", "energy/3-4", "round/received_bytes", "ranks/effective_rank"} <= found.keys()
     assert not [name for name in found if any(client in name for client in RANKS)]
 

@@ -1,6 +1,6 @@
-"""What the trainer process does to the machine, as the kernel sees it: one whole task of a hostile coordinator's.
+"""The trainer's system calls during a complete task from a hostile coordinator.
 
-It connects to nobody, executes nothing, and writes only below the state folder and the folder for temporary files.
+The trainer opens no connection, executes no program, and writes only to the state folder and the temporary folder.
 """
 
 import hashlib
@@ -59,7 +59,7 @@ def asked(**changes: Any) -> Says:
 
 
 def tasks_of(site: WatchedSite) -> Says:
-    """A training and an evaluation of the adapter that fits the model that this worker has joined with."""
+    """Serve one training and one evaluation task, with an adapter that fits the model the worker joined with."""
     left = [evaluate(2), train(1)]
 
     def answer(*_: object) -> pb.PollTaskResponse:
@@ -79,7 +79,7 @@ def tasks_of(site: WatchedSite) -> Says:
 
 
 async def work_for_real(site: WatchedSite, *under: str) -> None:
-    """Works with the real trainer, under another program if one is given."""
+    """Run a worker with the real trainer, wrapped in the command `under` if one is given."""
     config = site.config()
     model = config.model.model_copy(update={"path": str(site.folder / "model"), "device": "cpu", "offline": True})
     site.state_dir.mkdir()
@@ -91,9 +91,9 @@ async def work_for_real(site: WatchedSite, *under: str) -> None:
 
 
 def strangers(calls: Sequence[str], own: Sequence[Path]) -> list[str]:
-    """The calls that write, name or delete anything that is not below one of our own folders; what failed did not.
+    """Return the successful calls that write, rename or delete a path outside the folders in `own`.
 
-    Of a call that another thread's line interrupts the outcome is not looked for: it counts as done.
+    A call whose trace line is interrupted by another thread counts as successful.
     """
     found = []
     for line in calls:
@@ -106,9 +106,9 @@ def strangers(calls: Sequence[str], own: Sequence[Path]) -> list[str]:
     return found
 
 
-# torch names a cache folder after the user, and the C library asks this machine's own service for that name.
+# torch names a cache folder after the user, and the C library looks up that name through the local nscd socket.
 NAMES = '{sa_family=AF_UNIX, sun_path="/var/run/nscd/socket"}'
-# urllib3, which other libraries bring, finds out whether this machine has IPv6 by taking a free port of its own.
+# urllib3, a transitive dependency, detects IPv6 support by binding a free loopback port.
 HAS_IPV6 = re.compile(r'\bbind\(\d+, \{sa_family=AF_INET6, sin6_port=htons\(0\).*"::1"')
 
 
@@ -153,7 +153,7 @@ def test_a_write_elsewhere_would_be_seen(line: str, is_strange: bool) -> None:
 
 
 @pytest.mark.search
-async def test_a_label_that_the_data_does_not_have_tells_nobody_what_it_has(
+async def test_a_label_mismatch_does_not_reveal_the_site_s_labels(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with real_site(tmp_path, monkeypatch) as site:

@@ -1,4 +1,4 @@
-"""The trainer as its agent meets it: a process, two pipes, real training."""
+"""The trainer as its agent sees it: a process with two pipes that does real training."""
 
 import dataclasses
 import json
@@ -56,12 +56,12 @@ class TrainerProcess:
         self.process.stdin.flush()
 
     def answers(self) -> Iterator[Answer]:
-        """Until the pipe ends."""
+        """Yield answers until the pipe closes."""
         assert self.process.stdout
         yield from map(answer_from_line, self.process.stdout)
 
     def ask(self, request: Request) -> Answer:
-        """The last answer to a request."""
+        """Send a request and return its final answer."""
         self.send(to_line(request))
         return next(answer for answer in self.answers() if not isinstance(answer, ProgressMade))
 
@@ -89,7 +89,7 @@ class TrainerProcess:
         return Evaluate(str(self.folder / f"slice-{RANK}"), RANK, 1.0, "float32")
 
     def end(self) -> int:
-        """Its exit status after its input has ended."""
+        """Close the trainer's input and return its exit status."""
         assert self.process.stdin
         self.process.stdin.close()
         return self.process.wait(timeout=60)
@@ -140,7 +140,7 @@ def update_of(trainer: TrainerProcess, loaded: list[Loaded], rank: int) -> Adapt
     return decode((trainer.folder / "update").read_bytes(), layout, whose="the test")
 
 
-def test_loading_tells_what_the_coordinator_wants_to_know(trainer: TrainerProcess, loaded: list[Loaded]) -> None:
+def test_loading_reports_what_the_coordinator_needs(trainer: TrainerProcess, loaded: list[Loaded]) -> None:
     assert [module[0] for module in loaded[0].modules] == [
         "vit.layers.0.attention.q_proj",
         "vit.layers.0.attention.v_proj",
@@ -151,7 +151,9 @@ def test_loading_tells_what_the_coordinator_wants_to_know(trainer: TrainerProces
     assert len(loaded[0].base_model_digest) == 64
 
 
-def test_a_round_leaves_an_update_of_its_rank_with_other_numbers(trainer: TrainerProcess, loaded: list[Loaded]) -> None:
+def test_a_round_writes_an_update_of_its_rank_with_changed_values(
+    trainer: TrainerProcess, loaded: list[Loaded]
+) -> None:
     for rank in (RANK, 2):
         answer = trainer.ask(trainer.train(rank))
         assert isinstance(answer, Trained)
@@ -179,7 +181,7 @@ def test_under_differential_privacy_no_two_trainings_of_a_task_are_alike(trainer
     assert updates[0] != updates[1]
 
 
-def test_an_update_travels_in_the_dtype_that_is_asked_for(trainer: TrainerProcess, loaded: list[Loaded]) -> None:
+def test_an_update_is_encoded_in_the_requested_dtype(trainer: TrainerProcess, loaded: list[Loaded]) -> None:
     layout = Layout(spec_of(loaded[0]), RANK, WireDtype.BFLOAT16)
     adapter = initial_adapter(spec_of(loaded[0]), RANK, seed=3)
     (trainer.folder / "slice-bf16").write_bytes(encode(adapter, WireDtype.BFLOAT16))
@@ -194,7 +196,7 @@ def test_an_evaluation_answers_with_its_measurements(trainer: TrainerProcess) ->
     assert (answer.num_examples, set(answer.metrics)) == (2, {"accuracy", "eval_loss"})
 
 
-def test_progress_comes_while_it_works_and_ends_at_the_last_step(trainer: TrainerProcess) -> None:
+def test_progress_is_reported_from_the_first_step_to_the_last(trainer: TrainerProcess) -> None:
     trainer.send(to_line(trainer.train(local_steps=5)))
     seen = []
     for answer in trainer.answers():
@@ -205,7 +207,7 @@ def test_progress_comes_while_it_works_and_ends_at_the_last_step(trainer: Traine
     assert seen[-1] == ("training", 5, 5)
 
 
-def test_a_stopped_training_that_keeps_its_steps_goes_on_where_it_was(trainer: TrainerProcess) -> None:
+def test_a_stopped_training_that_keeps_its_steps_can_resume(trainer: TrainerProcess) -> None:
     long = dataclasses.replace(trainer.train(local_steps=100_000), keeps_steps=True)
     trainer.send(to_line(long))
     next(answer for answer in trainer.answers() if isinstance(answer, ProgressMade))
@@ -219,7 +221,7 @@ def test_a_stopped_training_that_keeps_its_steps_goes_on_where_it_was(trainer: T
     kept.unlink()
 
 
-def test_it_tells_how_right_each_record_was(trainer: TrainerProcess) -> None:
+def test_an_evaluation_can_report_a_score_for_each_record(trainer: TrainerProcess) -> None:
     evaluated = trainer.ask(dataclasses.replace(trainer.evaluate(), by_record=True))
     assert isinstance(evaluated, Evaluated)
     assert len(evaluated.outcomes) == evaluated.num_examples == 2
@@ -227,7 +229,7 @@ def test_it_tells_how_right_each_record_was(trainer: TrainerProcess) -> None:
     assert evaluated.num_classes in (1, 2)
 
 
-def test_a_task_that_is_stopped_leaves_a_trainer_that_works_on(trainer: TrainerProcess) -> None:
+def test_the_trainer_still_works_after_a_stopped_task(trainer: TrainerProcess) -> None:
     trainer.ask(trainer.train())
     whole = (trainer.folder / "update").read_bytes()
     trainer.send(to_line(trainer.train(local_steps=10_000_000)))
@@ -235,7 +237,7 @@ def test_a_task_that_is_stopped_leaves_a_trainer_that_works_on(trainer: TrainerP
     stopped = trainer.ask(Stop())
     assert isinstance(stopped, Failed)
     assert (stopped.reason, stopped.fatal) == ("stopped", False)
-    trainer.send(to_line(Stop()))  # too late, so it is meant for nothing that follows
+    trainer.send(to_line(Stop()))  # a late Stop must not affect the next request
     assert isinstance(trainer.ask(trainer.train()), Trained)
     assert (trainer.folder / "update").read_bytes() == whole
 
@@ -250,7 +252,7 @@ def test_a_task_that_is_stopped_leaves_a_trainer_that_works_on(trainer: TrainerP
         (b'{"kind": "Load", "config_json": "{}", "order": 7}\n', "invalid_request"),
     ],
 )
-def test_a_line_that_is_no_request_is_answered_and_changes_nothing(
+def test_an_invalid_request_line_is_answered_and_changes_nothing(
     trainer: TrainerProcess, line: bytes, reason: str
 ) -> None:
     trainer.send(line)
@@ -260,7 +262,7 @@ def test_a_line_that_is_no_request_is_answered_and_changes_nothing(
     assert isinstance(trainer.ask(trainer.evaluate()), Evaluated)
 
 
-def test_a_task_that_cannot_be_done_says_why_and_the_next_one_is_done(trainer: TrainerProcess) -> None:
+def test_a_failed_task_reports_its_reason_and_the_next_one_succeeds(trainer: TrainerProcess) -> None:
     cases = {
         "invalid_request": dataclasses.replace(trainer.train(), slice_path=str(trainer.folder / "nothing")),
         "adapter_mismatch": dataclasses.replace(trainer.train(), lora_rank=3),
@@ -281,7 +283,7 @@ def test_a_truncated_slice_is_refused(trainer: TrainerProcess) -> None:
     assert answer.reason == "wrong_size"
 
 
-def test_what_cannot_be_loaded_is_named_and_another_order_can_follow(tmp_path: Path) -> None:
+def test_a_failed_load_reports_its_reason_and_another_request_can_follow(tmp_path: Path) -> None:
     with make(tmp_path) as trainer:
         load = trainer.load()
         answer = trainer.ask(trainer.train())
@@ -307,7 +309,7 @@ def test_what_cannot_be_loaded_is_named_and_another_order_can_follow(tmp_path: P
         loaded = trainer.ask(load)
         assert isinstance(loaded, Loaded)
 
-        # In the middle of endless work, with an agent that is gone: it ends, and does not work on.
+        # If the agent disappears in the middle of a long task, the trainer exits instead of continuing.
         content = encode(initial_adapter(spec_of(loaded), RANK, seed=0))
         (tmp_path / f"slice-{RANK}").write_bytes(content)
         trainer.send(to_line(trainer.train(local_steps=10_000_000)))
@@ -319,7 +321,7 @@ def test_what_cannot_be_loaded_is_named_and_another_order_can_follow(tmp_path: P
 def test_a_killed_trainer_ends_its_pipe_and_ctrl_c_does_not_kill_it(tmp_path: Path) -> None:
     with make(tmp_path) as trainer:
         trainer.send(b"hello\n")
-        assert isinstance(next(trainer.answers()), Failed)  # it is up, and its signals are set
+        assert isinstance(next(trainer.answers()), Failed)  # the trainer is up and has installed its signal handlers
         trainer.process.send_signal(signal.SIGINT)
         trainer.send(b"hello again\n")
         assert isinstance(next(trainer.answers()), Failed)
@@ -352,7 +354,7 @@ def test_the_trainer_never_loads_grpc() -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_site_that_took_part_with_class_numbers_goes_on_and_a_new_one_is_refused(tmp_path: Path) -> None:
+def test_class_numbers_are_accepted_only_from_a_site_that_already_took_part_with_them(tmp_path: Path) -> None:
     with make(tmp_path) as trainer:
         rows = [json.loads(line) for line in (tmp_path / "train.jsonl").read_text().splitlines()]
         numbered = [row | {"label": VIT_ORDER.labels.index(row["label"])} for row in rows]

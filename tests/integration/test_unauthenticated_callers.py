@@ -1,4 +1,4 @@
-"""What somebody may do to a coordinator who is not let in, or only as one of many: take its memory, files or places."""
+"""Unauthenticated or greedy callers cannot exhaust a coordinator's memory, file descriptors or call slots."""
 
 import asyncio
 import sys
@@ -25,7 +25,7 @@ from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
 linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="asks /proc")
 JOIN = "/raflora.v1.FederationService/Join"
 LITTLE = 256  # descriptors
-IDLE = 400  # connections of those who say nothing
+IDLE = 400  # connections that send nothing
 MIB = 1 << 20
 
 
@@ -40,7 +40,7 @@ def process(folder: Path, settings: dict[str, Any], descriptors: int | None = No
 
 @asynccontextmanager
 async def channels(address: str, pem: Pem, count: int) -> AsyncIterator[Sequence[grpc.aio.Channel]]:
-    """As many connections of one caller."""
+    """Open `count` separate connections with the same identity."""
     credentials = grpc.ssl_channel_credentials(pem.authority, pem.key, pem.certificate)
     own = [("grpc.use_local_subchannel_pool", 1)]
     async with AsyncExitStack() as stack:
@@ -51,7 +51,7 @@ async def channels(address: str, pem: Pem, count: int) -> AsyncIterator[Sequence
 
 
 def huge_join() -> bytes:
-    """Less than gRPC's four megabytes, and ninety once it is parsed."""
+    """Return a join request that is below gRPC's 4 MB limit but takes 90 MB once parsed."""
     modules = [federation_pb2.ModuleShape()] * 2_000_000
     return federation_pb2.JoinRequest(protocol=1, spec=federation_pb2.AdapterSpec(modules=modules)).SerializeToString()
 
@@ -70,7 +70,7 @@ async def test_silent_connections_leave_room_for_members_the_status_and_the_jour
             await observer.see()
             silent = [await asyncio.open_connection(host, int(port)) for _ in range(IDLE)]
             try:
-                async with asyncio.timeout(CALL_SECONDS):  # until it has turned away all that it has no place for
+                async with asyncio.timeout(CALL_SECONDS):  # until the excess connections are closed
                     turned_away = [asyncio.ensure_future(reader.read()) for reader, _ in silent]
                     for one in islice(asyncio.as_completed(turned_away), IDLE - LITTLE):
                         await one
@@ -78,7 +78,7 @@ async def test_silent_connections_leave_room_for_members_the_status_and_the_jour
                 await ada.do(await ada.fetch_task())
                 status = await observer.see()
                 assert status.round or status.phase == status_pb2.PHASE_FINISHED
-                async with observing(address) as newcomer:  # as soon as those that stay silent are thrown out
+                async with observing(address) as newcomer:  # succeeds once the silent connections are dropped
                     await newcomer.see()
             finally:
                 for _, writer in silent:
@@ -90,7 +90,7 @@ async def test_silent_connections_leave_room_for_members_the_status_and_the_jour
 
 
 @linux
-async def test_what_a_revoked_site_sends_is_never_taken_in(tmp_path: Path) -> None:
+async def test_requests_from_a_revoked_site_are_not_buffered(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     going = identities.joining("going")
     identities.registry.revoke_site("going")
@@ -131,7 +131,7 @@ async def test_a_call_without_its_message_is_refused(tmp_path: Path) -> None:
         assert await refused(channel.stream_unary(JOIN)(iter(()), timeout=CALL_SECONDS)) == "invalid_request"
 
 
-# ---------------------------------------------------------------- places
+# ---------------------------------------------------------------- call slots
 
 
 async def is_let_in(stub: Any) -> bool:
@@ -144,7 +144,7 @@ async def is_let_in(stub: Any) -> bool:
     return True
 
 
-async def test_one_identity_has_so_many_calls_in_progress_over_all_its_connections(tmp_path: Path) -> None:
+async def test_concurrent_calls_are_limited_per_identity_across_connections(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     eve, oscar = identities.person("eve", Role.OBSERVER), identities.person("oscar", Role.OPERATOR)
     most, connections = MAX_CALLS[Role.OBSERVER], MAX_CALLS[Role.OBSERVER] // MAX_CALLS_PER_CONNECTION + 1
@@ -164,4 +164,4 @@ async def test_one_identity_has_so_many_calls_in_progress_over_all_its_connectio
             call.cancel()
         async with asyncio.timeout(CALL_SECONDS):
             while not await is_let_in(stubs[-1]):
-                pass  # nobody tells when a call that was cancelled has given its place back
+                pass  # nothing signals when a cancelled call has released its slot

@@ -1,4 +1,4 @@
-"""`raflora web` beside a real coordinator, as a browser's requests see it."""
+"""The HTTP responses of `raflora web`, running against a real coordinator."""
 
 import asyncio
 import gzip
@@ -29,7 +29,7 @@ SECONDS = 60.0
 def get(
     page: PageProcess, path: str, *, tls: ssl.SSLContext | None = None, **headers: str
 ) -> tuple[HTTPResponse, bytes]:
-    """An answer and its unpacked body."""
+    """Send a GET request. Return the response and its decompressed body."""
     where = urlsplit(page.url)
     made = (
         HTTPSConnection(where.netloc, timeout=SECONDS, context=tls)
@@ -49,7 +49,7 @@ def told(page: PageProcess, path: str) -> Any:
     return json.loads(body)
 
 
-async def test_a_real_federation_is_told_and_its_adapter_can_be_downloaded(tmp_path: Path) -> None:
+async def test_a_real_federation_is_shown_and_its_adapter_can_be_downloaded(tmp_path: Path) -> None:
     async with coordinating(config_of(tmp_path, rounds__evaluate_every=1)) as address:
         async with clients_of(address, {"ada": 2, "bob": 4, "cyd": 8}) as clients:
             for _ in range(4):  # two rounds, each trained and evaluated
@@ -81,7 +81,7 @@ def _look_at_two_rounds(page: PageProcess) -> None:
 
 
 def _ask_for_an_older_adapter(address: str, newest: str) -> None:
-    """As happens when one is published just before the export begins."""
+    """Request an outdated digest, as happens if an adapter is published just before the export begins."""
     adapters = ExportCache(CoordinatorEndpoint(address, None))
     made = adapters.export("0" * 64, "digits", best=False)
     assert made.digest == newest
@@ -102,7 +102,7 @@ def test_a_hundred_browsers_cost_the_coordinator_no_more_than_one() -> None:
         assert len(canned.asked) == asked
 
 
-def test_what_a_browser_has_is_not_sent_again() -> None:
+def test_responses_are_compressed_and_cached_ones_are_not_sent_again() -> None:
     with serving(federation(sites=2, rounds=1)) as address, web(address) as page:
         page.has_read()
         for path in ("/", "/api/now"):
@@ -117,7 +117,7 @@ def test_what_a_browser_has_is_not_sent_again() -> None:
         assert int(again.headers["Age"]) >= 0
 
 
-def test_nothing_from_outside_runs_in_the_page_and_nobody_else_reads_it() -> None:
+def test_the_dashboard_blocks_external_content_and_cross_origin_reads() -> None:
     with serving(Canned()) as address, web(address) as page:
         answer, _ = get(page, "/")
         policy = answer.headers["Content-Security-Policy"]
@@ -131,7 +131,7 @@ def test_nothing_from_outside_runs_in_the_page_and_nobody_else_reads_it() -> Non
         assert get(page, "/%2e%2e/web.py")[0].status == 404
 
 
-def test_with_a_login_only_the_printed_address_opens_the_page() -> None:
+def test_with_a_login_only_the_printed_url_opens_the_dashboard() -> None:
     with serving(Canned()) as address, web(address, "--login") as page:
         refused, why = get(page, "/api/now")
         assert refused.status == 401
@@ -144,7 +144,7 @@ def test_with_a_login_only_the_printed_address_opens_the_page() -> None:
         assert get(page, "/api/now", Cookie=cookie.partition(";")[0])[0].status == 200
 
 
-def test_the_page_shows_a_certificate_of_the_federations_own_authority(tmp_path: Path) -> None:
+def test_the_dashboard_serves_a_certificate_from_the_federation_s_ca(tmp_path: Path) -> None:
     assert main(["init", str(tmp_path / "fed"), "--name", "localhost"]) == 0
     trusted = ssl.create_default_context(cafile=tmp_path / "fed" / "authority" / "ca.pem")
     with serving(Canned()) as address, web(address, "--authority", str(tmp_path / "fed"), "--login") as page:
@@ -159,15 +159,15 @@ def test_the_page_shows_a_certificate_of_the_federations_own_authority(tmp_path:
 @pytest.mark.parametrize(
     ("flags", "sentence"),
     [
-        (["--listen", "0.0.0.0:7071"], "others can reach that"),
+        (["--listen", "0.0.0.0:7071"], "a non-loopback address requires TLS"),
         (["--listen", "7071"], "expected HOST:PORT"),
-        (["--url", "fl.example.org"], "expected an address such as"),
-        (["--page-certificate", "a.pem"], "belong together"),
+        (["--url", "fl.example.org"], "expected a URL such as"),
+        (["--page-certificate", "a.pem"], "must be used together"),
         (["--page-certificate", "a.pem", "--page-key", "b.pem"], "cannot be used: No such file"),
-        (["--plain-http", "--authority", "fed"], "exclude each other"),
+        (["--plain-http", "--authority", "fed"], "are mutually exclusive"),
     ],
 )
-def test_flags_that_leave_the_page_open_or_contradict_each_other_are_refused(
+def test_unsafe_or_contradictory_flags_are_refused(
     flags: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["web", *flags]) == 2

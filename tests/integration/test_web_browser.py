@@ -1,4 +1,4 @@
-"""The page in a real browser: live, through a crash of the coordinator, with hostile names, by keyboard, on a phone."""
+"""The web dashboard in a real browser: live updates, a coordinator crash, hostile names, keyboard use and phones."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,13 +23,13 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 
 def go(browser: Browser, page: str, waits_for: str) -> None:
-    """To another page of ours, until something is there."""
+    """Navigate to a dashboard page and wait until the expression `waits_for` is true."""
     browser.run("location.hash = `#/${arguments[0]}`", page)
     browser.wait_for(waits_for)
 
 
 @pytest.mark.search
-async def test_the_page_follows_a_federation_through_a_crash_of_its_coordinator(
+async def test_the_dashboard_follows_a_federation_through_a_crash_of_its_coordinator(
     browser: Browser, tmp_path: Path
 ) -> None:
     settings = settings_of(tmp_path, rounds__num_rounds=3, rounds__min_clients=2)
@@ -42,11 +42,11 @@ async def test_the_page_follows_a_federation_through_a_crash_of_its_coordinator(
             async with clients_of(address, {"ada": 2, "bob": 4}) as clients:
                 for client in clients:
                     await client.do(await client.fetch_task())
-                # No reload: the page that is open shows the next round, with a site that has its task.
+                # Without a reload, the open page shows the next round and a site that has its task.
                 browser.wait_for("document.querySelector('h1').innerText === 'Round 2 of 3'")
                 browser.wait_for("document.querySelector('#open')?.innerText.includes('ada')")
                 coordinator.kill()
-                browser.wait_for("document.querySelector('#trouble').innerText.includes('What you see is')")
+                browser.wait_for("document.querySelector('#trouble').innerText.includes('The data shown is')")
                 assert browser.text("h1") == "Round 2 of 3"
                 coordinator.close()
                 coordinator = CoordinatorProcess(tmp_path, {**settings, "server": {"listen": address}})
@@ -66,7 +66,7 @@ async def test_the_page_follows_a_federation_through_a_crash_of_its_coordinator(
         coordinator.close()
 
 
-def test_what_clients_say_stays_text(browser: Browser) -> None:
+def test_text_from_clients_is_never_rendered_as_html(browser: Browser) -> None:
     canned = federation(sites=3, rounds=3)
     client, status = canned.clients[0], canned.status
     client.client_id = client.organisation = client.device = client.last_failure = client.rank_reason = HOSTILE
@@ -121,7 +121,7 @@ def test_nothing_is_wider_than_a_phone_and_nothing_fails(browser: Browser, schem
         browser.look_as(1280, 900)
 
 
-def test_a_table_that_is_cut_shows_that_it_scrolls(browser: Browser) -> None:
+def test_a_table_wider_than_the_screen_shows_that_it_scrolls(browser: Browser) -> None:
     with serving(federation(sites=6, rounds=14)) as address, web(address) as page:
         page.has_read()
         browser.look_as(360, 740)
@@ -141,8 +141,9 @@ def test_lines_are_copied_with_a_key(browser: Browser, has_tls: bool) -> None:
         page.has_read()
         browser.open(page.url)
         browser.wait_for("document.querySelector('#curves')")
+        browser.tell("Emulation.setFocusEmulationEnabled", enabled=True)  # the clipboard API requires focus
         browser.tell("Browser.grantPermissions", permissions=["clipboardReadWrite", "clipboardSanitizedWrite"])
-        if not has_tls:  # what a browser keeps from a page that came in the clear from elsewhere
+        if not has_tls:  # browsers withhold the clipboard API from remote pages served without TLS
             browser.run("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
         browser.run(
             "const load = arguments[0], place = document.createElement('div');"
@@ -155,12 +156,12 @@ def test_lines_are_copied_with_a_key(browser: Browser, has_tls: bool) -> None:
         browser.run("document.querySelector('#own button').focus()")
         browser.press("Enter")
         browser.wait_for("document.querySelector('#own button').innerText === 'Copied'")
-        browser.open(page.url)  # with its own clipboard again
+        browser.open(page.url)  # reloading restores the clipboard API
         browser.run("navigator.clipboard.readText().then((text) => (window.found = text))")
         assert browser.wait_for("window.found") == "\n".join(lines)
 
 
-def test_who_only_evaluates_has_no_round_in_which_it_trained(browser: Browser) -> None:
+def test_an_evaluator_is_listed_without_training_rounds(browser: Browser) -> None:
     canned = federation(sites=3, rounds=4)
     canned.clients[2].evaluates_only = True
     canned.clients[1].claimed_epsilon = 8
@@ -184,7 +185,7 @@ def test_everything_is_reached_by_keyboard(browser: Browser) -> None:
         for _ in range(20):
             browser.press("Tab")
             reached.append(browser.run("const on = document.activeElement; return on.innerText || on.id"))
-        assert reached[:6] == ["To the content", "Now", "Sites", "Rounds", "Adapter", "Record"]
+        assert reached[:6] == ["Skip to content", "Overview", "Sites", "Rounds", "Adapter", "Participation"]
         assert reached[6:11] == ["Overall", "By rank", "By site", "scores", "losses"]
         browser.run("document.querySelector('#scores').focus()")
         browser.press("ArrowLeft")
@@ -196,7 +197,7 @@ def test_everything_is_reached_by_keyboard(browser: Browser) -> None:
         assert browser.run("return document.activeElement.id") == "by-ranks"
 
 
-def test_the_record_prints_without_what_is_only_for_the_screen(browser: Browser) -> None:
+def test_the_participation_page_prints_without_screen_only_elements(browser: Browser) -> None:
     canned = federation(sites=6, rounds=14)
     canned.clients[0].membership = "left"
     canned.status.phase = pb.PHASE_FINISHED

@@ -1,4 +1,4 @@
-"""Who follows the coordinator for `raflora web` ends when it is told to, whatever goes wrong at that moment."""
+"""The follower of `raflora web` stops when it is cancelled, even if an error occurs at the same moment."""
 
 import asyncio
 
@@ -10,16 +10,16 @@ from raflora.cli.web.state import DashboardState
 
 
 class EndedWhileItHears(DashboardState):
-    """A board at which the end and a broken connection arrive together."""
+    """A dashboard state that cancels the follower and raises a connection error at the same time."""
 
     ending: "asyncio.Task[None]"
 
-    def hear(self, status):  # noqa: ARG002 - as it is called
+    def hear(self, status):  # noqa: ARG002 - the signature of the base class
         self.ending.cancel()
         raise TimeoutError
 
 
-async def test_an_end_that_comes_with_an_error_is_an_end() -> None:
+async def test_a_cancellation_that_coincides_with_an_error_stops_the_follower() -> None:
     board = EndedWhileItHears()
     with serving(Canned(watched=[training()], keeps_watching=True)) as address:
         board.ending = asyncio.create_task(Follower(CoordinatorEndpoint(address, None), board).follow())

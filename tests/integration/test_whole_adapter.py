@@ -1,4 +1,4 @@
-"""Clients that get the whole adapter: what a coordinator hands out, and what a worker takes."""
+"""Downloads of the full adapter: what the coordinator serves, and what a worker accepts."""
 
 import hashlib
 from collections.abc import AsyncIterator
@@ -33,7 +33,7 @@ def remainder_of(task: Task) -> Blob:
     return task.remainder
 
 
-async def test_a_client_below_the_global_rank_gets_what_is_above_its_own(tmp_path: Path) -> None:
+async def test_a_client_below_the_global_rank_gets_the_remainder(tmp_path: Path) -> None:
     config = config_of(tmp_path, adapter__download="whole", rounds__min_clients=2)
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 8}) as (ada, bob):
         small, large = await ada.fetch_task(), await bob.fetch_task()
@@ -45,10 +45,10 @@ async def test_a_client_below_the_global_rank_gets_what_is_above_its_own(tmp_pat
         start = initial_adapter(SPEC, config.adapter.global_rank, config.rounds.seed)
         for name, factors in start.modules.items():
             assert np.linalg.norm(above[name].lora_A - factors.lora_A[2:]) < 0.4 * np.linalg.norm(factors.lora_A[2:])
-            assert not above[name].lora_B.any(), "nothing is learnt yet"
+            assert not above[name].lora_B.any(), "nothing is learned yet"
 
 
-async def test_a_download_goes_on_after_a_restart_and_gives_the_same_bytes(tmp_path: Path) -> None:
+async def test_a_download_resumes_after_a_restart_and_gives_the_same_bytes(tmp_path: Path) -> None:
     config = config_of(tmp_path, adapter__download="whole", rounds__min_clients=2)
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 8}) as (ada, _):
         before = await fetched(ada, blob := remainder_of(await ada.fetch_task()))
@@ -60,12 +60,12 @@ async def test_a_download_goes_on_after_a_restart_and_gives_the_same_bytes(tmp_p
         await again.rpc.close()
 
 
-async def test_a_worker_that_does_not_know_the_remainder_is_refused_where_there_is_one(tmp_path: Path) -> None:
+async def test_a_worker_without_remainder_support_is_refused_if_the_federation_needs_it(tmp_path: Path) -> None:
     request = pb.JoinRequest(protocol=1, client_id="old", enrol_key="key", software_version="0.1.0")
     async with serving(config_of(tmp_path, adapter__download="whole")) as address, observing(address) as observer:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await observer.federation.Join(request)
-        assert "the worker (0.1.0) cannot compute with the whole adapter" in (refused.value.details() or "")
+        assert "the worker (0.1.0) cannot use the full adapter" in (refused.value.details() or "")
         assert dict(refused.value.trailing_metadata() or ())["raflora-reason"] == "protocol_unsupported"
 
 
@@ -83,7 +83,7 @@ def task_of(lease_token: int = 1, remainder: bytes = REMAINDER) -> pb.Task:
     return task
 
 
-async def test_a_worker_fetches_both_parts_once_and_goes_on_where_they_broke_off(site: Site) -> None:
+async def test_a_worker_fetches_both_parts_once_and_resumes_interrupted_downloads(site: Site) -> None:
     site.script.tasks = [task_of(1), task_of(2)]
     site.script.cut_downloads_after = [len(SLICE), 100]
 
@@ -115,7 +115,7 @@ async def test_a_remainder_of_another_adapter_is_refused_before_a_byte_is_fetche
     assert site.coordinator.served_bytes == 0
 
 
-async def test_a_site_s_bound_counts_all_that_would_come(site: Site) -> None:
+async def test_a_site_s_size_limit_covers_slice_and_remainder_together(site: Site) -> None:
     site.script.tasks = [task_of(1)]
     bound = len(SLICE) + len(REMAINDER) - 1
 

@@ -1,4 +1,4 @@
-"""The real agent and a real trainer process against a real gRPC server that says what each test needs."""
+"""The real agent and a real trainer process against a scripted gRPC server."""
 
 import asyncio
 import json
@@ -79,7 +79,7 @@ async def test_the_egress_report_says_exactly_what_left(site: Site) -> None:
     assert (evaluation["kind"], evaluation["size_bytes"], evaluation["metrics"]) == ("evaluation", 0, {"accuracy": 0.5})
 
 
-async def test_an_upload_that_is_cut_goes_on_at_the_committed_byte(site: Site) -> None:
+async def test_an_interrupted_upload_resumes_at_the_committed_byte(site: Site) -> None:
     site.script.tasks = [train()]
     site.script.cut_uploads_after = [100, 50]
 
@@ -90,7 +90,7 @@ async def test_an_upload_that_is_cut_goes_on_at_the_committed_byte(site: Site) -
     assert sorted(set(site.coordinator.offsets)) == [0, 100, 150]
 
 
-async def test_a_task_that_another_process_holds_by_now_is_dropped_and_not_given_back(site: Site) -> None:
+async def test_a_superseded_task_is_dropped_without_reporting_a_failure(site: Site) -> None:
     site.script.tasks = [train(1), train(2)]
     site.script.refused_announcements = [LeaseSuperseded("lease 1 was followed by 2")]
 
@@ -100,7 +100,7 @@ async def test_a_task_that_another_process_holds_by_now_is_dropped_and_not_given
     assert [u.lease_token for u in site.coordinator.updates] == [2]
 
 
-async def test_a_download_that_is_cut_goes_on_where_it_broke_off(site: Site) -> None:
+async def test_an_interrupted_download_resumes(site: Site) -> None:
     site.script.tasks = [train()]
     site.script.cut_downloads_after = [64, 128]
 
@@ -150,11 +150,11 @@ async def test_a_task_of_another_manifest_is_refused(site: Site) -> None:
 
     (failure,) = site.coordinator.failures
     assert (failure.lease_token, failure.reason) == (1, "adapter_mismatch")
-    assert "a task of the manifest 0dd0dd0dd0dd, but this worker joined fed0fed0fed0" in failure.message
+    assert "the task is for manifest 0dd0dd0dd0dd, but this worker joined fed0fed0fed0" in failure.message
     assert [u.lease_token for u in site.coordinator.updates] == [2]
 
 
-async def test_the_coordinator_hears_at_once_what_is_being_done(site: Site) -> None:
+async def test_a_change_of_activity_is_reported_immediately(site: Site) -> None:
     site.script.tasks = [train()]
     site.mishaps("wait_at_gate")
     site.time.stands_still = True  # no interval ever passes
@@ -176,7 +176,7 @@ async def test_every_line_after_the_handshake_names_the_federation(site: Site) -
     assert {line["federation"] for line in logs} == {"scripted"}
 
 
-async def test_a_worker_that_comes_first_waits_for_the_coordinator_and_says_why(site: Site) -> None:
+async def test_a_worker_that_starts_first_waits_for_the_coordinator_and_logs_why(site: Site) -> None:
     await site.coordinator.stop()
     with capture_logs() as logs:
         async with site.working() as worker:
@@ -199,7 +199,7 @@ async def test_a_worker_that_comes_first_waits_for_the_coordinator_and_says_why(
         pb.SUBMIT_OUTCOME_DUPLICATE,
     ],
 )
-async def test_an_outcome_is_normal_life_and_the_worker_goes_on(site: Site, outcome: pb.SubmitOutcome) -> None:
+async def test_the_worker_continues_after_any_submit_outcome(site: Site, outcome: pb.SubmitOutcome) -> None:
     site.script.tasks = [train(1), train(2)]
     site.script.outcome = outcome
 
@@ -259,7 +259,7 @@ async def test_a_server_that_is_no_coordinator_ends_the_worker(site: Site) -> No
     await site.coordinator.stop()
     await site.coordinator.start(serves_federation=False)
 
-    with pytest.raises(ProtocolTooOld, match="does not speak raflora"):
+    with pytest.raises(ProtocolTooOld, match="does not support this version of raflora"):
         await site.work()
 
 
@@ -278,10 +278,10 @@ async def test_a_worker_that_terminates_without_a_coordinator_does_not_wait_for_
     assert logs[-1]["event"] == "left without a goodbye"
 
 
-async def test_tls_to_a_coordinator_in_the_clear_says_handshake(site: Site) -> None:
+async def test_tls_to_a_coordinator_without_tls_gives_a_clear_error(site: Site) -> None:
     where = CoordinatorAddress(address=f"127.0.0.1:{site.coordinator.port}", tls=TlsConfig())
     client = CoordinatorClient(where, Credentials("ada", "key", "0"))
-    with pytest.raises(Unavailable, match="cannot be reached: it does not speak TLS"):
+    with pytest.raises(Unavailable, match="cannot be reached: it does not use TLS"):
         await client.handshake()
     await client.close()
 
@@ -292,7 +292,7 @@ async def test_training_that_is_finished_is_sent_after_a_restart_and_not_repeate
     site.script.tasks = [train()]
     await site.work()
     again = train(2)
-    again.round, again.attempt, again.deadline_seconds = 1, 2, 77.5  # what is left by now
+    again.round, again.attempt, again.deadline_seconds = 1, 2, 77.5  # the remaining time
     site.script.tasks = [again]
     site.mishaps("out_of_memory")
 
@@ -301,14 +301,14 @@ async def test_training_that_is_finished_is_sent_after_a_restart_and_not_repeate
     assert [update.blob.digest for update in site.coordinator.updates] == [TRAINED_DIGEST] * 2
     assert site.coordinator.failures == []
 
-    records.write_text("{}\n{}\n")  # other data: what was made of the old ones must not leave
+    records.write_text("{}\n{}\n")  # the data changed, so the update from the old data must not be sent
     again.lease_token = 3
     site.script.tasks = [again]
     await site.work()
     assert [failure.reason for failure in site.coordinator.failures] == ["out_of_memory"]
 
 
-async def test_an_update_that_is_no_longer_what_was_written_is_made_again(site: Site) -> None:
+async def test_a_corrupt_cached_update_is_trained_again(site: Site) -> None:
     (site.folder / "records.jsonl").write_text("{}\n")
     site.script.tasks = [train()]
     await site.work()

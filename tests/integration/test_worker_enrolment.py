@@ -1,4 +1,4 @@
-"""A worker comes in with a join token, once, whatever happens on the way. Real TLS, real files."""
+"""A worker enrolls exactly once with a join token, even if it is interrupted. Uses real TLS and real files."""
 
 import asyncio
 import os
@@ -40,7 +40,7 @@ async def address(tmp_path: Path, identities: Identities) -> AsyncIterator[str]:
         yield address
 
 
-# --- coming in
+# --- enrollment
 
 
 async def test_a_token_is_all_that_a_worker_needs(identities: Identities, address: str, tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ async def test_the_next_start_needs_neither_token_nor_address(
         assert (again.client_id, again.where.address) == (first.client_id, address)
 
 
-async def test_of_several_workers_each_has_a_name_and_the_token_is_then_used_up(
+async def test_each_of_several_workers_gets_a_name_until_the_token_is_used_up(
     identities: Identities, address: str, tmp_path: Path
 ) -> None:
     token = token_at(identities, address, workers=2)
@@ -82,7 +82,7 @@ async def test_of_several_workers_each_has_a_name_and_the_token_is_then_used_up(
 
 
 @pytest.mark.parametrize("step", ["identity.key_made", "identity.certificate_writing", "identity.certificate_written"])
-async def test_killed_on_its_way_in_it_comes_in_with_the_same_key(
+async def test_a_worker_killed_during_enrollment_enrolls_with_the_same_key(
     identities: Identities, address: str, tmp_path: Path, step: str
 ) -> None:
     config = worker(tmp_path, join_token=token_at(identities, address))
@@ -114,7 +114,7 @@ async def test_a_coordinator_that_is_not_there_yet_is_waited_for(identities: Ide
     assert not identity_in(config.state_dir).is_complete
 
 
-async def test_the_settings_address_is_stronger_than_the_tokens(
+async def test_the_address_in_the_settings_overrides_the_token_s(
     identities: Identities, address: str, tmp_path: Path
 ) -> None:
     config = worker(tmp_path, join_token=token_at(identities, "no-such-host.invalid:1"), address=address)
@@ -122,7 +122,9 @@ async def test_the_settings_address_is_stronger_than_the_tokens(
     assert (await come_in(worker(tmp_path))).where.address == address
 
 
-async def test_an_expired_token_is_refused_before_anybody_is_asked(identities: Identities, tmp_path: Path) -> None:
+async def test_an_expired_token_is_refused_without_contacting_the_coordinator(
+    identities: Identities, tmp_path: Path
+) -> None:
     config = worker(tmp_path, join_token=token_at(identities, "no-such-host.invalid:1", days=1))
     stepped = SteppedClock(at=time.time() + 2 * DAY)
     with pytest.raises(
@@ -144,19 +146,19 @@ async def test_a_token_of_another_federation_is_refused_with_what_to_do(
 ) -> None:
     await come_in(worker(tmp_path, join_token=token_at(identities, address)))
     other = Identities(tmp_path / "other")
-    with pytest.raises(ConfigError, match=r"another federation .* state_dir of its own .* or delete .*identity"):
+    with pytest.raises(ConfigError, match=r"different federation .* separate state_dir .* or delete .*identity"):
         await come_in(worker(tmp_path, join_token=token_at(other, address, "clinic-b")))
 
 
 @pytest.mark.parametrize("how", [{"insecure": True}, {"tls": TlsConfig()}])
-async def test_a_token_and_another_way_in_contradict_each_other(
+async def test_a_token_conflicts_with_insecure_and_tls_settings(
     identities: Identities, tmp_path: Path, how: dict[str, Any]
 ) -> None:
     with pytest.raises(ConfigError, match="contradict each other"):
         await come_in(worker(tmp_path, join_token=token_at(identities, "a:1"), **how))
 
 
-async def test_from_a_token_to_a_finished_federation(identities: Identities, tmp_path: Path) -> None:
+async def test_a_worker_enrolls_and_finishes_a_federation(identities: Identities, tmp_path: Path) -> None:
     async with serving(federation(tmp_path, identities, rounds__evaluate_every=0)) as address:
         config = worker(tmp_path, join_token=token_at(identities, address))
         config.state_dir.mkdir()
@@ -183,13 +185,15 @@ async def run_command(folder: Path, model: str) -> tuple[int | None, str]:
     return process.returncode, " ".join(said.decode().split())
 
 
-async def test_the_command_ends_with_3_and_the_sentence(identities: Identities, address: str, tmp_path: Path) -> None:
+async def test_a_revoked_site_s_worker_exits_with_3_and_the_reason(
+    identities: Identities, address: str, tmp_path: Path
+) -> None:
     (tmp_path / "token").write_text(token_at(identities, address))
     identities.registry.revoke_site("clinic-a")
     status, said = await run_command(tmp_path, model="some-hub-id")
     assert status == 3
     assert "site clinic-a was revoked by the operator" in said
-    assert "client=" not in said, "before it has come in it has no name in the federation"
+    assert "client=" not in said, "a worker has no client ID before it enrolls"
 
 
 async def test_a_worker_that_could_not_load_uses_no_token_up(
@@ -202,16 +206,14 @@ async def test_a_worker_that_could_not_load_uses_no_token_up(
     assert not identities.registry.site("clinic-a").token.keys  # type: ignore[union-attr]
 
 
-async def test_without_a_token_the_cause_and_the_cure_are_named(address: str) -> None:
+async def test_without_a_token_the_error_names_the_cause_and_the_fix(address: str) -> None:
     client = CoordinatorClient(CoordinatorAddress(address=address), Credentials("ada", "", "0"))
-    with pytest.raises(
-        Unavailable, match=r"it speaks TLS, but this side .* in the clear: .* sets coordinator.join_token_f"
-    ):
+    with pytest.raises(Unavailable, match=r"it uses TLS, but this side does not: .* set coordinator.join_token_f"):
         await client.handshake()
     await client.close()
 
 
-async def test_a_token_of_another_authority_is_waited_with_and_the_log_names_the_cause(
+async def test_with_a_token_of_another_ca_the_worker_retries_and_logs_the_cause(
     identities: Identities, address: str, tmp_path: Path
 ) -> None:
     other = Identities(tmp_path / "another-authority")
@@ -220,12 +222,10 @@ async def test_a_token_of_another_authority_is_waited_with_and_the_log_names_the
     stepped.before_sleep = lambda: os.kill(os.getpid(), signal.SIGTERM)
     with capture_logs() as logs:
         await asyncio.wait_for(work(config, TRAINER, stepped.clock), 60)
-    assert (
-        "the coordinator's certificate is of another authority than the one that this side trusts" in logs[0]["event"]
-    )
+    assert "the coordinator's certificate was issued by an untrusted CA" in logs[0]["event"]
 
 
-async def test_sigterm_ends_a_worker_that_is_still_waiting_to_come_in(identities: Identities, tmp_path: Path) -> None:
+async def test_sigterm_stops_a_worker_that_is_still_waiting_to_enroll(identities: Identities, tmp_path: Path) -> None:
     config, stepped = worker(tmp_path, join_token=token_at(identities, "127.0.0.1:1")), SteppedClock()
     config.state_dir.mkdir()
     stepped.before_sleep = lambda: os.kill(os.getpid(), signal.SIGTERM)

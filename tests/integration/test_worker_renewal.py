@@ -1,4 +1,4 @@
-"""A worker stays in by itself, and is told in words why it may not. Real TLS, real files."""
+"""A worker renews its certificate automatically and explains why it is rejected. Uses real TLS and real files."""
 
 import asyncio
 import hashlib
@@ -42,7 +42,7 @@ async def address(tmp_path: Path, identities: Identities) -> AsyncIterator[str]:
         yield address
 
 
-# --- staying in
+# --- renewal
 
 
 def renewal(admission: Admission, config: WorkerConfig, clock: Clock) -> tuple[Renewal, CoordinatorClient]:
@@ -74,13 +74,13 @@ async def test_a_certificate_is_renewed_with_the_same_key_when_a_third_is_left(t
         renewed = certificate_in(folder)
         assert (renewed.key_digest, renewed.subject) == (first.key_digest, first.subject)
         assert renewed.not_after > first.not_after + 19 * DAY
-        assert max(stepped.pauses) == 3600.0  # looked at once an hour: a machine may have been asleep
+        assert max(stepped.pauses) == 3600.0  # checked hourly, because the machine may have been suspended
         assert first.not_after - 10 * DAY < stepped.at < first.not_after - 9 * DAY
         assert (await client.handshake()).federation == "digits"
         await client.close()
 
 
-async def test_while_nobody_answers_it_asks_again_and_at_the_end_says_what_to_type(
+async def test_renewal_is_retried_until_expiry_and_the_error_names_the_command_to_run(
     identities: Identities, tmp_path: Path
 ) -> None:
     async with serving(federation(tmp_path, identities)) as address:
@@ -106,11 +106,11 @@ async def test_a_revoked_worker_ends_and_comes_back_with_a_new_token(
     admission = await come_in(config)
     identities.registry.revoke_site("clinic-a")
     client = client_of(admission)
-    with pytest.raises(Revoked, match="operator took this identity back"):
+    with pytest.raises(Revoked, match="operator revoked this identity"):
         await client.handshake()
     await client.close()
     with pytest.raises(Revoked, match="clinic-a was revoked by the operator"):
-        await asyncio.wait_for(work(config, TRAINER), 60)  # tries the token that it has, which went with the site
+        await asyncio.wait_for(work(config, TRAINER), 60)  # tries its token, which was revoked with the site
     config = worker(tmp_path, join_token=token_at(identities, address))
     await asyncio.wait_for(work(config, TRAINER), 60)
 
@@ -136,7 +136,7 @@ async def test_an_expired_certificate_ends_the_worker_unless_there_is_a_token(
     assert certificate_in(identity_in(config.state_dir)).serial != certificate.serial
 
 
-async def test_a_certificate_that_is_not_valid_yet_is_told_beside_the_clock(
+async def test_a_certificate_that_is_not_valid_yet_is_logged_with_the_local_time(
     identities: Identities, address: str, tmp_path: Path
 ) -> None:
     await come_in(worker(tmp_path, join_token=token_at(identities, address)))
@@ -146,11 +146,11 @@ async def test_a_certificate_that_is_not_valid_yet_is_told_beside_the_clock(
     assert logs[0]["clock"] == "1970-01-01 00:00 UTC"
 
 
-# --- the channel is exchanged under the worker's hands
+# --- replacing the channel while the worker uses it
 
 
 class HeldFile(io.BytesIO):
-    """Its second read waits until the test lets it go on; it runs in a thread, as every read does."""
+    """A file whose second read blocks until the test releases it. Like all upload reads, it runs in a thread."""
 
     def __init__(self, content: bytes) -> None:
         super().__init__(content)
@@ -165,7 +165,7 @@ class HeldFile(io.BytesIO):
         return super().readinto(buffer)
 
 
-async def test_an_upload_in_the_middle_does_not_notice_a_new_certificate(tmp_path: Path) -> None:
+async def test_a_new_certificate_does_not_interrupt_an_upload(tmp_path: Path) -> None:
     coordinator = ScriptedCoordinator(Script())
     await coordinator.start()
     where = CoordinatorAddress(address=f"127.0.0.1:{coordinator.port}", rpc_timeout_seconds=5)
@@ -177,7 +177,7 @@ async def test_an_upload_in_the_middle_does_not_notice_a_new_certificate(tmp_pat
     try:
         assert await asyncio.to_thread(file.is_held.wait, 60)
         await client.reconnect()
-        await client.handshake()  # over the new connection, while the old one carries the upload on
+        await client.handshake()  # over the new connection, while the upload continues on the old one
         assert not uploading.done()
         file.may_go_on.set()
         await uploading
@@ -241,7 +241,7 @@ async def test_certificate_files_of_the_sites_own_are_read_again_when_they_chang
     await client.close()
 
 
-# --- why not, in words
+# --- error messages
 
 
 async def said_to(address: str, tls: Tls) -> str:
@@ -252,7 +252,7 @@ async def said_to(address: str, tls: Tls) -> str:
     )
     client = CoordinatorClient(where, Credentials("", "key", "0"))
     with pytest.raises(Unavailable) as caught:
-        await client.renew(b"")  # gRPC itself does not repeat this one
+        await client.renew(b"")  # gRPC does not retry this call
     await client.close()
     return str(caught.value)
 
@@ -266,12 +266,11 @@ async def test_a_handshake_that_fails_is_explained(identities: Identities, addre
     early = write_pem(tmp_path / "early", identities.issued_at(time.time() + 9 * DAY, worker_a))
     strange = write_pem(tmp_path / "strange", identities.of_a_stranger(worker_a))
 
-    assert (
-        "another authority than the one that this side trusts (it is of 'raflora authority of tests')"
-        in await said_to(address, Tls(tmp_path / "strange-ca.pem", good.certificate_file, good.key_file))
+    assert "issued by an untrusted CA ('raflora authority of tests')" in await said_to(
+        address, Tls(tmp_path / "strange-ca.pem", good.certificate_file, good.key_file)
     )
-    assert "wants to see a certificate, and this side shows none" in await said_to(address, Tls(good.ca_file))
-    assert "this side's certificate has expired (good from " in await said_to(address, old)
+    assert "requires a certificate, but this side has none" in await said_to(address, Tls(good.ca_file))
+    assert "this side's certificate has expired (valid from " in await said_to(address, old)
     assert "this side's certificate is not valid yet" in await said_to(address, early)
     assert "does not accept this side's certificate" in await said_to(address, strange)
     elsewhere = identities.settings(names=["coordinator.example"])
@@ -280,7 +279,9 @@ async def test_a_handshake_that_fails_is_explained(identities: Identities, addre
         assert "is for coordinator.example, not for 127.0.0.1: use one of its names" in await said_to(other, good)
 
 
-async def test_a_coordinator_that_issues_nothing_is_named(identities: Identities, tmp_path: Path) -> None:
+async def test_a_coordinator_that_issues_no_certificates_gives_a_clear_error(
+    identities: Identities, tmp_path: Path
+) -> None:
     key = new_key()
     public = private_key(key).public_key()
     subject = Subject(Role.COORDINATOR, "coordinator", "coordinator")

@@ -1,4 +1,4 @@
-"""A trainer that fails, hangs or must stop, and the agent that lives on: real processes, a real gRPC server."""
+"""The agent survives a trainer that fails, hangs or must stop. Uses real processes and a real gRPC server."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         yield made
 
 
-async def test_training_goes_on_while_the_coordinator_restarts(site: Site) -> None:
+async def test_training_continues_while_the_coordinator_restarts(site: Site) -> None:
     site.script.tasks = [train()]
     site.mishaps("wait_at_gate")
     gate = site.folder / "gate"
@@ -31,7 +31,7 @@ async def test_training_goes_on_while_the_coordinator_restarts(site: Site) -> No
         await site.coordinator.training.wait()
         await site.coordinator.stop()
         await asyncio.to_thread(gate.write_bytes, b"go")
-        await site.time.backed_off.wait()  # it has trained, and cannot upload yet
+        await site.time.backed_off.wait()  # the worker has trained, but cannot upload yet
         await site.coordinator.start()
         await worker
     assert [u.lease_token for u in site.coordinator.updates] == [1]
@@ -41,13 +41,13 @@ async def test_training_goes_on_while_the_coordinator_restarts(site: Site) -> No
 @pytest.mark.parametrize(
     ("mishap", "reason", "message"),
     [
-        ("crash", "trainer_died", "signal SIGKILL (often the system, short of memory); the worker's log"),
-        ("exit", "trainer_died", "exit code 7; the worker's log has its last words"),
-        ("babble", "trainer_died", "no message"),
+        ("crash", "trainer_died", "signal SIGKILL (often because the system ran out of memory); the worker's log"),
+        ("exit", "trainer_died", "exit code 7; the worker's log has its last output"),
+        ("babble", "trainer_died", "an invalid message"),
         ("out_of_memory", "out_of_memory", "rank 4 does not fit"),
         ("uneven_batch", "uneven_batch", "a batch of 8 for 3 processes"),
         ("nan", "not_finite", "head holds nan"),
-        ("secret", "a_new_word", "the worker's log says more"),
+        ("secret", "a_new_word", "see the worker's log for details"),
     ],
 )
 async def test_a_trainer_that_fails_costs_one_task(site: Site, mishap: str, reason: str, message: str) -> None:
@@ -63,7 +63,7 @@ async def test_a_trainer_that_fails_costs_one_task(site: Site, mishap: str, reas
     assert [u.lease_token for u in site.coordinator.updates] == [2]
 
 
-async def test_what_a_failure_tells_is_in_the_egress_report_and_quotes_no_local_data(site: Site) -> None:
+async def test_a_failure_message_is_in_the_egress_report_and_quotes_no_local_data(site: Site) -> None:
     site.script.tasks = [train(1), train(2)]
     site.mishaps("crash", "load_fails")
 
@@ -73,10 +73,10 @@ async def test_what_a_failure_tells_is_in_the_egress_report_and_quotes_no_local_
     report = [json.loads(line) for line in (site.state_dir / "egress.jsonl").read_text().splitlines()]
     assert [line["words"] for line in report if line["kind"] == "failure"] == [died, unreadable]
     assert "the last words" not in died
-    assert unreadable == "data_error: the worker's log says more"
+    assert unreadable == "data_error: see the worker's log for details"
 
 
-async def test_a_trainer_that_cannot_load_again_fails_that_task_and_is_started_anew_for_the_next(site: Site) -> None:
+async def test_a_trainer_that_cannot_reload_fails_that_task_and_is_restarted_for_the_next(site: Site) -> None:
     site.script.tasks = [train(1), train(2), train(3)]
     site.mishaps("crash", "load_fails")
 
@@ -106,7 +106,7 @@ async def test_a_task_that_takes_too_long_is_given_back(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("mishap", "survives"), [("wait_for_stop", True), ("hang", False)])
-async def test_stop_ends_the_work_and_kills_only_a_trainer_that_does_not_listen(
+async def test_stop_ends_the_task_and_kills_only_an_unresponsive_trainer(
     site: Site, monkeypatch: pytest.MonkeyPatch, mishap: str, survives: bool
 ) -> None:
     if not survives:
@@ -126,7 +126,7 @@ async def test_stop_ends_the_work_and_kills_only_a_trainer_that_does_not_listen(
         await worker
     assert [u.lease_token for u in site.coordinator.updates] == [2]
     assert ((site.folder / "pid").read_text() == first_pid) is survives
-    assert site.coordinator.failures == [], "a task that was taken back is not a failed one"
+    assert site.coordinator.failures == [], "a task that the coordinator stopped is not a failure"
 
 
 async def test_a_cancelled_worker_leaves_and_no_trainer_survives(site: Site) -> None:
@@ -144,6 +144,6 @@ async def test_sigterm_stops_the_trainer_and_leaves_in_an_orderly_way(site: Site
     async with site.working() as worker:
         await site.coordinator.training.wait()
         os.kill(os.getpid(), signal.SIGTERM)
-        await worker  # an order that was followed is no error
+        await worker  # a requested shutdown is not an error
     assert site.coordinator.departures == ["ada"]
     assert not site.has_trainer()

@@ -1,4 +1,4 @@
-"""The worker's uploads and downloads of real sizes over real gRPC, cut and damaged on the way."""
+"""The worker's multi-chunk uploads and downloads over real gRPC, with interruptions and corruption."""
 
 import asyncio
 import hashlib
@@ -31,7 +31,7 @@ BLOB = Blob(hashlib.sha256(CONTENT).hexdigest(), len(CONTENT))
 
 @dataclass
 class Line:
-    """A worker's end of the line and what is at the other."""
+    """A worker's client and the scripted coordinator that it is connected to."""
 
     coordinator: ScriptedCoordinator
     client: CoordinatorClient
@@ -62,7 +62,7 @@ async def line(tmp_path: Path) -> AsyncIterator[Line]:
     await coordinator.stop()
 
 
-async def test_an_upload_that_is_cut_sends_at_most_one_chunk_again(line: Line) -> None:
+async def test_an_interrupted_upload_resends_at_most_one_chunk(line: Line) -> None:
     cut = 2 * CHUNK_BYTES + 1000
     line.coordinator.script.cut_uploads_after = [cut]
 
@@ -73,8 +73,8 @@ async def test_an_upload_that_is_cut_sends_at_most_one_chunk_again(line: Line) -
     assert line.coordinator.received_bytes - len(CONTENT) <= CHUNK_BYTES
 
 
-async def test_an_upload_that_is_refused_before_its_first_byte_says_what_the_coordinator_said(tmp_path: Path) -> None:
-    """The refusal comes while chunks are being written, which gRPC takes for an error of its own: not always."""
+async def test_an_upload_that_is_refused_before_its_first_byte_reports_the_coordinator_s_error(tmp_path: Path) -> None:
+    """The refusal arrives while chunks are being written, which gRPC sometimes reports as its own error."""
     async with serving(config_of(tmp_path)) as address, clients_of(address, {"ada": 2}) as (ada,):
         for _ in range(30):
             with pytest.raises(UnknownBlob, match=f"'ada': no upload of {BLOB.digest[:12]} is open; announce it first"):
@@ -99,7 +99,7 @@ async def test_a_large_upload_is_made_of_calls_of_bounded_length(line: Line, mon
         failpoints.arm(None)
 
     assert line.coordinator.offsets == [0, 2 * CHUNK_BYTES]
-    # A call that ended well says where the next one goes on; only what broke off is announced again.
+    # A successful call returns the next call's offset; only an interrupted upload is announced again.
     assert (seen.count("upload.begun"), seen.count("upload.sent")) == (1, 2)
 
 
@@ -128,8 +128,8 @@ async def test_an_upload_that_a_new_coordinator_knows_nothing_of_is_announced_ag
     assert bytes(line.coordinator.uploads[BLOB.digest]) == CONTENT
 
 
-async def test_an_upload_that_nobody_ever_knows_is_given_up(line: Line) -> None:
-    always = 1_000_000  # gRPC may lose the refusal of a call that is being written to: that one does not count
+async def test_an_upload_that_the_coordinator_keeps_forgetting_is_given_up(line: Line) -> None:
+    always = 1_000_000  # gRPC may lose the refusal of a call that is being written to, and that call does not count
     line.coordinator.script.forgets_announcements = always
 
     with pytest.raises(CorruptTransfer):
@@ -137,7 +137,7 @@ async def test_an_upload_that_nobody_ever_knows_is_given_up(line: Line) -> None:
     assert line.coordinator.script.forgets_announcements <= always - uploads.MAX_STALLS
 
 
-async def test_a_download_goes_on_in_a_new_process_where_the_old_one_was_cut(line: Line) -> None:
+async def test_a_new_process_resumes_an_interrupted_download(line: Line) -> None:
     line.coordinator.script.cut_downloads_after = [CHUNK_BYTES]
     chunks = line.client.download(BLOB, 0)
     first = [chunk async for chunk in _until_cut(chunks)]
@@ -177,12 +177,12 @@ async def test_no_more_slices_are_kept_than_the_next_round_can_use(line: Line) -
     assert len(list((line.folder / "slices").iterdir())) == KEPT_SLICES
 
 
-async def test_a_slice_that_is_gone_says_so(line: Line) -> None:
+async def test_a_missing_slice_raises_the_coordinator_s_error(line: Line) -> None:
     with pytest.raises(UnknownBlob, match="is gone"):
         await line.slices.fetch(Blob("0" * 64, 10))
 
 
-async def test_who_drops_a_download_for_good_closes_no_file_under_the_thread_that_writes_it(
+async def test_cancelling_a_download_does_not_close_the_file_while_a_thread_writes_to_it(
     line: Line, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_held, may_go_on, is_closed = threading.Event(), threading.Event(), threading.Event()
@@ -200,7 +200,7 @@ async def test_who_drops_a_download_for_good_closes_no_file_under_the_thread_tha
     monkeypatch.setattr(downloads, "PartFile", SlowPart)
     fetching = asyncio.create_task(line.slices.fetch(BLOB))
     assert await asyncio.to_thread(is_held.wait, 30)
-    for _ in range(100):  # as often as it waits for something on its way out
+    for _ in range(100):  # cancel again at every await during its cleanup
         fetching.cancel()
         await asyncio.sleep(0)
     assert fetching.cancelled()
@@ -209,7 +209,7 @@ async def test_who_drops_a_download_for_good_closes_no_file_under_the_thread_tha
     may_go_on.set()
     assert await asyncio.to_thread(is_closed.wait, 30)
     part = line.folder / "slices" / f"{BLOB.digest}.part"
-    # The chunk that was held, and the one behind it if it had come by then.
+    # The blocked chunk, and the next one if it had already arrived.
     assert part.read_bytes() in (CONTENT[:CHUNK_BYTES], CONTENT[: 2 * CHUNK_BYTES])
 
 
