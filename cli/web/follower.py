@@ -63,19 +63,25 @@ class Follower:
         """Follow the coordinator until canceled, reconnecting with exponential backoff."""
         while True:
             try:
-                address = await serving_address(self._source.address, self._source.tls, TIMEOUT_SECONDS)
-                async with (
-                    client_channel(address, self._source.tls) as channel,
-                    asyncio.TaskGroup() as group,
-                ):
-                    stub = StatusServiceStub(channel)
-                    group.create_task(self._watch(stub))
-                    group.create_task(self._read(stub))
+                # Use a separate task: before Python 3.13, a failing TaskGroup can leave its parent task marked
+                # as canceled, which `_end_if_cancelled` would mistake for a request to stop.
+                await asyncio.create_task(self._follow_connection())
             except* (RafloraError, grpc.aio.AioRpcError, TimeoutError) as errors:
                 self._report_disconnect(self._describe(_first_of(errors)))
             _end_if_cancelled()
             await asyncio.sleep(self._retry_seconds)
             self._retry_seconds = min(2 * self._retry_seconds, LONGEST_RETRY_SECONDS)
+
+    async def _follow_connection(self) -> None:
+        """Connect and follow the coordinator. Raises the error that ends the connection."""
+        address = await serving_address(self._source.address, self._source.tls, TIMEOUT_SECONDS)
+        async with (
+            client_channel(address, self._source.tls) as channel,
+            asyncio.TaskGroup() as group,
+        ):
+            stub = StatusServiceStub(channel)
+            group.create_task(self._watch(stub))
+            group.create_task(self._read(stub))
 
     async def _watch(self, stub: "StatusServiceAsyncStub") -> None:
         """Store every status from the stream. Raises the error that ends the connection."""
