@@ -9,6 +9,7 @@ This module also writes the refusal log, and counts from the egress log how many
 
 import json
 import os
+import re
 from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
@@ -26,6 +27,8 @@ MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 _PRIVATE_ONES = (PRIVATE, MASKED_PRIVATE)
 _RESULTS = ("update", "evaluation")
 _DAY = timedelta(days=1)
+# An entry also starts at its first two keys: a log of an earlier release can hold an entry directly after a torn one.
+_BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 
 
 @dataclass(frozen=True)
@@ -82,7 +85,7 @@ def read_entries(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
     path = state_dir / REPORT
     entries: list[Mapping[str, Any]] = []
     unreadable = 0
-    for line in path.read_bytes().splitlines() if path.exists() else ():
+    for line in filter(None, _BOUNDARY.split(path.read_bytes())) if path.exists() else ():
         try:
             entry = json.loads(line)
             _ = entry["kind"], entry["round"], entry["digest"], entry["words"], entry["size_bytes"]
@@ -116,7 +119,7 @@ class EgressCount:
         if self._path.exists():
             with self._path.open("rb") as file:
                 file.seek(self._read_bytes)
-                for line in file:
+                for line in filter(bytes.strip, file):  # the newline that ends a torn line can arrive later
                     self._count(line, now)
                 self._read_bytes = file.tell()
         while self._times and self._times[0] <= now - _DAY:
@@ -143,8 +146,11 @@ def has_sent_results(state_dir: Path) -> bool:
 
 def _append(path: Path, entry: Mapping[str, object]) -> None:
     line = json.dumps(entry, sort_keys=True, allow_nan=False) + "\n"
-    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+        size_bytes = os.fstat(descriptor).st_size
+        if size_bytes and os.pread(descriptor, 1, size_bytes - 1) != b"\n":
+            line = f"\n{line}"  # a crash or a full disk has torn the last line
         reach("egress.writing")
         file.write(line)
         file.flush()
