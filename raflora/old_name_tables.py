@@ -547,7 +547,7 @@ RENAMED = {
         "found": "store_initial_state",
     },
     "coordinator.log_throttle": {"QUIET_SECONDS": "THROTTLE_SECONDS", "Quiet": "LogThrottle"},
-    "coordinator.manifest": {"RoundPlan": "raflora.common.lora.training_plan.TrainingPlan", "plan_by": "build_plan"},
+    "coordinator.manifest": {"RoundPlan": "raflora.coordinator.legacy_plan.RoundPlan", "plan_by": "build_plan"},
     "coordinator.membership.loading": {"Loading": "PendingJoins"},
     "coordinator.membership.preprocessing_check": {"Readings": "PreprocessingDigests"},
     "coordinator.membership.rate_limit": {"Pace": "RateLimiter"},

@@ -17,3 +17,8 @@ class TrainingPlan:
     seed: int
     freezes_lora_A: bool = False  # only lora_B is trained; lora_A is returned unchanged, bit for bit
     lora_dropout: float = 0.0
+
+    @property
+    def training(self) -> "TrainingPlan":
+        """The plan itself, for programs that read `plan.training.batch_size` as in earlier releases."""
+        return self

@@ -169,7 +169,7 @@ class Round:
         round 2: rank 4, 3 steps
     """
 
-    def __init__(self, site: "Site", order: PendingRequest, request: Train, given: Adapter) -> None:
+    def __init__(self, site: "Site", order: PendingRequest, request: Train, given: Adapter | None = None) -> None:
         self.number = request.round
         self.plan: TrainingPlan = request.plan
         self.rank = request.lora_rank
@@ -179,7 +179,7 @@ class Round:
         self._site = site
         self._order = order
         self._request = request
-        self._given = given  # the adapter at the start of the round
+        self._given = read_adapter(site._live) if given is None else given  # the adapter at the start of the round
         self._began = time.monotonic()
         self._is_done = False
 
@@ -427,7 +427,7 @@ class Site:
         set_dropout(self._live, request.plan.lora_dropout)
         make_trainable(self._live, freezes_lora_A=request.plan.freezes_lora_A)
         self._live.live.train()
-        self._round = Round(self, order, request, read_adapter(self._live))
+        self._round = Round(self, order, request)
         return self._round
 
     def _send(self, round: Round, num_examples: int, metrics: Metrics) -> bool:
