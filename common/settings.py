@@ -300,6 +300,15 @@ def share_cores() -> None:
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 
+def disable_native_jit() -> None:
+    """Stop torch from replacing its built-in GPU operators with Triton kernels. Call this before importing torch.
+
+    Triton needs a C compiler, and torch has no fallback without one. The per-example gradients of a classification
+    head use such an operator. An existing value in the environment is kept.
+    """
+    os.environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
+
+
 def chooses_hub_kernels() -> bool:
     """Return whether the user explicitly allowed transformers to fetch kernels from the Hub (it does so if unset)."""
     return os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "YES", "TRUE")

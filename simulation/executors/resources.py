@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import RafloraError
+from raflora.common.settings import disable_native_jit
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.experiment import ExperimentConfig
@@ -57,6 +58,7 @@ class ResourceCache:
         material = resource_key(experiment)
         if material == self._material:
             return self._prepared
+        disable_native_jit()
         # These imports take seconds, so only this process does them. It uses one thread because several run at once.
         import threadpoolctl  # noqa: PLC0415
         import torch  # noqa: PLC0415

@@ -10,7 +10,7 @@ import runpy
 import socket
 import sys
 
-from raflora.common.settings import read_at_import, share_cores
+from raflora.common.settings import disable_native_jit, read_at_import, share_cores
 from raflora.common.system.fork_server import serve
 from raflora.worker.config import CUSTOM
 from raflora.worker.trainer.hub_code import refuse_hub_code
@@ -20,6 +20,7 @@ def main() -> None:
     """Import the trainer's dependencies, then run each requested module in a forked child."""
     listener, environment = socket.socket(fileno=int(sys.argv[1])), read_at_import()
     share_cores()
+    disable_native_jit()
     refuse_hub_code()
     import torch  # noqa: PLC0415 # reads the environment variables set above
 

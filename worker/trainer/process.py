@@ -24,7 +24,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
-from raflora.common.settings import share_cores
+from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
@@ -98,6 +98,7 @@ def main() -> int:
     # Ctrl-C in a terminal reaches the whole process group; the agent decides when its trainer exits.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     share_cores()
+    disable_native_jit()
     refuse_hub_code()
     if SOCKET_OPTION in sys.argv[:-1]:
         from raflora.worker.trainer.distributed.member import serve  # noqa: PLC0415 # imports torch, needed early only in a group
