@@ -41,6 +41,7 @@ from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 MIN_STEPS = 3  # including two warm-up steps
 DEFAULT_MEMORY_SHARE = 0.9  # used if the coordinator does not report its own value
 _QUANTIZATIONS: tuple[Quantization, ...] = ("none", "8bit", "4bit")
+_DP_QUANTIZATIONS: tuple[Quantization, ...] = ("none", "4bit")  # DP-SGD rejects 8-bit weights
 
 Choice = TypeVar("Choice")
 
@@ -134,11 +135,12 @@ def _question(
     batch_size = measuring.batch_size or welcome.batch_size
     if not batch_size:
         raise ConfigError("this version of the coordinator does not report its batch size; pass --batch-size N")
+    quantizations = _QUANTIZATIONS if settings.policy.privacy is None else _DP_QUANTIZATIONS
     return SearchSpace(
         levels=_levels(settings, welcome, measuring.levels),
         batch_size=_share_of_one_process(batch_size, asked.processes),
         memory_batch=settings.batch_size,
-        quantizations=_choices_for(settings, "quantization", _QUANTIZATIONS, settings.model.quantization),
+        quantizations=_choices_for(settings, "quantization", quantizations, settings.model.quantization),
         checkpointings=_choices_for(
             settings, "gradient_checkpointing", (False, True), settings.model.gradient_checkpointing
         ),

@@ -4,6 +4,7 @@ The file is read once, at startup. Neither environment variables nor the command
 """
 
 import hashlib
+import json
 import os
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import structlog
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
-from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.config import ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.guard.policy import stricter
 
 log = structlog.get_logger()
@@ -54,3 +55,19 @@ def _check_settings(config: WorkerConfig, policy: SitePolicy) -> None:
             "site policy: privacy is set, but [launch] trains with several processes, each of which would draw its own "
             "noise; DP-SGD runs on one GPU: remove [launch]"
         )
+    if policy.privacy is not None and not (config.evaluator or config.trainer.script) and _is_8_bit(config.model):
+        raise ConfigError(
+            "site policy: privacy is set, but with 8-bit weights each record changes how the other records of its "
+            "batch are rounded, which DP-SGD cannot protect; use an unquantized checkpoint with "
+            'model.quantization = "4bit" or "none"'
+        )
+
+
+def _is_8_bit(model: ModelConfig) -> bool:
+    """Return whether the settings or a local checkpoint select LLM.int8. The trainer checks the loaded model too."""
+    try:
+        checkpoint = json.loads((Path(model.path).expanduser() / "config.json").read_bytes())
+        is_stored_in_8_bits = bool(checkpoint["quantization_config"]["load_in_8bit"])
+    except (OSError, ValueError, KeyError, TypeError):
+        is_stored_in_8_bits = False
+    return is_stored_in_8_bits or model.quantization == "8bit"

@@ -178,6 +178,7 @@ class _Trainer:
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
+        from raflora.worker.trainer.dp.dp_sgd import check_quantization  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.tasks.legacy_labels import prepare_data  # noqa: PLC0415
         from raflora.worker.trainer.tasks.preprocessing import preprocessing_digests  # noqa: PLC0415
@@ -188,6 +189,8 @@ class _Trainer:
             lora_rank=request.order.lora_rank,
             device=config.model.device,
         )
+        if config.policy.privacy is not None and not config.evaluator:
+            check_quantization(model.live)  # before the agent records a training in the privacy ledger
         launched.log_ignored_options(asked, model, self._group)
         preparation, data = prepare_data(config, model, request.order.seed)
         if config.model.keep_frozen:

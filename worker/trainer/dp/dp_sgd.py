@@ -55,6 +55,7 @@ def check_model(live: nn.Module) -> None:
             "policy.privacy: in float16 the gradient of a single example is lost to rounding; load the model in "
             "bfloat16 or float32 (model.dtype), or this GPU cannot train with DP-SGD"
         )
+    check_quantization(live)
     live.train()
     for name, layer in live.named_modules():
         if isinstance(layer, _BatchNorm) and layer.training:
@@ -62,6 +63,20 @@ def check_model(live: nn.Module) -> None:
                 f"policy.privacy: {name} is a {type(layer).__name__}, which uses batch statistics, so each example "
                 "affects the gradients of the others; use another base model"
             )
+
+
+def check_quantization(live: nn.Module) -> None:
+    """Raise NotPrivate if the model has LLM.int8 layers, which choose their outlier columns over the whole batch.
+
+    The effect depends on the records, so a trial batch cannot rule it out. 4-bit layers quantize only the weights.
+    """
+    # The class is matched by name because bitsandbytes is optional.
+    if any(kind.__name__ == "Linear8bitLt" for layer in live.modules() for kind in type(layer).__mro__):
+        raise NotPrivate(
+            "policy.privacy: with 8-bit weights each record changes how the other records of its batch are rounded, "
+            'so its influence cannot be bounded; use an unquantized checkpoint with model.quantization = "4bit" or '
+            '"none" (in a custom training script, load_in_4bit instead of load_in_8bit)'
+        )
 
 
 def uniform(count: int, random_bytes: RandomBytes) -> np.ndarray[Any, np.dtype[np.float64]]:
