@@ -17,6 +17,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
 from raflora.common.validation import validate
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
+from raflora.coordinator.defaults import default_settings
 from raflora.worker.config import Device
 
 # The sections whose settings an arm may override.
@@ -223,6 +224,11 @@ class Arm(MethodConfig):
     alone: bool = False
     """Make the arm a local-only baseline, without aggregation: each client trains only on its own data, for as many
     steps as it would on average in a federation."""
+    pooled: bool = False
+    """Make the arm a pooled (centralized) baseline: one client of the largest rank trains on all clients' records, with
+    one optimizer and as many passes over the data as the federation makes."""
+    preset: Literal["init"] | None = None
+    """`init`: use the method and the `[training]` settings that `raflora init` writes. Such an arm is never tuned."""
     set: dict[str, Any] = Field(default_factory=dict)
     """Overrides for this arm, such as `"clients.alpha" = 0.1`. An arm can override the settings in `model`, `data`,
     `clients`, `rounds`, `training`, `privacy` and `home`."""
@@ -311,6 +317,11 @@ class ExperimentConfig(Section):
         """The metric reported as accuracy for tasks without classes; empty for other tasks."""
         return _METRIC_BY_TASK.get(self.model.task, "")
 
+    @property
+    def tuned_arms(self) -> tuple[Arm, ...]:
+        """The arms that search the tuning grid: all except presets."""
+        return tuple(arm for arm in self.arms if not arm.preset)
+
     def for_arm(self, arm: Arm) -> "ExperimentConfig":
         """Return the experiment with the arm's overrides applied. Raises ConfigError if an override is invalid."""
         changes = dict(arm.set)
@@ -320,9 +331,14 @@ class ExperimentConfig(Section):
                     f"arm {arm.name!r}: {key}: an arm can only override settings in {', '.join(ARM_SECTIONS)}, "
                     'such as "clients.alpha"; the other settings are shared by all arms'
                 )
-        if arm.rank:
-            changes |= {"clients.ranks": (arm.rank,), "clients.rank_weights": ()}
-        return self._with_overrides(changes, f"arm {arm.name!r}")
+        if arm.preset:
+            changes = {"training": default_settings()["training"]} | changes
+        source, rank = f"arm {arm.name!r}", arm.rank
+        if arm.pooled and not rank:
+            rank = max(self._with_overrides(changes, source).clients.ranks)
+        if rank:
+            changes |= {"clients.ranks": (rank,), "clients.rank_weights": ()}
+        return self._with_overrides(changes, source)
 
     def on_cpu(self) -> "ExperimentConfig":
         """Return the experiment with `without_gpu` applied. Raises ConfigError if an override is invalid."""

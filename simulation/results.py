@@ -13,7 +13,9 @@ from typing import Any, TypeVar, get_type_hints
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
 
+POOLED = "pooled"  # the method of a run that trains on all records in one place
 ALONE = "alone"  # local-only: the method of such a run, and the choice of a client that gained nothing by federating
+WITHOUT_FEDERATION = frozenset({ALONE, POOLED})  # the methods of runs that have no rounds
 
 
 @dataclass(frozen=True, order=True)

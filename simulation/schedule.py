@@ -3,7 +3,7 @@
 Stage "same" runs every arm with every seed at the experiment's learning rate and schedule. With a [tuning] section,
 every arm first runs the same grid on separate seeds (stage "tuning"). The grid point that does best on the clients'
 validation splits is the arm's choice, and every arm then runs with every seed at its choice (stage "best"). Test
-examples never influence a choice.
+examples never influence a choice. An arm with a preset skips the grid and keeps its own learning rate in both stages.
 """
 
 import math
@@ -15,10 +15,15 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.settings_checks import check_core, check_download
 from raflora.simulation.experiment import Arm, ExperimentConfig
-from raflora.simulation.results import ALONE, Results, RunKey
+from raflora.simulation.results import WITHOUT_FEDERATION, Results, RunKey
 
 SAME, TUNING, BEST = "same", "tuning", "best"
 FINISHED = "finished"
+_KINDS = {
+    "alone": "a local-only arm does not aggregate",
+    "pooled": "a pooled arm does not aggregate",
+    "preset": "a preset determines the method",
+}
 
 
 @dataclass(frozen=True)
@@ -53,7 +58,7 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
     plans += [
         _plan(experiment, arm, RunKey(TUNING, arm.name, rate, decay, seed))
         for seed in experiment.tuning.seeds
-        for arm in experiment.arms
+        for arm in experiment.tuned_arms
         for decay in experiment.tuning.decays
         for rate in experiment.tuning.learning_rates
     ]
@@ -88,7 +93,7 @@ def check_seeds(experiment: ExperimentConfig) -> None:
 def check_arms(experiment: ExperimentConfig) -> None:
     """Raise ConfigError for an arm with an unknown method, invalid settings, or no validation split to tune on."""
     for arm in experiment.arms:
-        _check_local_only(arm, experiment)
+        _check_kind(arm, experiment)
         try:
             make_method(arm.options)
             check_download(arm.download, arm.options)
@@ -122,7 +127,7 @@ def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[TuningCh
         (rate, decay) for decay in experiment.tuning.decays for rate in experiment.tuning.learning_rates
     ]
     chosen = []
-    for arm in experiment.arms:
+    for arm in experiment.tuned_arms:
         found = {at: _seed_scores(scores, arm.name, at, experiment.tuning.seeds) for at in grid}
         if grid and all(found.values()):
             chosen.append(_choice(arm.name, found, by=experiment.tuning.by))
@@ -132,10 +137,15 @@ def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[TuningCh
 def best_plans(experiment: ExperimentConfig, choices: Iterable[TuningChoice]) -> tuple[RunPlan, ...]:
     """Return the runs of stage "best", including those that duplicate a run of stage "same" (see `twin_of`)."""
     arms = {arm.name: arm for arm in experiment.arms}
+    chosen = [(each.arm, each.learning_rate, each.decay) for each in choices]
+    for arm in experiment.arms:
+        if arm.preset and experiment.tuning.learning_rates:
+            training = experiment.for_arm(arm).training
+            chosen.append((arm.name, training.learning_rate, training.decay))
     return tuple(
-        _plan(experiment, arms[each.arm], RunKey(BEST, each.arm, each.learning_rate, each.decay, seed))
+        _plan(experiment, arms[name], RunKey(BEST, name, rate, decay, seed))
         for seed in experiment.seeds
-        for each in choices
+        for name, rate, decay in chosen
     )
 
 
@@ -145,18 +155,20 @@ def twin_of(plan: RunPlan, plans: Iterable[RunPlan]) -> RunPlan | None:
     return next((other for other in plans if plan.key.stage == BEST and other.key == same), None)
 
 
-def _check_local_only(arm: Arm, experiment: ExperimentConfig) -> None:
-    if arm.method == ALONE:
-        raise ConfigError(f"arm {arm.name!r}: {ALONE!r} is not an aggregation method; write alone = true instead")
-    if not arm.alone:
-        return
-    if aggregation_keys := sorted(arm.model_dump(exclude={"name", "alone", "rank", "set"}, exclude_defaults=True)):
+def _check_kind(arm: Arm, experiment: ExperimentConfig) -> None:
+    """Raise ConfigError if a local-only, pooled or preset arm has settings that it would ignore."""
+    if arm.method in WITHOUT_FEDERATION:
         raise ConfigError(
-            f"arm {arm.name!r}: a local-only arm does not aggregate; leave {', '.join(aggregation_keys)} out"
+            f"arm {arm.name!r}: {arm.method!r} is not an aggregation method; write {arm.method} = true instead"
         )
-    if experiment.for_arm(arm).model.script:
+    kind = next((key for key in _KINDS if getattr(arm, key)), None)
+    if kind is None:
+        return
+    if ignored := sorted(arm.model_dump(exclude={"name", kind, "rank", "set"}, exclude_defaults=True)):
+        raise ConfigError(f"arm {arm.name!r}: {_KINDS[kind]}; leave {', '.join(ignored)} out")
+    if kind != "preset" and experiment.for_arm(arm).model.script:
         raise ConfigError(
-            f"arm {arm.name!r}: model.script and alone: a script can only train in rounds; leave one of them out"
+            f"arm {arm.name!r}: model.script and {kind}: a script can only train in rounds; leave one of them out"
         )
 
 

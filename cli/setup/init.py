@@ -27,6 +27,7 @@ from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
+from raflora.coordinator.defaults import default_sections
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
 from raflora.coordinator.stores.owner import OWNER_FILE, owner_of
@@ -50,8 +51,7 @@ listen = {listen}  # join tokens and identities contain this port, so set it wit
 folder = {folder}  # keep private: anyone who can read it can issue certificates
 names = {names}  # host names that workers use to reach this machine
 
-{model}{ranks}wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1e-3 to the product B @ A
-
+{model}{adapter}
 [rounds]
 num_rounds = 40
 min_clients = {fewest}
@@ -63,32 +63,13 @@ round_deadline_seconds = 1800
                                   # evaluations: set this to about the largest plausible dataset size
 
 [aggregation]
-{aggregation}max_change = 4.0                  # clip updates larger than this multiple of the median update
-
+{aggregation}
 [training]
-learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
-local_epochs = 1
-batch_size = 32
-{evaluation}"""
+{training}{evaluation}"""
 
-_RANKS = """\
-global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
-download = "whole"                # each site downloads the full adapter and trains only its rank slice
-core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
-"""
-_MASKED_RANKS = """\
-global_rank = {rank}
-download = "whole"                # each site downloads the full adapter and trains only its rank slice
-"""
-_CORE_RANK = """\
-global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
-"""
 _CUSTOM_EVALUATION = """
 [evaluation]
 metric = "eval_loss"              # selects the best adapter; any metric that the training script returns
-"""
-_MASKED = """\
-masked = true                     # the coordinator sees only the sum of updates; see `raflora docs secure-aggregation`
 """
 
 
@@ -145,6 +126,7 @@ def init(
         with _atomic_folder(operator) as part:
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
+        narrowest = narrowest_layer_of(subject.model)
         text = _SETTINGS.format(
             name=json.dumps(federation),
             state_dir=json.dumps(str(folder / _STATE)),
@@ -155,7 +137,9 @@ def init(
             model=model,
             evaluation=_CUSTOM_EVALUATION if subject.task == CUSTOM else "",
             fewest=MIN_ORGANISATIONS if updates.masked else 2,
-            **_by_method(updates, subject.model),
+            **default_sections(
+                updates.method, masked=updates.masked, narrowest_layer=narrowest_layer_of(subject.model)
+            ),
         )
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())
@@ -165,21 +149,6 @@ def init(
     print(f"1. {first}raflora coordinator --config {settings}")
     print(f"2. add each site:           raflora site add NAME --folder {given}")
     print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
-
-
-def _by_method(updates: UpdateOptions, model: str) -> dict[str, str]:
-    """Return the template fields that depend on the method and on the model's narrowest layer."""
-    masks, rate = _MASKED if updates.masked else "", "1e-3"
-    if updates.method == "core":
-        ranks, most, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
-        rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
-    elif updates.masked:
-        ranks, most = _MASKED_RANKS, 64
-        aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
-    else:
-        ranks, most, aggregation = _RANKS, 128, 'shrinkage = "sqrt-share"\n'
-    ranks = ranks.format(rank=min(most, narrowest_layer_of(model) or most))
-    return {"ranks": ranks, "aggregation": aggregation, "rate": rate}
 
 
 def _name_for(folder: Path, host: str) -> str:

@@ -1,7 +1,9 @@
-"""The local-only baseline: each client trains on its own data, for as many steps as it would average in a federation.
+"""The baselines without a federation: local-only training and pooled (centralized) training.
 
-Each client is evaluated on the shared test data, like the other arms, and tuned on its own validation split. Nothing is
-aggregated or transferred, and nothing is saved until the run ends.
+In the local-only baseline, each client trains on its own data, for as many steps as it would average in a federation.
+The pooled baseline is the same with one client that holds all clients' records. Each client is evaluated on the shared
+test data, like the other arms, and tuned on its own validation split. Nothing is aggregated or transferred, and nothing
+is saved until the run ends.
 """
 
 import math
@@ -10,12 +12,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
 
+import numpy as np
+
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup
 from raflora.simulation.engine.rows import DIVERGED
-from raflora.simulation.results import ALONE, AccuracyRow, Results, RunRow
+from raflora.simulation.results import ALONE, POOLED, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 from raflora.worker.personalization.recipe import WARM_UP
 
@@ -34,7 +38,7 @@ def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) 
             setup.work.expect(())
     row = RunRow(
         key=run.key,
-        method=ALONE,
+        method=POOLED if run.arm.pooled else ALONE,
         status=status,
         rounds=rounds,
         smallest_rank=min(ranks),
@@ -53,7 +57,8 @@ def _train_and_evaluate(
 ) -> Mapping[int, Sequence[LocalEvaluation]]:
     """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises WorkDiverged."""
     work, is_tuning = setup.work, run.key.stage == TUNING
-    clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
+    population = [_pooled(setup.population)] if run.arm.pooled else setup.population
+    clients = sorted(population, key=lambda client: (client.rank, client.client_id))
     initial = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
     measured: dict[int, list[LocalEvaluation]] = {}
     work.put_base({})
@@ -71,10 +76,22 @@ def _train_and_evaluate(
     return measured
 
 
+def _pooled(population: Sequence[SimulatedClient]) -> SimulatedClient:
+    """Return one client with the training and validation splits of all, so that held-out records stay held out."""
+    return SimulatedClient(
+        client_id=POOLED,
+        rank=max(client.rank for client in population),
+        train=np.sort(np.concatenate([client.train for client in population])),
+        validation=np.sort(np.concatenate([client.validation for client in population])),
+    )
+
+
 def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) -> LocalTask:
     """Return a single task with all of the client's steps, so that the optimizer is never reset."""
     manifest, clients = initial.manifest, run.experiment.clients
     of_all_rounds = manifest.steps(client.num_examples) * manifest.rounds.num_rounds
+    if run.arm.pooled and manifest.training.local_steps:
+        of_all_rounds *= clients.count  # the steps of all clients; with epochs, its record count covers that
     steps = math.ceil(of_all_rounds * clients.per_round / clients.count)
     plan = manifest.plan(1, client.client_id)
     return LocalTask(

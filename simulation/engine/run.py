@@ -22,6 +22,7 @@ from raflora.coordinator.config import (
     MethodConfig,
     RoundsConfig,
 )
+from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
@@ -97,13 +98,14 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
     finished = finished_results(folder, settings)
     if finished is not None:
         return finished.runs[0]
-    config = coordinator_config(run, material, population)
-    work = material.work(config.adapter.global_rank)
+    work = material.work(max(run.arm.global_rank, *(client.rank for client in population)))
+    narrowest = min((min(module.in_features, module.out_features) for module in work.spec.modules), default=0)
+    config = coordinator_config(run, material, population, narrowest_layer=narrowest)
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy)
     with RunStore(folder, manifest.federation, settings) as store:
         observer = _RunObserver(run, setup, on_progress)
-        if run.arm.alone:
+        if run.arm.alone or run.arm.pooled:
             observer.trained_locally(0)
             results = run_local_baseline(run, setup, observer.trained_locally)
         else:
@@ -113,20 +115,24 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
 
 
 def coordinator_config(
-    run: RunPlan, material: RunResources, population: Sequence[SimulatedClient]
+    run: RunPlan, material: RunResources, population: Sequence[SimulatedClient], *, narrowest_layer: int = 0
 ) -> CoordinatorConfig:
     """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
     experiment, arm = run.experiment, run.arm
     rounds, per_round = experiment.rounds, experiment.clients.per_round
+    adapter: dict[str, Any] = {"global_rank": arm.global_rank, "download": arm.download, "core": arm.core}
+    aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
+    if arm.preset:
+        preset = default_settings(narrowest_layer)
+        adapter, aggregation = preset["adapter"], preset["aggregation"]
+    adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     return CoordinatorConfig(
         name=experiment.name,
         model=material.model,
         adapter=AdapterConfig(
             target_modules=material.target_modules,
             modules_to_save=material.modules_to_save,
-            global_rank=max(arm.global_rank, *(client.rank for client in population)),
-            download=arm.download,
-            core=arm.core,
+            **adapter,
         ),
         rounds=RoundsConfig(
             num_rounds=rounds.num_rounds,
@@ -138,7 +144,7 @@ def coordinator_config(
             max_clients=max(len(population), 1),
             seed=run.key.seed,
         ),
-        aggregation=AggregationConfig(**{name: getattr(arm, name) for name in MethodConfig.model_fields}),
+        aggregation=AggregationConfig(**aggregation),
         training=experiment.training.model_copy(
             update={"learning_rate": run.key.learning_rate, "decay": run.key.decay}
         ),
@@ -163,7 +169,9 @@ def settings_of(
         "method": asdict(run.arm.options)
         | run.arm.adapter_settings
         | ({"max_change": run.arm.max_change} if run.arm.max_change else {})
-        | ({"alone": True} if run.arm.alone else {}),
+        | ({"alone": True} if run.arm.alone else {})
+        | ({"pooled": True} if run.arm.pooled else {})
+        | ({"preset": default_settings()} if run.arm.preset else {}),
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": experiment.clients.model_dump(mode="json"),

@@ -27,7 +27,15 @@ from raflora.simulation.report.plotting import (
 )
 from raflora.simulation.report.summary import energy_above
 from raflora.simulation.report.tables import MEBI
-from raflora.simulation.results import ALONE, GainRow, PartitionRow, Results, RoundRow, RunKey, RunRow
+from raflora.simulation.results import (
+    WITHOUT_FEDERATION,
+    GainRow,
+    PartitionRow,
+    Results,
+    RoundRow,
+    RunKey,
+    RunRow,
+)
 from raflora.simulation.schedule import FINISHED
 
 _WIDE, _HIGH = 7.6, 3.7
@@ -66,7 +74,7 @@ class PlotData:
     @property
     def merged(self) -> tuple[str, ...]:
         """The arms that have a global adapter."""
-        return tuple(arm for arm in self.arms if self.runs[arm][0].method != ALONE)
+        return tuple(arm for arm in self.arms if self.runs[arm][0].method not in WITHOUT_FEDERATION)
 
     @property
     def mixed(self) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from raflora.simulation.report.summary import (
     difference_at_rank,
     rivals_of,
 )
-from raflora.simulation.results import ALONE
+from raflora.simulation.results import ALONE, POOLED, WITHOUT_FEDERATION
 from raflora.simulation.schedule import SAME, TuningChoice
 
 OURS = "raflora"
@@ -43,8 +43,8 @@ def findings_of(summaries: Sequence[ArmSummary], choices: Sequence[TuningChoice]
     """Return the findings for one stage's arms: unfavorable ones first, and details last within each kind."""
     found = [*_about_unfinished(summaries), *_about_divergence(summaries)]
     for of_setting in by_setting(summaries).values():
-        federations = [each for each in of_setting if each.method != ALONE]
-        found += [*_about_raflora(federations), *_against_local_only(of_setting)]
+        federations = [each for each in of_setting if each.method not in WITHOUT_FEDERATION]
+        found += [*_about_raflora(federations), *_against_local_only(of_setting), *_against_pooled(of_setting)]
         found += _about_ranks([each for each in federations if each.is_reference and each.accuracy.n])
     found += [*_about_rounds(summaries), *_about_trust(summaries), *_about_tuning(summaries, choices)]
     return tuple(sorted(found, key=lambda finding: (not finding.is_against, finding.is_detail)))
@@ -106,6 +106,18 @@ def _against_local_only(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
                     f"training ({alone.arm}){'' if gap.is_clear else ', not significant'}. "
                     "To compare on each client's own records, add --set home.test=0.2.",
                     not gap.is_clear or gap.mean < 0,
+                )
+
+
+def _against_pooled(summaries: Sequence[ArmSummary]) -> Iterator[Finding]:
+    """Compare the first raFLoRA arm with pooled training, as the mean over all clients."""
+    for arm in [each for each in summaries if each.method == OURS][:1]:
+        for pooled in (each for each in summaries if each.method == POOLED and each.own_ranks.mean > 0):
+            if (gap := difference(arm, pooled).at_own_ranks).n:
+                yield Finding(
+                    f"{arm.arm} reaches {arm.own_ranks.mean / pooled.own_ranks.mean:.2f} times the score of training "
+                    f"on pooled data ({pooled.arm}): {_points(gap)}{'' if gap.is_clear else ', not significant'}.",
+                    gap.mean < 0,
                 )
 
 

@@ -31,7 +31,7 @@ from raflora.simulation.report.tables import (
     spread_text,
     table_of,
 )
-from raflora.simulation.results import ALONE, Results
+from raflora.simulation.results import ALONE, WITHOUT_FEDERATION, Results
 from raflora.simulation.schedule import BEST, FINISHED, TUNING, TuningChoice
 
 _NAMED_MISSING = 5  # the number of missing runs listed by name; the others are only counted
@@ -256,7 +256,7 @@ def _energy_table(stage: Stage) -> str:
             spread_text(each.norm, lambda value: decimals(value, 2)),
         ]
         for each in stage.summaries
-        if each.method != ALONE
+        if each.method not in WITHOUT_FEDERATION
     ]
     head = ["arm", "rho", "effective rank", *(f"above, round {number}" for number in rounds), "norm"]
     caption = "Energy of the global update. rho: its share within the smallest rank after the last round; "
@@ -355,7 +355,7 @@ def _grid_table(report: ExperimentReport) -> str:
         reached = text_of(fmean(found[at].values())) if at in found else ""
         return f"{lost[at]} {reached}".strip() if at in lost else reached
 
-    rows = [[arm.name, *(cell(arm.name, *at) for at in grid)] for arm in report.experiment.arms]
+    rows = [[arm.name, *(cell(arm.name, *at) for at in grid)] for arm in report.experiment.tuned_arms]
     return table_of(f"Validation {what} over the whole grid.", ["arm", *(f"{r:g} {d}" for r, d in grid)], rows)
 
 

@@ -51,7 +51,7 @@ def stages_of(results: Results, experiment: ExperimentConfig, baseline: str = ""
                 Group(setting, arms, baseline if baseline in [each.arm for each in arms] else default_baseline(arms))
                 for setting, arms in by_setting(of_stage).items()
             )
-            found.append(Stage(name, _title(name, of_stage), of_stage, groups))
+            found.append(Stage(name, _title(name, of_stage, experiment), of_stage, groups))
     return tuple(found)
 
 
@@ -88,9 +88,10 @@ def _at(content: Any, key: str) -> Any:
     return content
 
 
-def _title(stage: str, summaries: Sequence[ArmSummary]) -> str:
+def _title(stage: str, summaries: Sequence[ArmSummary], experiment: ExperimentConfig) -> str:
     if stage == BEST:
-        return "Every arm at its own best learning rate"
+        untuned = ", ".join(arm.name for arm in experiment.arms if arm.preset)
+        return "Every arm at its own best learning rate" + (f"; not tuned: {untuned}" if untuned else "")
     if have_one_rate(summaries):
         return "All arms at the experiment's own learning rate"
     return "Every arm at the learning rate of its own settings"

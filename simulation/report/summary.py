@@ -13,7 +13,7 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.watching.warnings import is_diverging
 from raflora.simulation.data.population import rank_counts
 from raflora.simulation.experiment import Arm, ExperimentConfig
-from raflora.simulation.results import ALONE, PartitionRow, Results, RoundRow, RunKey, RunRow
+from raflora.simulation.results import ALONE, WITHOUT_FEDERATION, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
 EARLY_ROUNDS = (1, 12)  # the rounds whose energy is reported in addition to the last round's
@@ -180,7 +180,7 @@ def _paired(one: Mapping[int, float], other: Mapping[int, float]) -> list[float]
 
 def rivals_of(summaries: Sequence[ArmSummary]) -> tuple[ArmSummary, ...]:
     """Return the arms that can be ranked: federated, with mixed ranks, evaluated, and with every run finished."""
-    federations = (each for each in summaries if each.method != ALONE)
+    federations = (each for each in summaries if each.method not in WITHOUT_FEDERATION)
     return tuple(each for each in federations if not each.is_reference and each.accuracy.n and not each.lost)
 
 

@@ -1,0 +1,63 @@
+"""The method and training settings of a new federation.
+
+`raflora init` writes this TOML, and an experiment arm with `preset = "init"` parses and simulates it. The values differ
+from the defaults in config.py, which must not change because existing settings files rely on them.
+"""
+
+import tomllib
+from typing import Any, Literal
+
+_RANKS = """\
+global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
+download = "whole"                # each site downloads the full adapter and trains only its rank slice
+core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
+"""
+_MASKED_RANKS = """\
+global_rank = {rank}
+download = "whole"                # each site downloads the full adapter and trains only its rank slice
+"""
+_CORE_RANK = """\
+global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
+"""
+_MASKED = """\
+masked = true                     # the coordinator sees only the sum of updates; see `raflora docs secure-aggregation`
+"""
+_WIRE_DTYPE = """\
+wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1e-3 to the product B @ A
+"""
+_CLIPPING = """\
+max_change = 4.0                  # clip updates larger than this multiple of the median update
+"""
+_TRAINING = """\
+learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
+local_epochs = 1
+batch_size = 32
+"""
+
+
+def default_sections(
+    method: Literal["raflora", "core"] = "raflora", *, masked: bool = False, narrowest_layer: int = 0
+) -> dict[str, str]:
+    """Return the TOML lines for [adapter], [aggregation] and [training], by section name.
+
+    The width of the narrowest layer limits the global rank; 0 means that the width is unknown.
+    """
+    masks, learning_rate = _MASKED if masked else "", "1e-3"
+    if method == "core":
+        ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
+        learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
+    elif masked:
+        ranks, max_rank = _MASKED_RANKS, 64
+        aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
+    else:
+        ranks, max_rank, aggregation = _RANKS, 128, 'shrinkage = "sqrt-share"\n'
+    return {
+        "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + _WIRE_DTYPE,
+        "aggregation": aggregation + _CLIPPING,
+        "training": _TRAINING.format(rate=learning_rate),
+    }
+
+
+def default_settings(narrowest_layer: int = 0) -> dict[str, dict[str, Any]]:
+    """Return the parsed sections of a federation that is created without options."""
+    return {name: tomllib.loads(text) for name, text in default_sections(narrowest_layer=narrowest_layer).items()}

@@ -1,0 +1,114 @@
+"""The pooled baseline, and the arm that runs what `raflora init` writes."""
+
+import numpy as np
+import pytest
+from numpy_site import NumpyWork, material_on, run_plan
+
+from raflora.cli.main import main
+from raflora.common.errors import ConfigError
+from raflora.common.settings import load_settings
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.run import coordinator_config, execute_run
+from raflora.simulation.experiment import Arm, ExperimentConfig
+from raflora.simulation.report.render import ExperimentReport, render
+from raflora.simulation.report.summary import rivals_of, summarize
+from raflora.simulation.results import Results, read_results
+from raflora.simulation.schedule import best_plans, check_arms, choices_of, first_plans
+
+POOLED, PRESET = {"pooled": True}, {"preset": "init"}
+
+
+class Recording(NumpyWork):
+    def __init__(self):
+        super().__init__()
+        self.tasks, self.evaluated = [], []
+
+    def train(self, task):
+        self.tasks.append(task)
+        return super().train(task)
+
+    def evaluate(self, adapter, examples, **how):
+        self.evaluated.append(examples)
+        return super().evaluate(adapter, examples, **how)
+
+
+def recorded(folder, method, **changes):
+    work = Recording()
+    execute_run(run_plan(method=method, **changes), material_on(work), folder)
+    return work
+
+
+def experiment_with(*arms, **sections):
+    return ExperimentConfig.model_validate(run_plan().experiment.model_dump() | {"arms": arms, **sections})
+
+
+def test_one_client_of_the_largest_rank_trains_once_on_all_training_records(tmp_path):
+    clients = [task.client for task in recorded(tmp_path / "alone", {"alone": True}).tasks]
+    work = recorded(tmp_path / "pooled", POOLED, stage="tuning")
+    (task,), (examples,) = work.tasks, work.evaluated
+    assert task.adapter.rank == 8
+    assert sorted(task.client.train) == sorted(np.concatenate([client.train for client in clients]))
+    assert sorted(examples.indices) == sorted(np.concatenate([client.validation for client in clients]))
+
+
+def test_with_local_steps_it_makes_as_many_steps_as_all_clients_of_a_federation(tmp_path):
+    (task,) = recorded(tmp_path / "pooled", POOLED).tasks
+    federated = recorded(tmp_path / "federated", {"method": "raflora"}).tasks
+    assert task.plan.local_steps == sum(each.plan.local_steps for each in federated) == 4 * 6 * 3
+
+
+def test_with_local_epochs_it_makes_as_many_passes_as_a_federation(tmp_path):
+    epochs = {"training__local_steps": 0, "training__local_epochs": 3, "training__batch_size": 1}
+    (task,) = recorded(tmp_path, POOLED, **epochs).tasks
+    assert task.plan.local_steps / task.client.num_examples == 3 * 4 * 6 / 12  # epochs, rounds, sampled fraction
+
+
+def test_the_preset_has_the_settings_that_init_writes(tmp_path):
+    assert main(["init", str(tmp_path / "fed")]) == 0
+    written = load_settings(CoordinatorConfig, tmp_path / "fed/federation.toml", environ={})
+    (plan, *_) = first_plans(experiment_with({"name": "default", **PRESET}))
+    population = [SimulatedClient(f"c{number}", 4, np.arange(3), np.arange(0)) for number in range(12)]
+    simulated = coordinator_config(plan, material_on(NumpyWork()), population)
+    assert (simulated.aggregation, simulated.training) == (written.aggregation, written.training)
+    layers = {"target_modules", "modules_to_save"}
+    assert simulated.adapter.model_dump(exclude=layers) == written.adapter.model_dump(exclude=layers)
+
+
+def test_the_preset_is_not_tuned_but_is_reported_beside_the_tuned_arms():
+    arms = {"name": "default", **PRESET}, {"name": "pooled", **POOLED}
+    experiment = experiment_with(*arms, seeds=[0], tuning={"learning_rates": [0.1, 0.2], "also_untuned": False})
+    assert {plan.key.arm for plan in first_plans(experiment)} == {"pooled"}
+    (plan,) = best_plans(experiment, choices_of(experiment, Results()))
+    assert (plan.key.stage, plan.key.arm, plan.key.learning_rate) == ("best", "default", 1e-3)
+
+
+def test_an_arm_can_override_the_preset_s_learning_rate():
+    (plan, *_) = first_plans(experiment_with({"name": "fast", **PRESET, "set": {"training.learning_rate": 3e-3}}))
+    assert (plan.key.learning_rate, plan.experiment.training.batch_size) == (3e-3, 32)
+
+
+def test_the_report_gives_the_ratio_to_pooled_training(tmp_path):
+    experiment = experiment_with({"name": "ours"}, {"name": "central", **POOLED}, seeds=[0])
+    results = Results()
+    for plan in first_plans(experiment):
+        execute_run(plan, material_on(NumpyWork()), tmp_path / plan.key.arm)
+        results += read_results(tmp_path / plan.key.arm)
+    ours, pooled = summarize(results, experiment)
+    assert (pooled.method, pooled.download_bytes, rivals_of([ours, pooled])) == ("pooled", 0, (ours,))
+    page = render(ExperimentReport(experiment, results))
+    assert f"ours reaches {ours.own_ranks.mean / pooled.own_ranks.mean:.2f} times the score of training on pooled" in page
+
+
+@pytest.mark.parametrize(
+    ("arm", "message"),
+    [
+        ({"method": "pooled"}, "write pooled = true instead"),
+        ({**POOLED, "core": True}, "a pooled arm does not aggregate; leave core out"),
+        ({**POOLED, "alone": True}, "leave pooled out"),
+        ({**PRESET, "shrinkage": "share"}, "a preset determines the method; leave shrinkage out"),
+    ],
+)
+def test_settings_that_an_arm_would_ignore_are_rejected(arm, message):
+    with pytest.raises(ConfigError, match=message):
+        check_arms(experiment_with(Arm(name="arm", **arm)))
