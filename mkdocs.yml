@@ -7,6 +7,7 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   decisions/0*.md
+extra_css: [site.css]
 hooks: [docs/site_hooks.py]
 
 validation:
@@ -52,6 +53,17 @@ nav:
   - Tutorials:
       - Fine-tune DistilBERT: tutorials/text-classification.md
       - Operate a local federation: tutorials/local-federation.md
+      - Examples:  # site_hooks.py adds these pages
+          - Text classification: repository/examples/text-classification/README.md
+          - Four pretrained tasks: repository/examples/pretrained/README.md
+          - GSM8K with LLaMA: repository/examples/gsm8k-llama/README.md
+          - CIFAR-100 with ViT: repository/examples/vit-cifar100/README.md
+          - Custom training scripts: repository/examples/own-code/README.md
+          - Flower: repository/examples/flower/README.md
+          - NVIDIA FLARE: repository/examples/nvflare/README.md
+          - Edge GPUs: repository/examples/edge/README.md
+          - Slurm: repository/examples/slurm/README.md
+          - Kubernetes: repository/examples/kubernetes/README.md
   - How-to guides:
       - Set up:
           - Install: how-to/install.md

@@ -6,15 +6,17 @@ from pathlib import Path
 
 from rich.markdown import Markdown
 
-from raflora.cli.support.output import stdout_console
+from raflora.cli.support.output import stderr_console, stdout_console
 from raflora.common.errors import ConfigError
 
 PARTS = {"tutorials": "Tutorials", "how-to": "How-to guides", "reference": "Reference", "explanation": "Explanation"}
 # A page or section, and the other names that lead to it: the field's terms, and page names that earlier releases print.
 _TOPICS = {
     "access-control": "access authentication mtls mutual-tls site tls",
-    "comparison": "flower nvflare nvidia-flare",
+    "comparison": "fedprox flower nvflare nvidia-flare",
     "configuration": "settings",
+    "configuration#training": "learning-rate learning-rate-schedule",
+    "data-and-models#peft-loraconfig-equivalents": "dora lora-alpha loraconfig rslora",
     "data-and-models#named-entity-recognition-ner": "named-entity-recognition ner token-classification",
     "data-and-models#test-split-and-validation-split": "holdout test-split validation-split",
     "differential-privacy": "dp dp-sgd dpsgd epsilon privacy privacy-budget",
@@ -44,12 +46,12 @@ _TOPICS = {
     "python": "custom-training custom-training-loop",
     "python-api": "api",
     "ranks": "heterogeneous heterogeneous-ranks plan probe",
-    "reliability": "fault-tolerance",
+    "reliability": "crash-recovery fault-tolerance resume-from-checkpoint",
     "reliability#failure-modes": "fault-matrix",
     "run-a-federation": "coordinator init start",
     "run-a-federation#run-with-docker-compose": "docker docker-compose",
     "secure-aggregation": "masked-sums secagg",
-    "security": "poisoning threat-model",
+    "security": "byzantine poisoning threat-model",
     "simulation": "compare experiments simulate",
     "simulation#tune-the-learning-rate": "hyperparameter-tuning",
     "site-policy": "egress",
@@ -83,6 +85,7 @@ def docs(page: str = "", /, *words: str) -> None:
         raise ConfigError(f"raflora docs {query}: no page or section matches; `raflora docs` lists the pages")
     if len(found) > 1:
         _list(found, pages)
+        stderr_console().print("`raflora docs PAGE` shows a page; more words narrow the search.", style="dim")
     elif (console := stdout_console()).is_terminal:
         console.print(Markdown(found[0][1]))
     else:
@@ -109,6 +112,8 @@ def _find(words: Sequence[str], pages: Mapping[str, str]) -> list[tuple[str, str
         name = _page_about(name, pages)
     if name in pages:
         return [(name, _section(pages[name], anchor))]
+    if f"# raflora {' '.join(words)}\n" in pages["cli"]:
+        return [("cli", _section(pages["cli"], f"raflora-{topic}"))]
     return _sections_with(words, pages)
 
 

@@ -138,10 +138,10 @@ class AdapterConfig(Section):
     and adds an error of about 1e-3 to the product of the factors."""
     download: Literal["slice", "whole"] = "slice"
     """How much of the global adapter a client downloads. `slice`: only the rank slice that it trains. `whole`: the full
-    adapter, with the ranks above its slice frozen and quantized."""
+    adapter, with the ranks above its slice frozen and quantized. `raflora init` writes `whole`."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
-    adapter. Requires `download = "whole"`."""
+    adapter. Requires `download = "whole"`. `raflora init` enables it."""
     spec: Path | None = None
     """Path to the file written by `raflora spec`, which fixes the adapted layers and their shapes. Unset: the first
     worker to join determines them."""

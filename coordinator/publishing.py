@@ -84,7 +84,8 @@ class Publisher:
         if foundation.manifest is None:
             return
         await foundation.slices.settle()  # a slice that is being written has no digest yet to protect it
-        if not self._merging:  # nor has the output of a running aggregation, which sweeps when it finishes
+        # Skip the cleanup during an aggregation: its output is unprotected too, and it cleans up when it finishes.
+        if not self._merging:
             aside = foundation.sweep()
             await foundation.on_disk(foundation.blobs.remove, aside)
         clients = foundation.engine.state.clients.values()

@@ -118,22 +118,22 @@ def _with_old_names(found: ModuleSpec | None, module: str) -> ModuleSpec | None:
     if found is None or found.loader is None:
         return found
     loader: Any = found.loader
-    execute = loader.exec_module
 
-    def exec_module(loaded: ModuleType) -> None:
-        loaded.__getattr__ = lambda name: _resolve_old_name(module, name)  # type: ignore[method-assign]
-        execute(loaded)
+    def create_module(spec: ModuleSpec) -> ModuleType:
+        created = type(sys)(spec.name)
+        namespace = vars(created)
+        namespace["__getattr__"] = lambda name: _resolve_old_name(module, name, namespace)
+        return created
 
-    loader.exec_module = exec_module
+    loader.create_module = create_module
     return found
 
 
-def _resolve_old_name(module: str, name: str) -> object:
+def _resolve_old_name(module: str, name: str, namespace: dict[str, Any]) -> object:
     """Return the object that `module` once had under `name`, or raise AttributeError."""
     from importlib import import_module  # noqa: PLC0415
 
     tables = _tables()
-    namespace = vars(sys.modules[f"raflora.{module}"])
     if name == "__all__" and (module in tables.RENAMED or module in tables.SPLIT):  # for `from module import *`
         homes = (module, *tables.SPLIT.get(module, ()))
         defined = [vars(import_module(f"raflora.{home}")) for home in homes]
@@ -145,7 +145,7 @@ def _resolve_old_name(module: str, name: str) -> object:
     # The module may have imported the name from elsewhere, and now imports it under its new name.
     for home, names in tables.RENAMED.items():
         new = names.get(name)
-        if new in namespace and namespace[new] is getattr(sys.modules.get(f"raflora.{home}"), new, None):
+        if new and new in namespace and namespace[new] is getattr(sys.modules.get(f"raflora.{home}"), new, None):
             return namespace[new]
     is_package = "__path__" in namespace
     if not name.startswith("_") and not (is_package and _find(f"raflora.{module}.{name}")):

@@ -133,6 +133,7 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
             "local-only    trained for the same number of steps on the site's data only",
             "global        the federation's adapter",
             "personalized  the global adapter, fine-tuned further on the site's data",
+            "keeps         the personalized adapter, unless another is significantly better",
             "All three use the same test set, including digits that are rare at the site.",
             "If fine-tuning forgets those digits, the site keeps the global adapter.",
         )
@@ -140,6 +141,7 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
     screen.say(energies(stories))
     if len(stories) > 1:
         screen.say(*_comparison(*stories))
+        screen.say("This model is tiny. On pretrained models, the two methods tie: `raflora docs results`")
 
 
 def _comparison(ours: RunRecord, rivals: RunRecord) -> Sequence[str]:

@@ -18,15 +18,9 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig
 from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.on_demand import request_personalization
-from raflora.worker.personalization.progress import PersonalizationProgress
+from raflora.worker.personalization.progress import PersonalizationProgress, phase_name
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
-# The worker names its phases by released log event names. The screen uses the field's terms.
-_PHASES = {
-    "training on at home": "local fine-tuning",
-    "training alone, to compare": "training the local-only baseline",
-    "training on at home, with what was learnt alone": "fine-tuning the combined adapter",
-}
 _WAITS = "the running worker will train it between rounds if there is time, or else when the federation finishes"
 _BAR_WIDTH = 24
 _MINUTE = 60.0
@@ -87,7 +81,7 @@ class _Screen(LiveScreen):
         for answer in progress.answers[len(self._last.answers) :]:
             self._console.print(answer, soft_wrap=not self._console.is_terminal)
         left = f"step {progress.step} of {progress.steps}, about {_about(progress.seconds_left)} left"
-        phase = _PHASES.get(progress.doing, progress.doing)
+        phase = phase_name(progress.doing)
         if progress.doing and progress.doing != self._last.doing and not self._console.is_terminal:
             self._console.print(f"... {phase}: {left}", soft_wrap=True)
         if progress.doing:

@@ -64,7 +64,9 @@ def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> 
         listed = _listed_section_in(field.annotation)
         if listed is not None:
             inner.append((f"[{name}]", listed))
-    title = f"### `[{'.'.join(path)}]`" if path else "### Top level"
+    dotted = ".".join(part.strip("[]") for part in path)
+    header = f"[[{dotted}]]" if path and path[-1].startswith("[") else f"[{dotted}]"
+    title = f"### `{header}`" if path else "### Top level"
     yield "\n\n".join(
         part for part in (title, _sentence(model.__doc__), _table(rows), _cross_reference(elsewhere, rows)) if part
     )

@@ -137,9 +137,7 @@ def init(
             model=model,
             evaluation=_CUSTOM_EVALUATION if subject.task == CUSTOM else "",
             fewest=MIN_ORGANISATIONS if updates.masked else 2,
-            **default_sections(
-                updates.method, masked=updates.masked, narrowest_layer=narrowest_layer_of(subject.model)
-            ),
+            **default_sections(updates.method, masked=updates.masked, narrowest_layer=narrowest),
         )
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())

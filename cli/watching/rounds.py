@@ -14,7 +14,9 @@ PAGE_SIZE = 100  # the coordinator's maximum page size
 async def rounds(*, format: Format = "table", connection: Connection = Connection()) -> None:
     """List the finished rounds.
 
-    Shows each round's evaluation metrics, energy, contributors, bytes transferred and duration.
+    Shows each round's evaluation metrics, energy, contributors, bytes transferred and duration. `rho` is the
+    share of the energy within the smallest client rank. `contributors` counts the clients per rank partition.
+    `seconds` are training + aggregation + evaluation. A second table lists the scores by rank and of evaluators.
     """
     listing = await list_rounds(connection)
     if format == "json":

@@ -104,6 +104,10 @@ def test_other_words_find_the_sections_that_contain_them(docs):
     assert docs("RAY_worker_niceness").startswith("## Ray telemetry"), "a single match is shown"
 
 
+def test_a_subcommand_leads_to_its_reference(docs):
+    assert docs("site", "add").startswith("### raflora site add\n")
+
+
 def test_words_without_a_match_are_an_error(capsys):
     assert main(["docs", "zeppelin"]) == 2
     assert "no page or section matches; `raflora docs` lists the pages" in capsys.readouterr().err

@@ -97,7 +97,9 @@ def test_the_report_gives_the_ratio_to_pooled_training(tmp_path):
     ours, pooled = summarize(results, experiment)
     assert (pooled.method, pooled.download_bytes, rivals_of([ours, pooled])) == ("pooled", 0, (ours,))
     page = render(ExperimentReport(experiment, results))
-    assert f"ours reaches {ours.own_ranks.mean / pooled.own_ranks.mean:.2f} times the score of training on pooled" in page
+    assert (
+        f"ours reaches {ours.own_ranks.mean / pooled.own_ranks.mean:.2f} times the score of training on pooled" in page
+    )
 
 
 @pytest.mark.parametrize(

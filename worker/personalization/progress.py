@@ -13,6 +13,12 @@ import structlog
 from raflora.worker.personalization.history import WORK
 
 _FILE = "standing.json"
+# The phases by their released log event names, with the names that people are shown.
+_PHASES = {
+    "training on at home": "local fine-tuning",
+    "training alone, to compare": "training the local-only baseline",
+    "training on at home, with what was learnt alone": "fine-tuning the combined adapter",
+}
 _WRITE_SECONDS = 0.5  # minimum interval between file updates; readers poll at the same interval
 _LOG_SECONDS = 60.0  # interval between progress lines in the worker's log
 
@@ -51,7 +57,7 @@ class ProgressReporter:
             replace(self._now, doing=doing, step=step, steps=steps, seconds_left=(steps - step) * self._initial_pace)
         )
         self._logged = time.monotonic()
-        log.info(doing, steps=steps - step, takes_about_seconds=round(self._now.seconds_left))
+        log.info(doing, phase=phase_name(doing), steps=steps - step, takes_about_seconds=round(self._now.seconds_left))
 
     def at(self, leg: int, steps: int) -> None:
         """Report that `leg` stages of the phase and `steps` steps of the next stage are finished."""
@@ -64,7 +70,8 @@ class ProgressReporter:
         self._write(replace(self._now, step=step, seconds_left=pace * (self._now.steps - step)))
         if now - self._logged > _LOG_SECONDS:
             self._logged = now
-            log.info(self._now.doing, step=step, of=self._now.steps, seconds_left=round(self._now.seconds_left))
+            phase, left = phase_name(self._now.doing), round(self._now.seconds_left)
+            log.info(self._now.doing, phase=phase, step=step, of=self._now.steps, seconds_left=left)
 
     def answer(self, sentence: str) -> None:
         """Publish a provisional result."""
@@ -90,3 +97,8 @@ def read_progress(state_dir: Path) -> PersonalizationProgress:
         return PersonalizationProgress(**{**content, "answers": tuple(content["answers"])})
     except (OSError, ValueError, KeyError, TypeError):
         return PersonalizationProgress()
+
+
+def phase_name(doing: str) -> str:
+    """Return the display name of a phase."""
+    return _PHASES.get(doing, doing)
