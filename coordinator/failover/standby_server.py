@@ -83,7 +83,7 @@ class LeaderCandidate:
             term = await self._acquire(_INITIAL_WAIT_SECONDS) or await self._wait(stopping)
         finally:
             if term is None:
-                self._leader_lock.lines.hang_up()  # aborts the attempt in progress
+                self._hang_up()  # aborts the attempt in progress
             await asyncio.to_thread(self._thread.shutdown)
             if term is None:
                 self._leader_lock.close()
@@ -94,7 +94,9 @@ class LeaderCandidate:
         had_others = time.monotonic() - self._waits_since >= SILENCE_SECONDS
         place = Leadership(self._leader_lock, self._journal, term, had_others=had_others)
         try:
-            folder, lock, replayed = await asyncio.to_thread(self._start_term, term)
+            started = await unless_stopped(asyncio.Event(), asyncio.to_thread(self._start_term, term), place)
+            assert started is not None  # noqa: S101 - the event is never set
+            folder, lock, replayed = started
             try:
                 yield LeaderResources(folder, place, replayed)
             except NotLeader:
@@ -113,7 +115,7 @@ class LeaderCandidate:
         """Run a query on the journal's database server. Returns None after a pause if it is unreachable or full."""
         asked_at = time.monotonic()
         try:
-            answer = await asyncio.get_running_loop().run_in_executor(self._thread, query)
+            answer = await self._run_watched(query)
             self._refusal, self._waits_since = _ON_STANDBY, min(self._waits_since, asked_at)
             return answer
         except (TooBusy, Unavailable) as error:
@@ -122,6 +124,25 @@ class LeaderCandidate:
                 log.warning("the journal's server cannot be reached; trying again", why=str(error))
             await asyncio.sleep(_PAUSE_SECONDS)
             return None
+
+    async def _run_watched(self, query: Callable[[], _T]) -> _T:
+        """Run a query in the thread, and close the connections whenever the response is overdue.
+
+        libpq has no timeout for a response, and TCP keepalives do not detect a dead server behind a live proxy.
+        """
+        running = asyncio.get_running_loop().run_in_executor(self._thread, query)
+        try:
+            while True:
+                await asyncio.wait({running}, timeout=_ACQUIRE_SECONDS + SILENCE_SECONDS)
+                if running.done():
+                    return running.result()
+                self._hang_up()
+        finally:
+            running.cancel()
+
+    def _hang_up(self) -> None:
+        self._leader_lock.lines.hang_up()
+        self._journal.lines.hang_up()
 
     def _start_term(self, term: Term) -> tuple[Path, StateLock, Replayed]:
         """Start the term, and return its state folder, the folder's lock and the replayed state."""

@@ -7,9 +7,9 @@ import logging
 import os
 import socket
 import sqlite3
-from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -58,6 +58,8 @@ LEADERS = sql.Table(
 _SCHEMA_LOCK = 0x7261666C6F7261  # PostgreSQL advisory lock, so that concurrent starts do not both create the tables
 SILENCE_SECONDS = 8.0  # PostgreSQL terminates a connection that is idle in a transaction for this long
 CONNECT_SECONDS = 5
+# A machine that loses power sends no reset, and by default the kernel probes a silent connection only after two hours.
+_KEEPALIVE = {"keepalives_idle": 5, "keepalives_interval": 2, "keepalives_count": 3, "tcp_user_timeout": 11_000}
 BEGIN = "BEGIN IMMEDIATE"  # for SQLite; other drivers begin transactions implicitly
 _PRAGMAS = (
     "PRAGMA journal_mode = WAL",
@@ -144,18 +146,22 @@ class OpenConnections:
     """The driver connections of some engines, tracked so that they can be closed forcibly."""
 
     def __init__(self, *engines: Engine) -> None:
-        self._open: deque[Any] = deque(maxlen=2 * len(engines))  # each engine has one connection and may replace it
+        self._open: dict[Engine, Any] = {}  # each engine has one connection and may replace it
         for engine in engines:
-            sql.event.listen(engine, "connect", lambda connection, _: self._open.append(connection))
+            # This listener runs first, because SQLAlchemy's own listener already waits for the server.
+            sql.event.listen(engine, "connect", partial(self._track, engine), insert=True)
 
     def hang_up(self) -> None:
         """Shut down the sockets, to unblock threads waiting for a response that may never come. Thread-safe."""
-        for connection in tuple(self._open):
+        for connection in tuple(self._open.values()):
             with (
                 suppress(Exception),
                 socket.socket(fileno=os.dup(connection.fileno())) as wire,
             ):  # the connection may be closed already, or its driver may not expose a socket
                 wire.shutdown(socket.SHUT_RDWR)
+
+    def _track(self, engine: Engine, connection: Any, _record: object) -> None:
+        self._open[engine] = connection
 
 
 class Statement:
@@ -296,10 +302,12 @@ def _first_line(error: DBAPIError) -> str:
     return str(error.orig).strip().partition("\n")[0]
 
 
-def _connect_args(address: URL) -> dict[str, int]:
-    """Return a connect timeout for libpq, which may otherwise wait minutes for an unreachable host."""
-    is_bounded = address.drivername in _LIBPQ and "connect_timeout" not in address.query
-    return {"connect_timeout": CONNECT_SECONDS} if is_bounded else {}
+def _connect_args(address: URL) -> dict[str, object]:
+    """Return the driver's connection options, except those that the URL sets itself."""
+    if address.drivername not in _LIBPQ:
+        return {}
+    options: dict[str, object] = {"connect_timeout": CONNECT_SECONDS, **_KEEPALIVE}
+    return {name: value for name, value in options.items() if name not in address.query}
 
 
 def _set_idle_timeout(connection: Any, _record: object) -> None:
