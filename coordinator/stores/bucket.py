@@ -94,14 +94,21 @@ class Bucket:
         """Create the client without contacting the store. Raises ConfigError if that is not possible."""
         _ = self._store
 
-    def create(self, name: str, content: bytes) -> bool:
-        """Create an object unless it exists, and return whether it was created."""
+    def create(self, name: str, content: bytes, *, is_unique: bool = False) -> bool:
+        """Create an object unless it exists, and return whether it was created.
+
+        With `is_unique`, only an earlier attempt of this call can have created the object, so the sizes must match.
+        """
         from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
 
         def put() -> bool:
             try:
                 self._store.put(name, content, mode="create", use_multipart=False)
             except AlreadyExistsError:
+                # obstore also raises this for status 409, which means that nothing was written.
+                size_bytes = self._size_of(name)
+                if size_bytes is None or (is_unique and size_bytes != len(content)):
+                    raise
                 return False
             return True
 
@@ -130,7 +137,7 @@ class Bucket:
                 read.update(chunk)
                 if name == names[-1] and read.hexdigest() != digest:
                     raise CorruptStore(f"blob {path}: its bytes changed on disk before the upload to the object store")
-                self.create(name, chunk)  # the name is unique, so it exists only if an earlier response was lost
+                self.create(name, chunk, is_unique=True)
 
     def objects(self, digest: str = "") -> dict[str, set[str]]:
         """Return the object names of all blobs, or of one blob, grouped by digest."""
@@ -143,6 +150,11 @@ class Bucket:
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring those that do not exist."""
         self._request(lambda: self._store.delete(sorted(names)))
+
+    def _size_of(self, name: str) -> int | None:
+        """Return an object's size, or None if it is missing. Ceph may deny a HEAD request for a missing key."""
+        listed = self._store.list_with_delimiter(name.rpartition("/")[0] or None)["objects"]
+        return next((each["size"] for each in listed if each["path"] == name), None)
 
     def _request(self, request: Callable[[], T]) -> T:
         from obstore.exceptions import BaseError  # noqa: PLC0415
