@@ -11,6 +11,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
@@ -113,6 +114,28 @@ class Bucket:
             return True
 
         return self._request(put)
+
+    def exists(self, name: str) -> bool:
+        """Return whether an object exists."""
+        return self._request(lambda: self._size_of(name)) is not None
+
+    def check_write_once(self, name: str, content: bytes) -> None:
+        """Create an existing object again with its own content. Raises ConfigError if the store allows that."""
+        from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415
+
+        def overwrites() -> bool:
+            with suppress(AlreadyExistsError):
+                for _ in range(2):  # the first write also succeeds if the object has just been deleted
+                    self._store.put(name, content, mode="create", use_multipart=False)
+                return True
+            return False
+
+        if self._request(overwrites):
+            raise ConfigError(
+                f"store.blobs: {self.url} ignores If-None-Match and overwrites existing objects, so another federation "
+                "could delete these adapters and a site could replace a validated update; use an object store that "
+                "supports conditional writes"
+            )
 
     def read(self, name: str, *, most_bytes: int | None = None) -> bytes:
         """Return an object's content, or its first `most_bytes` bytes. The result is empty if the object is missing."""

@@ -74,11 +74,18 @@ class CachedBlobs(FileBlobs):
         return now >= self._deletes_at and (bool(self._to_delete) or any(now >= one.ends_at for one in self._dropped))
 
     def claim(self) -> None:
-        """Record the owner in the object store. Raises ConfigError if the prefix belongs to another federation."""
+        """Record the owner in the object store.
+
+        Raises ConfigError if the prefix belongs to another federation, or if the store lacks conditional writes.
+        """
         if self._is_claimed:
             return
-        if not self._bucket.create(OWNER_FILE, json.dumps(asdict(self._owner)).encode()):
-            self._check_owner(self._bucket.read(OWNER_FILE))
+        content = json.dumps(asdict(self._owner)).encode()
+        # Look before writing: a store without conditional writes would replace another federation's owner file.
+        if self._bucket.exists(OWNER_FILE) or not self._bucket.create(OWNER_FILE, content):
+            content = self._bucket.read(OWNER_FILE)
+            self._check_owner(content)
+        self._bucket.check_write_once(OWNER_FILE, content)
         self._is_claimed = True
 
     def settle(self, required: Iterable[str]) -> None:
