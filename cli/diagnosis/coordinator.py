@@ -83,6 +83,12 @@ def _journal(config: CoordinatorConfig) -> Generator[Check, None, bool]:
     tables = {0: "the first start can create its tables", SCHEMA_VERSION: "its tables exist"}
     older = "the next start will migrate its tables; older raflora versions cannot read them after that"
     yield ok("journal", f"{public_name(url)} is reachable, and {tables.get(found.schema, older)}")
+    if found.is_fsync_off:
+        risk = "the database runs with fsync = off, so a power loss can destroy acknowledged results"
+        yield warning("durability", risk, "set fsync = on in postgresql.conf")
+    if found.is_replication_async:
+        risk = "the database's replication is asynchronous, so a database failover can lose acknowledged results"
+        yield warning("replication", risk, "list every replica that may be promoted in synchronous_standby_names")
     others = f"; {found.others} more on standby" if found.others else ""
     if found.is_held:
         yield ok("first place", f"{found.holder} is the leader{others}")

@@ -136,10 +136,21 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
                 connection.execute(pragma).close()
 
         sql.event.listen(engine, "connect", configure)
-        sql.event.listen(engine, "begin", _begin_immediate)
     elif engine.dialect.name == "postgresql":
         sql.event.listen(engine, "connect", _set_idle_timeout)
+    if begin := begin_statement(engine):
+        sql.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(begin).close())
     return engine
+
+
+def begin_statement(engine: Engine) -> str:
+    """Return the statement that starts every transaction, or an empty string if the database needs none."""
+    # With `off`, a crash loses acknowledged commits. With `local`, a failover to a synchronous replica loses them.
+    postgresql = (
+        "SELECT set_config('synchronous_commit', CASE WHEN wanted IN ('off', 'local') THEN 'on' ELSE wanted END, true)"
+        " FROM current_setting('synchronous_commit') AS wanted"
+    )
+    return {"sqlite": BEGIN, "postgresql": postgresql}.get(engine.dialect.name, "")
 
 
 class OpenConnections:
@@ -315,10 +326,6 @@ def _set_idle_timeout(connection: Any, _record: object) -> None:
     with closing(connection.cursor()) as cursor:
         cursor.execute(f"SET idle_in_transaction_session_timeout = {round(SILENCE_SECONDS * 1000)}")
     connection.commit()
-
-
-def _begin_immediate(connection: Connection) -> None:
-    connection.exec_driver_sql(BEGIN)
 
 
 def _address_of(url: str) -> URL:

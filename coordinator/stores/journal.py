@@ -22,12 +22,12 @@ from raflora.common.errors import ConfigError, CorruptStore, JournalConflict, No
 from raflora.common.system.durable import named_failures, sync_folder
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.stores.database import (
-    BEGIN,
     ENTRIES,
     LEADERS,
     SNAPSHOTS,
     OpenConnections,
     Statement,
+    begin_statement,
     check_health,
     checkpoint,
     open_engine,
@@ -130,7 +130,7 @@ class SqlJournal:
         self._is_file = self._address.get_backend_name() == "sqlite"
         self._engine = open_engine(self._address, WAIT_SECONDS)
         self._newest, self._insert = Statement(_NEWEST, self._engine), Statement(_INSERT, self._engine)
-        self._select_term = Statement(_TERM, self._engine)
+        self._select_term, self._begin = Statement(_TERM, self._engine), begin_statement(self._engine)
         self._term = 0  # 0 means a single coordinator, which needs no fencing
         self.lines = OpenConnections(self._engine)
         self._heads: dict[str, HeadFile] = {}
@@ -339,8 +339,8 @@ class SqlJournal:
             try:
                 with closing(self._connect(self._engine.raw_connection)) as connection:  # closing rolls back
                     cursor = connection.cursor()
-                    if self._is_file:
-                        cursor.execute(BEGIN)
+                    if self._begin:
+                        cursor.execute(self._begin)
                     yield cursor
                     is_committing = True
                     connection.commit()

@@ -43,6 +43,11 @@ _CLAIMS = sql.text(
 # Sessions that connect from the caller's address. A transaction that stays open does not see new sessions.
 _HERE = "SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT DISTINCT FROM inet_client_addr()"
 _CLAIMS_HERE = sql.text(f"{_CLAIMS} AND pid IN ({_HERE})")
+# An unprivileged user sees a row for each replica in pg_stat_replication, but not its sync_state.
+_DURABILITY = sql.text(
+    "SELECT current_setting('fsync') = 'off',"
+    " current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication)"
+)
 
 
 @dataclass(frozen=True)
@@ -63,6 +68,8 @@ class LeaderStatus:
     is_held: bool
     others: int  # number of standbys waiting for the lock
     is_here: bool  # whether the leader or a standby runs on this machine
+    is_fsync_off: bool = False
+    is_replication_async: bool = False  # whether the server has replicas, and commits wait for none of them
 
 
 class LeaderLock:
@@ -142,7 +149,8 @@ class LeaderLock:
             has_seats = sql.inspect(connection).has_table(LEADERS.name)
             last = (connection.execute(holder).scalar() if has_seats else None) or ""
             is_here = any(connection.execute(_CLAIMS_HERE, self._halves).one())
-            return LeaderStatus(schema, last, claims.held > 0, claims.waiting, is_here)
+            durability = connection.execute(_DURABILITY).one()
+            return LeaderStatus(schema, last, claims.held > 0, claims.waiting, is_here, *durability)
 
     def move(self, term: int, folder: str) -> None:
         """Record the leader's new folder. Raises NotFirst if `term` is no longer the latest term."""
