@@ -8,7 +8,7 @@ import os
 import socket
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -136,8 +136,6 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
                 connection.execute(pragma).close()
 
         sql.event.listen(engine, "connect", configure)
-    elif engine.dialect.name == "postgresql":
-        sql.event.listen(engine, "connect", _set_idle_timeout)
     if begin := begin_statement(engine):
         sql.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(begin).close())
     return engine
@@ -145,9 +143,12 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
 
 def begin_statement(engine: Engine) -> str:
     """Return the statement that starts every transaction, or an empty string if the database needs none."""
-    # With `off`, a crash loses acknowledged commits. With `local`, a failover to a synchronous replica loses them.
+    # The settings are transaction-local, because a connection pooler shares sessions between clients.
     postgresql = (
-        "SELECT set_config('synchronous_commit', CASE WHEN wanted IN ('off', 'local') THEN 'on' ELSE wanted END, true)"
+        # A coordinator that is suspended in a transaction must not block its successor.
+        f"SELECT set_config('idle_in_transaction_session_timeout', '{round(SILENCE_SECONDS * 1000)}', true),"  # noqa: S608
+        # With `off`, a crash loses acknowledged commits. With `local`, a failover to a synchronous replica loses them.
+        " set_config('synchronous_commit', CASE WHEN wanted IN ('off', 'local') THEN 'on' ELSE wanted END, true)"
         " FROM current_setting('synchronous_commit') AS wanted"
     )
     return {"sqlite": BEGIN, "postgresql": postgresql}.get(engine.dialect.name, "")
@@ -318,14 +319,9 @@ def _connect_args(address: URL) -> dict[str, object]:
     if address.drivername not in _LIBPQ:
         return {}
     options: dict[str, object] = {"connect_timeout": CONNECT_SECONDS, **_KEEPALIVE}
+    if address.get_driver_name() == "psycopg":
+        options["prepare_threshold"] = None  # prepared statements live in the session, which a pooler may replace
     return {name: value for name, value in options.items() if name not in address.query}
-
-
-def _set_idle_timeout(connection: Any, _record: object) -> None:
-    """Limit idle transactions, so that a coordinator suspended in a transaction cannot block its successor."""
-    with closing(connection.cursor()) as cursor:
-        cursor.execute(f"SET idle_in_transaction_session_timeout = {round(SILENCE_SECONDS * 1000)}")
-    connection.commit()
 
 
 def _address_of(url: str) -> URL:

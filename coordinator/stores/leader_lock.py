@@ -181,7 +181,6 @@ class LeaderLock:
                 self._connection = self._engine.connect()
                 self._connection.begin()
                 # Transaction-local settings, so that a connection pooler can safely reuse the connection.
-                self._set_local("idle_in_transaction_session_timeout", SILENCE_SECONDS)
                 self._set_local("lock_timeout", wait_seconds)
                 self._connection.execute(sql.select(sql.func.pg_advisory_xact_lock(self._key)))
         except OperationalError as error:
