@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import sqlalchemy as sql
-from sqlalchemy.engine import URL, Connection, Engine, make_url
+from sqlalchemy.engine import URL, Connection, Engine, ExceptionContext, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError, ProgrammingError
 from sqlalchemy.pool import QueuePool
 from sqlalchemy.sql.compiler import SQLCompiler
@@ -74,6 +74,9 @@ logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # it logs lost 
 _Operational = TypeVar("_Operational", OperationalError, sqlite3.OperationalError)
 # SQLSTATE prefixes. Unreachable: connection error, operator intervention, idle transaction timeout. Full: resources.
 _UNREACHABLE, _OUT_OF_RESOURCES = ("08", "57P", "25P03"), "53"
+_READ_ONLY = "25006"  # SQLSTATE read_only_sql_transaction: a replica, or the former primary after a switchover
+# SQLSTATEs after which a retry may succeed: statement timeout, lock timeout, serialization failure and deadlock.
+_RETRYABLE = frozenset({_READ_ONLY, "57014", "55P03", "40001", "40P01"})
 _FORBIDDEN = "42501"  # SQLSTATE insufficient_privilege
 _LIBPQ = frozenset({"postgresql", "postgresql+psycopg", "postgresql+psycopg2"})  # drivers that accept libpq options
 _MIGRATED_AT_ONCE = 1_000  # rows per batch; bounds memory use
@@ -136,6 +139,8 @@ def open_engine(address: URL, wait_seconds: float) -> Engine:
                 connection.execute(pragma).close()
 
         sql.event.listen(engine, "connect", configure)
+    elif engine.dialect.name == "postgresql":
+        sql.event.listen(engine, "handle_error", _drop_if_read_only)
     if begin := begin_statement(engine):
         sql.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(begin).close())
     return engine
@@ -303,11 +308,23 @@ def translate_server_error(error: DBAPIError, address: URL) -> RafloraError | DB
     why = f"journal {public_name(address.render_as_string(hide_password=False))}"
     if state.startswith(_OUT_OF_RESOURCES):
         return TooBusy(f"{why}: the server is out of resources: {_first_line(error)}")
+    if state in _RETRYABLE:
+        return Unavailable(f"{why}: the server aborted the transaction: {_first_line(error)}")
     return (
         Unavailable(f"{why}: unreachable: {_first_line(error)}")
         if not state or state.startswith(_UNREACHABLE)
         else error
     )
+
+
+def is_read_only(error: BaseException) -> bool:
+    """Return whether a driver error comes from a read-only server. A new connection may reach the new primary."""
+    return getattr(error, "sqlstate", None) == _READ_ONLY
+
+
+def _drop_if_read_only(context: ExceptionContext) -> None:
+    if is_read_only(context.original_exception):
+        context.is_disconnect = True
 
 
 def _first_line(error: DBAPIError) -> str:
@@ -321,6 +338,9 @@ def _connect_args(address: URL) -> dict[str, object]:
     options: dict[str, object] = {"connect_timeout": CONNECT_SECONDS, **_KEEPALIVE}
     if address.get_driver_name() == "psycopg":
         options["prepare_threshold"] = None  # prepared statements live in the session, which a pooler may replace
+    hosts = ",".join(address.normalized_query.get("host", [address.host or ""]))
+    if "," in hosts:  # a single host may be read-only: `doctor` and `backup` work there
+        options["target_session_attrs"] = "read-write"
     return {name: value for name, value in options.items() if name not in address.query}
 
 

@@ -30,6 +30,7 @@ from raflora.coordinator.stores.database import (
     begin_statement,
     check_health,
     checkpoint,
+    is_read_only,
     open_engine,
     prepare_schema,
     prepare_url,
@@ -341,7 +342,12 @@ class SqlJournal:
                     cursor = connection.cursor()
                     if self._begin:
                         cursor.execute(self._begin)
-                    yield cursor
+                    try:
+                        yield cursor
+                    except dialect.loaded_dbapi.Error as error:
+                        if is_read_only(error):
+                            connection.invalidate()  # SQLAlchemy's error handler does not see a raw cursor's errors
+                        raise
                     is_committing = True
                     connection.commit()
             except dialect.loaded_dbapi.Error as error:

@@ -181,11 +181,12 @@ class LeaderLock:
                 self._connection = self._engine.connect()
                 self._connection.begin()
                 # Transaction-local settings, so that a connection pooler can safely reuse the connection.
-                self._set_local("lock_timeout", wait_seconds)
+                self._set_local("statement_timeout", "0")  # the server's default could end the wait early
+                self._set_local("lock_timeout", f"{max(1, round(wait_seconds * 1000))}ms")
                 self._connection.execute(sql.select(sql.func.pg_advisory_xact_lock(self._key)))
-        except OperationalError as error:
+        except Unavailable as error:
             self.leave()
-            if getattr(error.orig, "sqlstate", None) == _TAKEN:
+            if isinstance(error.__cause__, DBAPIError) and getattr(error.__cause__.orig, "sqlstate", None) == _TAKEN:
                 return False
             raise
         except BaseException:
@@ -201,7 +202,7 @@ class LeaderLock:
 
     @contextmanager
     def _named(self) -> Iterator[None]:
-        """Convert server failures to Unavailable. A lock timeout passes through unchanged."""
+        """Convert transient server failures to Unavailable or TooBusy."""
         try:
             yield
         except PoolTimeout:
@@ -209,8 +210,8 @@ class LeaderLock:
         except (OperationalError, InternalError) as error:
             raise translate_server_error(error, self._address) from error
 
-    def _set_local(self, name: str, seconds: float) -> None:
-        self._held.execute(sql.select(sql.func.set_config(name, f"{max(1, round(seconds * 1000))}ms", True)))
+    def _set_local(self, name: str, value: str) -> None:
+        self._held.execute(sql.select(sql.func.set_config(name, value, True)))
 
 
 def folder_of(url: str, federation: str) -> str:
