@@ -48,6 +48,7 @@ _TOPICS = {
     "ranks": "heterogeneous heterogeneous-ranks plan probe",
     "reliability": "crash-recovery fault-tolerance resume-from-checkpoint",
     "reliability#failure-modes": "fault-matrix",
+    "results#gap-to-pooled-training": "centralized-training pooled pooled-training",
     "run-a-federation": "coordinator init start",
     "run-a-federation#run-with-docker-compose": "docker docker-compose",
     "secure-aggregation": "masked-sums secagg",

@@ -94,7 +94,7 @@ async def run_coordinator(
     Raises:
         ConfigError, StateInUse, CorruptStore: The coordinator cannot start.
         StorageFailed: The disk failed to persist data. Raised immediately, so that nothing more is acknowledged.
-        NotFirst: The leadership was lost. The process must restart, because its threads may still be running.
+        NotLeader: The leadership was lost. The process must restart, because its threads may still be running.
     """
     check_settings(config)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="disk"))

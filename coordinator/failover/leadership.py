@@ -52,7 +52,7 @@ class Leadership:
         )
 
     async def watch(self) -> NoReturn:
-        """Raise NotFirst as soon as this coordinator loses the leadership or should step down."""
+        """Raise NotLeader as soon as this coordinator loses the leadership or should step down."""
         while self._failure is None:
             await asyncio.sleep(_POLL_SECONDS)
             now = time.monotonic()

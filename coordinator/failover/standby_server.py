@@ -187,7 +187,7 @@ class LeaderCandidate:
 async def unless_stopped(
     stopping: asyncio.Event, work: Awaitable[_T | None], place: Leadership | None = None
 ) -> _T | None:
-    """Return the work's result, or None as soon as `stopping` is set. Raises NotFirst if the leadership is lost."""
+    """Return the work's result, or None as soon as `stopping` is set. Raises NotLeader if the leadership is lost."""
     task, stopped = asyncio.ensure_future(work), asyncio.create_task(stopping.wait())
     lost = None if place is None else asyncio.create_task(place.watch())
     waiting = {each for each in (task, stopped, lost) if each is not None}

@@ -153,7 +153,7 @@ class SqlJournal:
             sync_folder(Path(str(self._address.database)).parent)
 
     def serve_in(self, term: int) -> None:
-        """Fence writes by this term: they raise NotFirst once a newer leader exists (see `leader_lock.py`)."""
+        """Fence writes by this term: they raise NotLeader once a newer leader exists (see `leader_lock.py`)."""
         self._term = term
 
     def append(self, federation: str, entries: Sequence[Entry]) -> None:

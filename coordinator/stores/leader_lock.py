@@ -109,7 +109,7 @@ class LeaderLock:
     def renew(self, term: int) -> int:
         """Keep the lock alive and return the number of waiting standbys.
 
-        A lost connection is reopened. Raises NotFirst if another coordinator has become the leader, and Unavailable if
+        A lost connection is reopened. Raises NotLeader if another coordinator has become the leader, and Unavailable if
         that cannot be determined now.
         """
         try:
@@ -125,7 +125,7 @@ class LeaderLock:
             raise
 
     def check(self, term: int) -> None:
-        """Raise NotFirst unless `term` is the latest term."""
+        """Raise NotLeader unless `term` is the latest term."""
         first = self.first()
         if first is None or first[0] != term:
             self.leave()
@@ -153,7 +153,7 @@ class LeaderLock:
             return LeaderStatus(schema, last, claims.held > 0, claims.waiting, is_here, *durability)
 
     def move(self, term: int, folder: str) -> None:
-        """Record the leader's new folder. Raises NotFirst if `term` is no longer the latest term."""
+        """Record the leader's new folder. Raises NotLeader if `term` is no longer the latest term."""
         mine = sql.and_(LEADERS.c.federation == self._federation, LEADERS.c.term == term)
         with self._named(), self._terms.begin() as connection:
             if connection.execute(sql.update(LEADERS).where(mine).values(folder=folder)).rowcount != 1:

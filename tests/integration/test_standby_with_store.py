@@ -27,12 +27,14 @@ async def test_a_leader_that_loses_its_lock_at_startup_deletes_no_update_of_its_
     tmp_path: Path, database: str
 ) -> None:
     config = config_of(tmp_path, store__journal=database, store__blobs=URL, rounds__min_clients=2)
-    (update,), terms = new_copy("ab" * 32, 1), []
+    (update,), terms, methods = new_copy("ab" * 32, 1), [], []
     server = sql.create_engine(database, isolation_level="AUTOCOMMIT", poolclass=sql.NullPool)
     with object_store() as shelf, closing(LeaderLock(database, config.name, "successor")) as successor:
 
         def take_over_before_the_listing(method: str, path: str) -> str:
-            if (method, path.strip("/")) == ("GET", BUCKET) and not terms:
+            methods.append(method)
+            is_claimed = "PUT" in methods  # the claim also lists objects, before it writes the owner file
+            if (method, path.strip("/")) == ("GET", BUCKET) and is_claimed and not terms:
                 Bucket(URL).create(update, b"x")
                 while not any(terms):  # the old leader may retake the lock before the successor does
                     with server.connect() as connection:
