@@ -37,7 +37,7 @@ class RayBackend:
         """Return the live devices. Raises RafloraError if the local node is down, because Ray calls would hang."""
         kind, resource = ("GPU", "GPU") if self._on_gpus else ("core", "CPU")
         nodes = sorted(self._ray.nodes(), key=lambda node: str(node["NodeID"]))
-        if not any(node["NodeID"] == self._here and node["Alive"] for node in nodes):
+        if not any(node["NodeID"] == self._here and node["Alive"] and _is_listening(node) for node in nodes):
             raise RafloraError(
                 "the Ray node on this machine is down, so no other node can be reached. Restart it (ray start); the "
                 "same command then resumes from the last finished round, with or without --ray"
@@ -153,6 +153,19 @@ def _check_reachable(address: str) -> None:
         socket.create_connection((host.strip("[]"), int(port)), timeout=REACH_SECONDS).close()
     except OSError as error:
         raise ConnectionError(f"cannot connect to {address} ({error.strerror or error})") from None
+
+
+def _is_listening(node: Any) -> bool:
+    """Return whether a node's raylet accepts connections.
+
+    The head needs about 15 s to declare a node dead. Meanwhile, Ray silently terminates a process on that node as soon
+    as it fetches a large result.
+    """
+    try:
+        socket.create_connection((node["NodeManagerAddress"], node["NodeManagerPort"]), timeout=REACH_SECONDS).close()
+    except OSError as error:
+        return not isinstance(error, ConnectionRefusedError)  # a timeout may only mean that the machine is busy
+    return True
 
 
 def _name_of(node: Any, nodes: Sequence[Any]) -> str:

@@ -103,7 +103,8 @@ def test_a_trainer_that_hangs_is_reported_as_lost(
 ) -> None:
     monkeypatch.setattr(ray_backend, "SILENCE_SECONDS", 0.0)
     fleet = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
-    trainer = fleet.start(fleet.devices()[0])
+    # Use the head: Ray may still list the node that another test has just killed.
+    trainer = fleet.start(next(each for each in fleet.devices() if each.address == cluster[0].head_node.node_id))
     try:
         assert trainer.ask(Hello()) == software_version()
         with pytest.raises(TrainerLost, match="did not respond for 0 s"):
