@@ -17,7 +17,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
 from raflora.common.validation import validate
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
-from raflora.coordinator.defaults import default_settings
+from raflora.simulation.presets import Preset, preset_settings
 from raflora.worker.config import Device
 
 # The sections whose settings an arm may override.
@@ -27,6 +27,7 @@ _METRIC_BY_TASK = {"token-classification": "entity-level F1", "causal-lm": "exac
 WITHOUT_CLASSES = frozenset(_METRIC_BY_TASK)  # tasks whose records have no class label
 _NEWER_SETTINGS = frozenset(
     {"image_size", "spans_column", "prompt_column", "response_column", "prompt_template", "max_response_chars"}
+    | {"train_fractions"}
 )
 
 
@@ -52,6 +53,9 @@ class ModelSection(Section):
     """The number of top layers that LoRA adapts. The frozen layers below them run once per record, without dropout,
     and their activations are cached. 0: adapt all layers or, with `class_name_head`, only an identity projection
     between the encoder and the head."""
+    skip_padding: bool = False
+    """With `trained_layers`, leave padding tokens out of the adapted layers. This is faster on a CPU. Results then
+    equal those of a real federation only up to rounding."""
     revision: str | None = None
     """The revision (branch, tag or commit) of a base model on the Hugging Face Hub."""
     offline: bool = False
@@ -101,6 +105,10 @@ class DataSection(Section):
     """The class names, in the order of their indices. Leave unset for named-entity recognition and language models."""
     labels_file: Path | None = None
     """A JSON file with the list of class names, as an alternative to `labels`."""
+    train_fractions: dict[str, Annotated[float, Field(gt=0, le=1)]] = Field(default_factory=dict)
+    """The classes to use, each with the fraction of its training examples to keep, such as `{ cat = 1.0, dog = 0.1 }`
+    for a rare class. Records of other classes are dropped, and the test data keeps all records of these classes. An
+    alternative to `labels`, for data whose labels are class names."""
     max_train: int = Field(default=0, ge=0)
     """The maximum number of training examples. Larger data is randomly subsampled, identically for every seed. 0: use
     all examples."""
@@ -117,6 +125,8 @@ class DataSection(Section):
     def _labels_are_given_once(self) -> "DataSection":
         if self.labels and self.labels_file is not None:
             raise ValueError("give either labels or labels_file")
+        if self.train_fractions and (self.labels or self.labels_file is not None):
+            raise ValueError("train_fractions names the classes; leave labels and labels_file out")
         return self
 
     @property
@@ -137,6 +147,9 @@ class ClientsSection(Section):
     alpha: float = Field(default=0.5, gt=0)
     """The concentration parameter of the `dirichlet` partition. Smaller values give more label skew (non-IID data):
     each client sees fewer labels."""
+    size_ratio: float = Field(default=1.0, ge=1)
+    """The expected size of the largest client relative to the smallest, for the `dirichlet` partition (quantity skew).
+    The sizes in between form a geometric series."""
     shards_per_client: int = Field(default=2, ge=1)
     """The number of shards of label-sorted data that each client gets in the `shards` partition."""
     group_column: str = ""
@@ -168,6 +181,8 @@ class ClientsSection(Section):
                 f"rank_weights {list(self.rank_weights)}: expected one weight for each of ranks {list(self.ranks)}, "
                 "not all 0"
             )
+        if self.size_ratio > 1 and self.partition != "dirichlet":
+            raise ValueError(f"size_ratio is for partition 'dirichlet', but the partition is {self.partition!r}")
         if self.per_round > self.count:
             raise ValueError(f"per_round {self.per_round}, but there are {self.count} clients")
         if self.partition == "natural" and bool(self.group_column) == (self.groups_file is not None):
@@ -227,8 +242,12 @@ class Arm(MethodConfig):
     pooled: bool = False
     """Make the arm a pooled (centralized) baseline: one client of the largest rank trains on all clients' records, with
     one optimizer and as many passes over the data as the federation makes."""
-    preset: Literal["init"] | None = None
-    """`init`: use the method and the `[training]` settings that `raflora init` writes. Such an arm is never tuned."""
+    preset: Preset | None = None
+    """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-0.3.0`: those that
+    version 0.3.0 wrote. Such an arm is never tuned."""
+    learning_rates: tuple[Annotated[float, Field(gt=0, le=10)], ...] | None = None
+    """The arm's own tuning grid, in place of `tuning.learning_rates`. Empty: the arm is not tuned. Unset: the shared
+    grid."""
     set: dict[str, Any] = Field(default_factory=dict)
     """Overrides for this arm, such as `"clients.alpha" = 0.1`. An arm can override the settings in `model`, `data`,
     `clients`, `rounds`, `training`, `privacy` and `home`."""
@@ -291,7 +310,7 @@ class ExperimentConfig(Section):
     def _data_fit_the_task(self) -> "ExperimentConfig":
         if self.data.max_response_chars and self.model.task != "causal-lm":
             raise ValueError(f"data.max_response_chars: task {self.model.task!r} has no responses; leave it out")
-        has_labels = bool(self.data.labels) or self.data.labels_file is not None
+        has_labels = bool(self.data.labels or self.data.train_fractions) or self.data.labels_file is not None
         if self.data.train != "digits" and has_labels == (self.model.task in WITHOUT_CLASSES):
             raise ValueError(
                 f"data: task {self.model.task!r} has no classes; leave labels and labels_file out"
@@ -319,8 +338,14 @@ class ExperimentConfig(Section):
 
     @property
     def tuned_arms(self) -> tuple[Arm, ...]:
-        """The arms that search the tuning grid: all except presets."""
-        return tuple(arm for arm in self.arms if not arm.preset)
+        """The arms that search a tuning grid."""
+        return tuple(arm for arm in self.arms if self.grid_of(arm))
+
+    def grid_of(self, arm: Arm) -> tuple[float, ...]:
+        """Return the learning rates that an arm searches; none for a preset, or if the experiment is not tuned."""
+        if arm.preset or not self.tuning.learning_rates:
+            return ()
+        return self.tuning.learning_rates if arm.learning_rates is None else arm.learning_rates
 
     def for_arm(self, arm: Arm) -> "ExperimentConfig":
         """Return the experiment with the arm's overrides applied. Raises ConfigError if an override is invalid."""
@@ -332,7 +357,7 @@ class ExperimentConfig(Section):
                     'such as "clients.alpha"; the other settings are shared by all arms'
                 )
         if arm.preset:
-            changes = {"training": default_settings()["training"]} | changes
+            changes = {"training": preset_settings(arm.preset)["training"]} | changes
         source, rank = f"arm {arm.name!r}", arm.rank
         if arm.pooled and not rank:
             rank = max(self._with_overrides(changes, source).clients.ranks)

@@ -3,7 +3,8 @@
 Stage "same" runs every arm with every seed at the experiment's learning rate and schedule. With a [tuning] section,
 every arm first runs the same grid on separate seeds (stage "tuning"). The grid point that does best on the clients'
 validation splits is the arm's choice, and every arm then runs with every seed at its choice (stage "best"). Test
-examples never influence a choice. An arm with a preset skips the grid and keeps its own learning rate in both stages.
+examples never influence a choice. An arm may have a grid of its own. An arm without a grid, such as a preset, keeps its
+own learning rate in both stages.
 """
 
 import math
@@ -60,7 +61,7 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
         for seed in experiment.tuning.seeds
         for arm in experiment.tuned_arms
         for decay in experiment.tuning.decays
-        for rate in experiment.tuning.learning_rates
+        for rate in experiment.grid_of(arm)
     ]
     return tuple(plans)
 
@@ -78,6 +79,7 @@ def check_seeds(experiment: ExperimentConfig) -> None:
         ("tuning.seeds", tuning.seeds),
         ("tuning.learning_rates", tuning.learning_rates),
         ("tuning.decays", tuning.decays),
+        *((f"arm {arm.name!r}: learning_rates", arm.learning_rates or ()) for arm in experiment.arms),
     )
     for key, values in named:
         duplicates = [value for index, value in enumerate(values) if value in values[:index]]
@@ -123,11 +125,11 @@ def check_arms(experiment: ExperimentConfig) -> None:
 def choices_of(experiment: ExperimentConfig, results: Results) -> tuple[TuningChoice, ...]:
     """Return each arm's choice. An arm with an incomplete grid is omitted, because its tuning would be unfair."""
     scores = _scores(results)
-    grid: list[tuple[float, str]] = [
-        (rate, decay) for decay in experiment.tuning.decays for rate in experiment.tuning.learning_rates
-    ]
     chosen = []
     for arm in experiment.tuned_arms:
+        grid: list[tuple[float, str]] = [
+            (rate, decay) for decay in experiment.tuning.decays for rate in experiment.grid_of(arm)
+        ]
         found = {at: _seed_scores(scores, arm.name, at, experiment.tuning.seeds) for at in grid}
         if grid and all(found.values()):
             chosen.append(_choice(arm.name, found, by=experiment.tuning.by))
@@ -139,7 +141,7 @@ def best_plans(experiment: ExperimentConfig, choices: Iterable[TuningChoice]) ->
     arms = {arm.name: arm for arm in experiment.arms}
     chosen = [(each.arm, each.learning_rate, each.decay) for each in choices]
     for arm in experiment.arms:
-        if arm.preset and experiment.tuning.learning_rates:
+        if experiment.tuning.learning_rates and not experiment.grid_of(arm):
             training = experiment.for_arm(arm).training
             chosen.append((arm.name, training.learning_rate, training.decay))
     return tuple(
@@ -164,7 +166,8 @@ def _check_kind(arm: Arm, experiment: ExperimentConfig) -> None:
     kind = next((key for key in _KINDS if getattr(arm, key)), None)
     if kind is None:
         return
-    if ignored := sorted(arm.model_dump(exclude={"name", kind, "rank", "set"}, exclude_defaults=True)):
+    used = {"name", kind, "rank", "set"} | (set() if arm.preset else {"learning_rates"})
+    if ignored := sorted(arm.model_dump(exclude=used, exclude_defaults=True)):
         raise ConfigError(f"arm {arm.name!r}: {_KINDS[kind]}; leave {', '.join(ignored)} out")
     if kind != "preset" and experiment.for_arm(arm).model.script:
         raise ConfigError(

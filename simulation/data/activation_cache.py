@@ -44,9 +44,11 @@ def cached_activations(
     return files.read() or files.write(_computed(source, examples), told)
 
 
-def with_cached_activations(collator_for: CollatorFor, features: Features) -> CollatorFor:
+def with_cached_activations(
+    collator_for: CollatorFor, features: Features, *, skip_padding: bool = False
+) -> CollatorFor:
     """Return a collator factory that makes the model start from the cached activations."""
-    return lambda model: CachedActivationCollator(model, collator_for(model), features)
+    return lambda model: CachedActivationCollator(model, collator_for(model), features, skip_padding=skip_padding)
 
 
 def _computed(source: ActivationSource, examples: Sequence[Example]) -> Computation:

@@ -12,13 +12,14 @@ Indices = NDArray[np.int64]
 
 
 def dirichlet_partition(
-    labels: Sequence[int], num_clients: int, *, alpha: float, seed: int, at_least: int = 1
+    labels: Sequence[int], num_clients: int, *, alpha: float, seed: int, at_least: int = 1, size_ratio: float = 1.0
 ) -> list[Indices]:
     """Partition the examples among clients, drawing each label's proportions from Dirichlet(alpha).
 
     Every example goes to exactly one client, and every client gets at least `at_least` examples. With a small alpha
     each client sees few labels; with a large alpha all clients see the same distribution. Indices are sorted.
-    Raises InvalidRequest if there are too few examples.
+    The last client's expected size is `size_ratio` times the first's. Raises InvalidRequest if there are too few
+    examples.
     """
     kinds = np.asarray(labels)
     if num_clients < 1 or alpha <= 0 or kinds.size < num_clients * at_least:
@@ -28,9 +29,10 @@ def dirichlet_partition(
     # Use the seed directly, not a named stream: the published partitions of the demo's digits depend on it.
     generator = np.random.Generator(np.random.PCG64(seed))
     parts: list[list[int]] = [[] for _ in range(num_clients)]
+    sizes = np.geomspace(1.0, size_ratio, num_clients)
     for kind in np.unique(kinds):
         members = generator.permutation(np.flatnonzero(kinds == kind))
-        shares = generator.dirichlet(np.full(num_clients, alpha))
+        shares = generator.dirichlet(alpha * sizes / sizes.mean())
         cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(int)
         for part, chunk in zip(parts, np.split(members, cuts), strict=True):
             part.extend(int(index) for index in chunk)

@@ -81,7 +81,9 @@ def _parts(
     count, at_least = clients.count, clients.min_examples
     match clients.partition:
         case "dirichlet":
-            return dirichlet_partition(labels, count, alpha=clients.alpha, seed=seed, at_least=at_least)
+            return dirichlet_partition(
+                labels, count, alpha=clients.alpha, seed=seed, at_least=at_least, size_ratio=clients.size_ratio
+            )
         case "shards":
             shards = clients.shards_per_client
             return shard_partition(labels, count, shards_per_client=shards, seed=seed, at_least=at_least)

@@ -121,7 +121,9 @@ def prepare(experiment: ExperimentConfig, files: Files, progress: EncodingCallba
     if experiment.model.class_name_head:
         return _with_class_name_head(experiment, source, corpora, files, progress)
     plain = _plain(experiment, source, corpora, files)
-    return _with_activation_cache(plain, files, progress) if experiment.model.trained_layers else plain
+    if not experiment.model.trained_layers:
+        return plain
+    return _with_activation_cache(plain, files, progress, skip_padding=experiment.model.skip_padding)
 
 
 def _check(experiment: ExperimentConfig) -> None:
@@ -131,6 +133,8 @@ def _check(experiment: ExperimentConfig) -> None:
         raise ConfigError(f"model.class_name_head is for task {TEXT_TASK!r}, not {model.task!r}")
     if model.class_name_head and model.modules_to_save:
         raise ConfigError(f"model.modules_to_save {list(model.modules_to_save)}: a class-name head stays frozen")
+    if model.skip_padding and (model.class_name_head or not model.trained_layers):
+        raise ConfigError("model.skip_padding needs model.trained_layers, without model.class_name_head")
     if data.train == DIGITS and model.task == TEXT_TASK:
         raise ConfigError(f"data.train {DIGITS!r} holds images, but model.task is {TEXT_TASK!r}")
 
@@ -220,7 +224,9 @@ def _plain(
     )
 
 
-def _with_activation_cache(plain: PreparedExperiment, files: Files, progress: EncodingCallback) -> PreparedExperiment:
+def _with_activation_cache(
+    plain: PreparedExperiment, files: Files, progress: EncodingCallback, *, skip_padding: bool
+) -> PreparedExperiment:
     """Return the same experiment with cached activations for the layers below the trained ones."""
     shape = (resolve_folder(plain.model_config) / "config.json").read_text(encoding="utf-8")
     source = ActivationSource(
@@ -236,7 +242,7 @@ def _with_activation_cache(plain: PreparedExperiment, files: Files, progress: En
         plain,
         train_examples=light[: len(plain.train_examples)],
         test_examples=light[len(plain.train_examples) :],
-        collator_for=with_cached_activations(plain.collator_for, features),
+        collator_for=with_cached_activations(plain.collator_for, features, skip_padding=skip_padding),
     )
 
 

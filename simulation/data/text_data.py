@@ -6,6 +6,7 @@ seed. This module does not tokenize or partition.
 """
 
 import json
+import math
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
@@ -119,7 +120,19 @@ def _rows_and_names(
         return _digit_rows(task.sites if part == "train" else task.test, data), digits.LABELS
     names = _class_names(place)
     asked = {data.text_column, data.image_column, data.label_column, group_column} - {""}
-    return _read(place, part, offline, asked), names
+    rows = _read(place, part, offline, asked)
+    return (_of_chosen_classes(rows, data, part) if data.train_fractions else rows), names
+
+
+def _of_chosen_classes(rows: Sequence[Row], data: DataSection, part: str) -> list[Row]:
+    """Return the rows of the classes in `train_fractions`; of the training data, only those fractions."""
+    chosen: list[Row] = []
+    for name, fraction in data.train_fractions.items():
+        members = [row for row in rows if str(row[data.label_column]) == name]
+        if not members:
+            raise ConfigError(f"data.train_fractions: no record of data.{part} has the label {name!r}")
+        chosen += _subsample(members, math.ceil(fraction * len(members)) if part == "train" else 0)
+    return chosen
 
 
 def _read(place: DataLocator, part: str, offline: bool, asked: Set[str]) -> Sequence[Row]:
@@ -163,7 +176,7 @@ def _digit_rows(found: digits.Digits, data: DataSection) -> list[Row]:
 
 def _class_names(place: DataLocator) -> tuple[str, ...]:
     if place.data.labels_file is None:
-        return place.data.labels
+        return place.data.labels or tuple(place.data.train_fractions)
     path = place.find(place.data.labels_file, "data.labels_file")
     names = _json_in(path, "data.labels_file")
     if not isinstance(names, list) or len(names) < 2 or not all(isinstance(name, str) for name in names):

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from raflora.common.errors import ConfigError, NotFinite, WrongRank
+from raflora.common.settings import Section
 from raflora.coordinator.config import (
     AdapterConfig,
     AggregationConfig,
@@ -22,7 +23,6 @@ from raflora.coordinator.config import (
     MethodConfig,
     RoundsConfig,
 )
-from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
@@ -44,6 +44,7 @@ from raflora.simulation.engine.personalization import FinishedFederation, gains_
 from raflora.simulation.engine.rows import results_of
 from raflora.simulation.engine.run_store import RunStore, finished_results
 from raflora.simulation.experiment import ModelSection
+from raflora.simulation.presets import preset_settings
 from raflora.simulation.results import Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 
@@ -123,7 +124,7 @@ def coordinator_config(
     adapter: dict[str, Any] = {"global_rank": arm.global_rank, "download": arm.download, "core": arm.core}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
-        preset = default_settings(narrowest_layer)
+        preset = preset_settings(arm.preset, narrowest_layer)
         adapter, aggregation = preset["adapter"], preset["aggregation"]
     adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     return CoordinatorConfig(
@@ -171,10 +172,10 @@ def settings_of(
         | ({"max_change": run.arm.max_change} if run.arm.max_change else {})
         | ({"alone": True} if run.arm.alone else {})
         | ({"pooled": True} if run.arm.pooled else {})
-        | ({"preset": default_settings()} if run.arm.preset else {}),
+        | ({"preset": preset_settings(run.arm.preset)} if run.arm.preset else {}),
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
-        "clients": experiment.clients.model_dump(mode="json"),
+        "clients": _dump(experiment.clients, newer={"size_ratio"}),
         "rounds": experiment.rounds.model_dump(mode="json"),
         "training": experiment.training.model_dump(mode="json"),
         **({"privacy": experiment.privacy.model_dump(mode="json")} if experiment.privacy.epsilon else {}),
@@ -183,9 +184,15 @@ def settings_of(
     }
 
 
+def _dump(section: Section, *, newer: set[str]) -> dict[str, Any]:
+    """Return a section as JSON. Its `newer` settings are omitted at their defaults, so that older runs stay valid."""
+    unset = newer - section.model_dump(exclude_defaults=True).keys()
+    return section.model_dump(mode="json", exclude=unset)
+
+
 def _model_settings(model: ModelSection) -> dict[str, Any]:
     """Return the model settings, including the digest of a custom script, because the script affects the results."""
-    settings = model.model_dump(mode="json", exclude={"script"})
+    settings = _dump(model, newer={"script", "skip_padding"})
     if not model.script:
         return settings
     script = Path(model.script[0])

@@ -139,11 +139,13 @@ def check_cached_forward(model: AdaptedModel, collator: Collator, example: Examp
 class CachedActivationCollator:
     """A wrapper around a task's collator that adds cached activations to each batch and makes the model use them."""
 
-    def __init__(self, model: AdaptedModel, collator: Collator, kept: CachedActivations) -> None:
+    def __init__(
+        self, model: AdaptedModel, collator: Collator, kept: CachedActivations, *, skip_padding: bool = False
+    ) -> None:
         self.tokenizer = getattr(collator, "tokenizer", None)  # required by trl
         self._collator = collator
         self._kept = kept
-        _CacheHooks(model)
+        _CacheHooks(model, skip_padding=skip_padding)
 
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
         """Return the task's batch with the cached activations added."""
@@ -160,13 +162,13 @@ class CachedActivationCollator:
 class _CacheHooks:
     """Hooks that make the embeddings and frozen layers return a batch's cached activations, if it has any."""
 
-    def __init__(self, model: AdaptedModel) -> None:
+    def __init__(self, model: AdaptedModel, *, skip_padding: bool) -> None:
         self._states: torch.Tensor | None = None
         self._dtype = computing_dtype(model.live)
         embeddings = getattr(model.base.base_model, "embeddings", None)  # for images, these cost half a layer
         for module in (*layers_of(model).frozen, *([embeddings] if embeddings is not None else [])):
             module.forward = self._cached_forward(module.forward)
-        self._needed = NeededTokens(model.base, layers_of(model).above)
+        self._needed = NeededTokens(model.base, layers_of(model).above, in_adapters=skip_padding)
         # LoRA dropout still follows the plan. Its modules are recreated in every round.
         self._frozen = [module for name, module in model.base.named_modules() if "lora_" not in name]
         model.live.register_forward_pre_hook(self._before_forward, with_kwargs=True)

@@ -5,7 +5,7 @@ the other tokens in its last layer. This is enabled only for tested architecture
 neighboring tokens.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,12 +16,16 @@ ENCODERS = ("bert", "distilbert", "roberta", "xlm-roberta", "vit")  # their clas
 DECODERS = ("llama", "mistral", "qwen2", "qwen3")
 _CLASSIFIERS = ("ForSequenceClassification", "ForImageClassification")
 _READ_BY_OTHER_TOKENS = frozenset({"key", "value", "k_lin", "v_lin", "k_proj", "v_proj"})
+_FEED_FORWARD = frozenset({"ffn", "mlp"})
 
 
 class NeededTokens:
-    """A patch that makes the given top layers of a model skip unused tokens between `begin` and `end`."""
+    """A patch that makes the given top layers of a model skip unused tokens between `begin` and `end`.
 
-    def __init__(self, base: Any, layers: Sequence[nn.Module]) -> None:
+    With `in_adapters`, the adapted layers skip them too. That is faster, but it changes the rounding of the gradients.
+    """
+
+    def __init__(self, base: Any, layers: Sequence[nn.Module], *, in_adapters: bool = False) -> None:
         self._layers = layers
         self._real: torch.Tensor | None = None  # indices of non-padding tokens in the flattened batch; None: all
         self._first: torch.Tensor | None = None  # indices of each example's first token; None: all
@@ -29,11 +33,10 @@ class NeededTokens:
         reads_first = kind in ENCODERS and type(base).__name__.endswith(_CLASSIFIERS)
         is_known = kind in (*ENCODERS, *DECODERS) and not getattr(base.config, "chunk_size_feed_forward", 0)
         for layer in layers if is_known else ():
-            for name, module in layer.named_modules():
-                if type(module) is nn.Linear and not module.weight.requires_grad:
-                    is_shared = layer is not layers[-1] or not _READ_BY_OTHER_TOKENS.isdisjoint(name.split("."))
-                    needed = partial(self._forward, module.forward, reads_first and not is_shared)
-                    module.forward = needed  # type: ignore[method-assign]
+            for name, module in _per_token_modules(layer, in_adapters=in_adapters):
+                is_shared = layer is not layers[-1] or not _READ_BY_OTHER_TOKENS.isdisjoint(name.split("."))
+                needed = partial(self._forward, module.forward, reads_first and not is_shared)
+                module.forward = needed  # type: ignore[method-assign]
 
     def begin(self, states: torch.Tensor, attention_mask: torch.Tensor | None) -> None:
         """Start skipping unused tokens for a batch with these states, [examples, tokens, hidden]."""
@@ -58,3 +61,14 @@ class NeededTokens:
         rows = inputs.flatten(0, 1)
         found = original(rows.index_select(0, indices))
         return found.new_zeros(len(rows), found.shape[1]).index_copy_(0, indices, found).view(*inputs.shape[:2], -1)
+
+
+def _per_token_modules(parent: nn.Module, *, in_adapters: bool) -> Iterator[tuple[str, nn.Module]]:
+    """Yield the outermost submodules that may skip tokens, with their names relative to `parent`."""
+    for name, module in parent.named_children():
+        is_frozen_linear = type(module) is nn.Linear and not module.weight.requires_grad
+        if is_frozen_linear or (in_adapters and (name in _FEED_FORWARD or hasattr(module, "lora_A"))):
+            yield name, module
+        else:
+            inner = _per_token_modules(module, in_adapters=in_adapters)
+            yield from ((f"{name}.{rest}", found) for rest, found in inner)

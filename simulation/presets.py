@@ -1,0 +1,19 @@
+"""The settings behind an arm's `preset`: what `raflora init` writes, and what an earlier release wrote."""
+
+from typing import Any, Literal, TypeAlias
+
+from raflora.coordinator.defaults import default_settings
+
+Preset: TypeAlias = Literal["init", "init-0.3.0"]
+
+
+def preset_settings(preset: Preset, narrowest_layer: int = 0) -> dict[str, dict[str, Any]]:
+    """Return the sections [adapter], [aggregation] and [training]. The narrowest layer, if known, limits the rank."""
+    if preset == "init":
+        return default_settings(narrowest_layer)
+    rank = min(128, narrowest_layer or 128)
+    return {
+        "adapter": {"global_rank": rank, "download": "whole", "core": True, "wire_dtype": "bfloat16"},
+        "aggregation": {"shrinkage": "sqrt-share", "max_change": 4.0},
+        "training": {"learning_rate": 1e-3, "local_epochs": 1, "batch_size": 32},
+    }
