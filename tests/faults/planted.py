@@ -85,7 +85,8 @@ def _does_not_know_a_resubmission() -> None:
         assignment = state.open.assignment_of(request.client_id) if state.open else None
         if state.open is not None and assignment is not None:
             state = replace(state, open=state.open.with_assignment(replace(assignment, update=None)))
-        return right(state, request, now)
+        # The other workers may finish the round before this one resubmits, so finished rounds are forgotten too.
+        return right(replace(state, history=()), request, now)
 
     right = steps._DECISIONS[SubmitUpdate]
     steps._DECISIONS = MappingProxyType({**steps._DECISIONS, SubmitUpdate: decide})
@@ -273,9 +274,9 @@ BUGS: Mapping[str, Bug] = MappingProxyType(
             _does_not_check_the_lease, "a lease that was lost was accepted", ("task.trained", "upload.sent"), "site-1"
         ),
         "does not know a resubmission": Bug(
-            # The last update closes the round, so its resubmission is answered with "round_closed", not "duplicate".
+            # The symptom depends on whether the round is still open, closed or published at the resubmission.
             _does_not_know_a_resubmission,
-            "2 times in the journal|was answered round_closed",
+            "2 times in the journal|was answered (round_closed|stale)",
             ("update.answering",),
         ),
         "does not take up an aggregation again": Bug(
