@@ -142,6 +142,10 @@ class AdapterConfig(Section):
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
+    head: Literal["trained", "closed-form"] = "trained"
+    """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
+    `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
+    without such a head. `raflora init` writes `closed-form`."""
     spec: Path | None = None
     """Path to the file written by `raflora spec`, which fixes the adapted layers and their shapes. Unset: the first
     worker to join determines them."""
@@ -275,6 +279,10 @@ class MethodConfig(Section):
     """Update clipping threshold. An update that changes the adapter by more than this multiple of the round's median
     change is scaled down to the median. Unset: no clipping."""
 
+    momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
+    """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
+    `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init` writes `auto`."""
+
     @property
     def options(self) -> MethodOptions:
         """These settings as options for the aggregation."""
@@ -327,6 +335,9 @@ class TrainingConfig(Section):
     warmup."""
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
+    core_optimizer: Literal["adamw", "muon"] = "adamw"
+    """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
+    `muon`."""
 
 
 class EvaluationConfig(Section):

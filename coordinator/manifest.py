@@ -15,6 +15,7 @@ from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, digest_of
 from raflora.common.lora.core_matrix import balanced, core_spec, initial_cores, slice_and_core_spec
+from raflora.common.lora.head_statistics import OutputLayer, output_layer_of
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
@@ -61,6 +62,9 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
 _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "download"): "slice",
     ("adapter", "core"): False,
+    ("adapter", "head"): "trained",
+    ("training", "core_optimizer"): "adamw",
+    ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
     ("aggregation", "max_change"): None,
@@ -174,6 +178,12 @@ class Manifest:
     def freezes_lora_A(self) -> bool:
         """Whether clients train only lora_B, because the method averages it over a shared lora_A."""
         return make_method(self.aggregation.options).freezes_lora_A
+
+    @cached_property
+    def closed_form_layer(self) -> OutputLayer | None:
+        """The output layer that is computed from head statistics, or None if the federation exchanges none."""
+        is_wanted = self.adapter.head == "closed-form" and self.model.task != "custom"
+        return output_layer_of(self.spec, len(self.model.labels)) if is_wanted else None
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice at this rank."""

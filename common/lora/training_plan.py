@@ -17,6 +17,8 @@ class TrainingPlan:
     seed: int
     freezes_lora_A: bool = False  # only lora_B is trained; lora_A is returned unchanged, bit for bit
     lora_dropout: float = 0.0
+    freezes_head: bool = False  # the head is computed in closed form: modules_to_save are not trained
+    muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
 
     @property
     def training(self) -> "TrainingPlan":

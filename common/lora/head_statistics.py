@@ -1,0 +1,53 @@
+"""Head statistics: the sums from which the coordinator computes a classification head in closed form.
+
+They describe the features at the input of the head's output layer, under the base model without LoRA. Statistics add up
+exactly, so their sum does not depend on how the records are divided among the sites.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raflora.common.lora.adapter import AdapterSpec
+
+Numbers = NDArray[np.float64]
+
+MIN_CLASS_RECORDS = 3  # without secure aggregation, a site withholds a class with fewer records by default
+
+
+@dataclass(frozen=True)
+class OutputLayer:
+    """The linear layer of a head that produces the logits."""
+
+    name: str
+    num_classes: int
+    width: int  # the number of input features
+    has_bias: bool
+
+
+@dataclass(frozen=True, eq=False)
+class HeadStatistics:
+    """Sums over the labeled feature vectors x of one or more sites: one per record, or one per token for NER."""
+
+    counts: Numbers  # [num_classes]
+    sums: Numbers  # [num_classes, width], the sum of x by class
+    second_moment: Numbers  # [width, width], the sum of x x^T over all classes
+
+    def __add__(self, other: "HeadStatistics") -> "HeadStatistics":
+        return HeadStatistics(
+            self.counts + other.counts, self.sums + other.sums, self.second_moment + other.second_moment
+        )
+
+
+def output_layer_of(spec: AdapterSpec, num_classes: int) -> OutputLayer | None:
+    """Return the fully trained layer that has one output per class, or None unless there is exactly one."""
+    shapes = {tensor.name: tensor.shape for tensor in spec.tensors}
+    found = [
+        name.removesuffix(".weight")
+        for name, shape in shapes.items()
+        if name.endswith(".weight") and len(shape) == 2 and shape[0] == num_classes
+    ]
+    if len(found) != 1 or num_classes < 2:
+        return None
+    return OutputLayer(found[0], num_classes, shapes[f"{found[0]}.weight"][1], f"{found[0]}.bias" in shapes)

@@ -1,0 +1,101 @@
+"""The closed-form head: a calibrated linear discriminant (LDA), computed from the sum of the sites' head statistics.
+
+With class means mu_c, overall mean mu, class shares p_c and the within-class covariance C of width d:
+
+    w_c = t (C + shrinkage trace(C) / d I)^-1 (mu_c - mu)        b_c = -w_c . (mu_c + mu) / 2 + log p_c
+
+The scale t is the inverse temperature. It minimizes the expected loss on new records if the classes are Gaussian.
+
+- Known weakness: the classes share one covariance, which fits NER poorly. Training the adapter makes up for it.
+- Prior work: Fed3R (arXiv 2406.01116), FedNCM (arXiv 2306.03937) and FedCOF (arXiv 2412.14326).
+"""
+
+import numpy as np
+
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+from raflora.coordinator.aggregation.round import blas
+
+SHRINKAGE = 0.3  # the weight of the identity in the covariance, relative to the mean variance
+MAX_MARGIN = 10.0  # the true class's logit is on average at most this far above the mean logit
+_MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
+_SAMPLES = 4096  # simulated records on which the temperature is fitted
+_SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
+
+
+def with_closed_form_head(adapter: Adapter, layer: OutputLayer, statistics: HeadStatistics) -> Adapter | None:
+    """Return the adapter with the computed output layer, or None if the statistics do not determine one.
+
+    That is the case with fewer than two classes, or with features that do not vary. The result is deterministic.
+    """
+    counts = statistics.counts
+    if np.count_nonzero(counts) < 2 or counts.sum() <= np.count_nonzero(counts):
+        return None
+    with blas().limit(limits=1):
+        found = _discriminant(statistics)
+        if found is None:
+            return None
+        weight, bias = found
+        if layer.has_bias:
+            head = {f"{layer.name}.weight": weight, f"{layer.name}.bias": bias}
+        else:
+            head = {f"{layer.name}.weight": weight + np.outer(bias, _constant_direction(statistics))}
+    return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
+
+
+def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:
+    """Return the weight [classes, width] and the bias [classes]."""
+    counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
+    sizes = np.maximum(counts, 1.0)
+    means, center = statistics.sums / sizes[:, None], statistics.sums.sum(axis=0) / total
+    scatter = statistics.second_moment - means.T @ statistics.sums
+    if np.trace(scatter) <= _MIN_VARIANCE * np.trace(statistics.second_moment):
+        return None
+    variances, axes = np.linalg.eigh(scatter / (total - is_known.sum()))
+    variances = np.maximum(variances, 0.0)
+    shrunk = variances + SHRINKAGE * variances.mean()
+    whitening = axes / np.sqrt(shrunk)
+    centroids = _with_unknown_classes((means - center) @ whitening, is_known, variances / shrunk)
+    if not centroids.any():
+        return None
+    log_shares = np.log(sizes / total)
+    scale = _inverse_temperature(centroids, variances / shrunk, counts, log_shares)
+    weight = scale * centroids @ whitening.T
+    bias = log_shares - scale * np.sum(centroids**2, axis=1) / 2 - weight @ center
+    return weight, bias - bias.mean()  # small values lose less in bfloat16
+
+
+def _with_unknown_classes(centroids: Numbers, is_known: np.typing.NDArray[np.bool_], variances: Numbers) -> Numbers:
+    """Give each class without records a random centroid at the typical distance, onto which LoRA can learn to map it."""
+    drawn = np.random.default_rng(0).standard_normal(centroids.shape) * np.sqrt(variances)
+    distance = np.median(np.linalg.norm(centroids[is_known], axis=1))
+    return np.where(is_known[:, None], centroids, distance * drawn / np.linalg.norm(drawn, axis=1, keepdims=True))
+
+
+def _inverse_temperature(centroids: Numbers, variances: Numbers, counts: Numbers, log_shares: Numbers) -> float:
+    """Fit the scale of the logits on records simulated from the classes' Gaussians, in whitened coordinates."""
+    shares, freedom = counts / counts.sum(), variances.sum()
+    logits = centroids @ centroids.T - np.sum(centroids**2, axis=1) / 2  # [true class, class], at the class means
+    # Real classes have heavier tails than Gaussians, so well-separated classes would get far too large a scale.
+    largest = MAX_MARGIN / (shares @ (np.diag(logits) - logits.mean(axis=1)))
+    # New records vary more than those that the head was fitted on, and did not pull their class mean toward themselves.
+    inflation = 1.0 / max(1.0 - freedom / counts.sum(), 0.1)
+    logits -= np.diag(freedom * inflation / np.maximum(counts, 1.0))
+    generator = np.random.default_rng(0)
+    labels = generator.choice(len(counts), _SAMPLES, p=shares)
+    noise = inflation * np.sqrt(variances) * generator.standard_normal((_SAMPLES, len(variances)))
+    simulated = logits[labels] + noise @ centroids.T
+    losses = [_cross_entropy(scale * simulated + log_shares, labels) for scale in largest * _SCALES]
+    return float(largest * _SCALES[np.argmin(losses)])
+
+
+def _cross_entropy(logits: Numbers, labels: np.typing.NDArray[np.int64]) -> float:
+    shifted = logits - logits.max(axis=1, keepdims=True)
+    return float(np.mean(np.log(np.exp(shifted).sum(axis=1)) - shifted[np.arange(len(labels)), labels]))
+
+
+def _constant_direction(statistics: HeadStatistics) -> Numbers:
+    """Return the least-squares solution u of u . x = 1, which stands in for the bias in a layer that has none."""
+    moment = statistics.second_moment
+    ridge = _MIN_VARIANCE * np.trace(moment) * np.eye(len(moment))
+    return np.asarray(np.linalg.solve(moment + ridge, statistics.sums.sum(axis=0)), np.float64)

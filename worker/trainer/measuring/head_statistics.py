@@ -1,0 +1,67 @@
+"""Collection of a site's head statistics in one forward pass over its training data (common/lora/head_statistics.py)."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.training import Report
+
+
+def collect_statistics(
+    model: AdaptedModel,
+    examples: Sequence[Example],
+    layer: OutputLayer,
+    *,
+    collator: Collator,
+    batch_size: int,
+    min_records: int,
+    report: Report,
+) -> HeadStatistics:
+    """Return the statistics of the base model's features, using the head that is loaded and ignoring the LoRA factors.
+
+    A class with fewer than `min_records` records is withheld: it contributes to none of the sums.
+    """
+    records = Counter(label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
+    sent = torch.tensor([label for label in range(layer.num_classes) if records[label] >= max(1, min_records)])
+    classes, width = layer.num_classes, layer.width
+    counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))
+    starts = range(0, len(examples), batch_size)
+    with evaluation_mode(model.live), _features_as_logits(model, layer):
+        for step, start in enumerate(starts, start=1):
+            batch = collator([examples[number] for number in range(start, min(start + batch_size, len(examples)))])
+            labels = batch.pop("labels").flatten()
+            found = model.live(**{name: value.to(model.device) for name, value in batch.items()}).logits
+            is_sent = torch.isin(labels, sent)  # also excludes the tokens that have no label
+            features, labels = found.flatten(0, -2).cpu()[is_sent].double(), labels[is_sent]
+            counts += torch.bincount(labels, minlength=classes)
+            sums.index_add_(0, labels, features)
+            moment.addmm_(features.T, features)
+            report(step, len(starts), 0.0)
+    return HeadStatistics(counts.numpy(), sums.numpy(), moment.numpy())
+
+
+@contextmanager
+def _features_as_logits(model: AdaptedModel, layer: OutputLayer) -> Iterator[None]:
+    """Switch LoRA off and make the output layer return its input, which the model then pools as it pools logits."""
+    head = next(name for name in model.heads if f"{layer.name}.".startswith(f"{name}."))
+    output = model.heads[head].get_submodule(layer.name.removeprefix(head).removeprefix("."))
+    hook = output.register_forward_hook(lambda _layer, inputs, _logits: inputs[0])
+    adapted: list[Any] = list(model.layers.values())
+    # PEFT's own switch would also replace the head with the base model's and change which parameters are trainable.
+    for each in adapted:
+        each._disable_adapters = True
+    try:
+        yield
+    finally:
+        hook.remove()
+        for each in adapted:
+            each._disable_adapters = False
