@@ -28,6 +28,8 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
+from raflora.worker.trainer.model.frozen_head import head_frozen
+from raflora.worker.trainer.muon import muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -140,7 +142,7 @@ def train(
     if pruning is not None and shrunk_rank(model.rank, pruning.share) > 0:
         trainer.extra_loss = lambda: _pruning_loss(model, pruning)
     started = time.monotonic()
-    with lora_A_frozen(model) if plan.freezes_lora_A else nullcontext():
+    with frozen_by_plan(model, plan), muon_for_cores(trainer, model.live, plan):
         result = _run(trainer, trainer.train)
     seconds = time.monotonic() - started
     check_finite(trainer.model)
@@ -274,6 +276,16 @@ def _trainer(
     trainer.remove_callback(PrinterCallback)
     trainer.accelerator.device_placement = False  # accelerate's counterpart of OneDevice.place_model_on_device
     return trainer
+
+
+@contextmanager
+def frozen_by_plan(model: AdaptedModel, plan: TrainingPlan) -> Iterator[None]:
+    """Freeze the parts of the adapter that the plan does not train, within the context."""
+    with (
+        lora_A_frozen(model) if plan.freezes_lora_A else nullcontext(),
+        head_frozen(model) if plan.freezes_head else nullcontext(),
+    ):
+        yield
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from transformers import EarlyStoppingCallback, set_seed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.trainer.muon import muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
@@ -40,6 +41,7 @@ def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[No
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
             stack.enter_context(override_attributes(target, values))
+        stack.enter_context(muon_for_cores(trainer, trainer.model, plan))
         _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model

@@ -7,7 +7,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -29,7 +28,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import (
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.task import Collator
-from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, lora_A_frozen, train
+from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy
 
 _TRIED_EXAMPLES = 3  # batch size of the independence check, if that many examples fit
@@ -76,7 +75,7 @@ def train_with_dp_sgd(
     check_model(model.live)
     set_dropout(model, plan.lora_dropout)
     started = time.monotonic()
-    with lora_A_frozen(model) if plan.freezes_lora_A else nullcontext(), example_gradients(model.live) as collected:
+    with frozen_by_plan(model, plan), example_gradients(model.live) as collected:
         work = ClippedGradients(model, collator, collected, memory_batch or plan.batch_size)
         tried = max(LEAST_TRIED, min(_TRIED_EXAMPLES, memory_batch or plan.batch_size))
         work.try_out([examples[number] for number in range(min(tried, len(examples)))])

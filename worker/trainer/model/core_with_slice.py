@@ -107,6 +107,11 @@ def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
     return found.weight
 
 
+def core_parameters(model: nn.Module) -> list[torch.Tensor]:
+    """Return the parameters of the core matrices that are being trained with a slice."""
+    return [p for name, p in model.named_parameters() if p.requires_grad and name.endswith(f".{_PLACE}.weight")]
+
+
 def freeze_cores(layers: Mapping[str, Any]) -> None:
     """Freeze the layers' existing core matrices while they are not in use."""
     for layer in layers.values():
