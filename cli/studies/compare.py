@@ -2,6 +2,7 @@
 
 import json
 import platform
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.util import find_spec
@@ -11,7 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 from rich.console import Console
 
-from raflora.cli.studies.resolution import RESULTS, ExperimentOptions, resolve_experiment
+from raflora.cli.studies.resolution import (
+    POOLED_BENCHMARK,
+    RESULTS,
+    ExperimentOptions,
+    pooled_benchmark,
+    resolve_experiment,
+)
 from raflora.cli.studies.simulate import (
     CACHE,
     Arms,
@@ -77,9 +84,14 @@ def compare(
 
     The tables show the mean, standard deviation and number of seeds, at the global rank and at the clients' own ranks,
     and each arm's difference from --baseline, paired by seed.
+
+    `raflora compare pooled` runs all built-in pooled-* experiments and summarizes the gap to pooled training in
+    runs/pooled.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")
+    is_benchmark = experiments == (POOLED_BENCHMARK,) and not Path(POOLED_BENCHMARK).exists()
+    experiments = pooled_benchmark() if is_benchmark else experiments
     if len(experiments) > 1 and not (out is None and png is None and results is None):
         raise ConfigError(f"--out, --png and --results require a single experiment, but {len(experiments)} were given")
     if find_spec("matplotlib") is None:
@@ -87,7 +99,7 @@ def compare(
     out = out / REPORT_FILE if out is not None and out.is_dir() else out
     _check_output_paths(out, png)
     console = stdout_console() if format == "text" else stderr_console()
-    summaries, failed = [], False
+    summaries, comparisons = [], []
     for name in experiments:
         if Path(name).is_dir():
             others = (results, jobs, data)
@@ -108,10 +120,21 @@ def compare(
         plots = png or report.parent / PLOTS_FOLDER
         _write(compared, report, plots)
         summaries.append(_print_comparison(compared, report, plots, console))
-        failed = failed or bool(compared.outcome.failures)
+        comparisons.append(compared)
+    content: Any = summaries[0] if len(summaries) == 1 else summaries
+    if is_benchmark:
+        content = _summarize_benchmark(comparisons, console) | {"experiments": summaries}
     if format == "json":
-        print(json.dumps(summaries[0] if len(summaries) == 1 else summaries, allow_nan=False))
-    return ExitCode.FAILED if failed else ExitCode.OK
+        print(json.dumps(content, allow_nan=False))
+    return ExitCode.FAILED if any(each.outcome.failures for each in comparisons) else ExitCode.OK
+
+
+def _summarize_benchmark(comparisons: Sequence[_Comparison], console: Console) -> dict[str, Any]:
+    from raflora.cli.studies.pooled import summarize  # noqa: PLC0415 - loads the coordinator's storage
+    from raflora.simulation.report.pooled import gaps_of  # noqa: PLC0415
+
+    gaps = [gap for each in comparisons for gap in gaps_of(each.experiment, each.outcome.results)]
+    return summarize(gaps, RESULTS / POOLED_BENCHMARK, RESULTS / POOLED_BENCHMARK / PLOTS_FOLDER, console)
 
 
 def _check_output_paths(out: Path | None, png: Path | None) -> None:

@@ -17,6 +17,7 @@ from raflora.simulation.schedule import first_plans
 
 BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
+POOLED_BENCHMARK = "pooled"
 
 # Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
 _SECONDS_PER_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
@@ -52,6 +53,11 @@ class ResolvedExperiment:
 def built_in_names() -> tuple[str, ...]:
     """Return the names of the built-in experiments."""
     return tuple(sorted(path.stem for path in BUILT_IN.glob("*.toml")))
+
+
+def pooled_benchmark() -> tuple[str, ...]:
+    """Return the names of the built-in experiments that `raflora compare pooled` runs."""
+    return tuple(name for name in built_in_names() if name.startswith(f"{POOLED_BENCHMARK}-"))
 
 
 def file_of(name: str) -> Path:
