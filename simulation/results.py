@@ -5,8 +5,9 @@ Every row starts with the key of its run. This module does not train or plot.
 
 import csv
 import io
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
@@ -102,10 +103,14 @@ class GainRow:
     num_test: int
     alone: float  # local-only training from the original base model, for the same number of steps
     together: float  # the global adapter as the client receives it
-    home: float  # the personalized adapter: the global adapter after local fine-tuning
+    home: float  # the personalized adapter: `fine_tuned` or `class_prior`, as `personalization` says
     together_give_or_take: float  # half-width of the 95 % confidence interval of together - alone
     home_give_or_take: float  # half-width of the 95 % confidence interval of home - alone
     kept: str  # the adapter selected on the client's validation split: "alone", "together" or "home"
+    personalization: str = "fine-tuning"  # or "class-prior", if that scored higher on the validation split
+    # NaN if not measured. Comparisons leave them out, because NaN differs from itself.
+    fine_tuned: float = field(default=math.nan, compare=False)  # the global adapter after local fine-tuning
+    class_prior: float = field(default=math.nan, compare=False)  # the global adapter with the client's class prior
 
 
 Row = RunRow | RoundRow | PartitionRow | AccuracyRow | GainRow
@@ -184,8 +189,8 @@ def header_of(kind: type[Row]) -> tuple[str, ...]:
 
 def values_of(row: Row) -> tuple[str | int | float, ...]:
     """Return a row's values in the order of its header."""
-    key = tuple(getattr(row.key, field.name) for field in fields(RunKey))
-    return key + tuple(getattr(row, field.name) for field in fields(row)[1:])
+    key = tuple(getattr(row.key, each.name) for each in fields(RunKey))
+    return key + tuple(getattr(row, each.name) for each in fields(row)[1:])
 
 
 def write_rows(path: Path, kind: type[Row], rows: Iterable[Row]) -> None:
@@ -208,6 +213,8 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
     with path.open(encoding="utf-8", newline="") as file:
         reader = csv.reader(file)
         found = next(reader, [])
+        if found == names[: len(names) - sum(each.default is not MISSING for each in fields(kind))]:
+            columns, names = columns[: len(found)], found  # an earlier release wrote none of the columns with a default
         if found != names:
             raise ConfigError(f"{path}: its columns are {', '.join(found) or 'none'}; expected {', '.join(names)}")
         for texts in reader:
@@ -260,7 +267,7 @@ def _by_key(row: Row) -> RunKey:
 def _columns(kind: type[Row]) -> tuple[tuple[str, type], ...]:
     """Return the column names and types (str, int or float) of a flattened row."""
     types = get_type_hints(RunKey) | get_type_hints(kind)
-    names = [field.name for field in (*fields(RunKey), *fields(kind)[1:])]
+    names = [each.name for each in (*fields(RunKey), *fields(kind)[1:])]
     return tuple((name, types[name]) for name in names)
 
 

@@ -150,6 +150,7 @@ class Loaded:
     num_test_examples: int = 0  # checked by the site policy; equal to num_examples for an evaluator
     reading: Mapping[str, str] = field(default_factory=dict)  # digests of preprocessing behavior (tokenizer etc.)
     base_model: str = ""  # the source of the base model, as reported by a custom training script
+    class_counts: tuple[int, ...] = ()  # training records by class index, for personalization; they stay at the site
 
 
 @dataclass(frozen=True)
@@ -289,7 +290,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
         case "Loaded":
             modules = tuple((name, out, into) for name, out, into in content.pop("modules"))
             tensors = tuple((name, tuple(shape)) for name, shape in content.pop("tensors"))
-            return Loaded(modules=modules, tensors=tensors, **content)
+            class_counts = tuple(content.pop("class_counts", ()))
+            return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, **content)
         case "ProgressMade":
             return ProgressMade(**content)
         case "Trained":

@@ -36,9 +36,10 @@ async def personalize(
 ) -> None:
     """Train a personalized adapter and measure the site's gain.
 
-    Fine-tunes the latest global adapter for some steps on this site's data, which gives a first result. Then trains a
-    local-only baseline for as long as the site has trained in the federation, and compares the two. A running worker
-    does this between rounds. Nothing leaves the site. After Ctrl-C, run the same command to resume.
+    Fine-tunes the latest global adapter for some steps on this site's data, which gives a first result. For a
+    classifier, also tries the global adapter with this site's class prior. Then trains a local-only baseline for as
+    long as the site has trained in the federation, and compares them. A running worker does this between rounds.
+    Nothing leaves the site. After Ctrl-C, run the same command to resume.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora personalize: pass either the worker's state folder or its settings with --config")

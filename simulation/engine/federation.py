@@ -85,6 +85,7 @@ class Checkpoint:
     adapter: Adapter  # the effective global adapter
     base: BaseChange = field(default_factory=dict)  # accumulated over all rounds; empty for most methods
     downloads: BaseDownloads = field(default_factory=BaseDownloads)  # downloads of base model changes
+    freezes_head: bool = False
 
     @property
     def is_over(self) -> bool:

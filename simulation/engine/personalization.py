@@ -17,9 +17,19 @@ from raflora.simulation.clients.local_work import ExampleScores, LocalTask, Work
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Checkpoint, Setup
 from raflora.simulation.results import GainRow, RunKey
+from raflora.worker.personalization.class_prior import with_class_prior
 from raflora.worker.personalization.initialization import from_both
-from raflora.worker.personalization.recipe import Stage, fine_tuning_stage
-from raflora.worker.personalization.selection import Outcomes, choose, difference, share
+from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, local_only
+from raflora.worker.personalization.selection import (
+    Outcomes,
+    Personalization,
+    choose,
+    difference,
+    share,
+    with_better_personalization,
+)
+
+_ONE_CLASS_PER_RECORD = ("sequence-classification", "image-classification", "feature-classification")
 
 
 @dataclass(frozen=True)
@@ -28,6 +38,17 @@ class FinishedFederation:
 
     setup: Setup
     standing: Checkpoint
+    train_labels: Sequence[int] = ()  # of all clients' examples; without them no class prior is tried
+
+
+@dataclass(frozen=True)
+class _CandidateScores:
+    """Each candidate's scores on a client's validation split, followed by those on its test split."""
+
+    alone: ExampleScores | None  # None if its training diverged
+    together: ExampleScores
+    fine_tuned: ExampleScores
+    class_prior: ExampleScores | None  # None if the model or the task allows none
 
 
 def gains_of(
@@ -39,20 +60,26 @@ def gains_of(
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     setup.work.put_base({})
     first = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
-    local_only = []
+    baselines = []
     for done, client in enumerate(clients, start=1):
         alone = _train_local_only(over, client, first.for_rank(client.rank))
-        local_only.append((alone, None if alone is None else _score_examples(over, client, alone)))
+        baselines.append((alone, None if alone is None else _score_examples(over, client, alone)))
         told(done)
     setup.work.put_base(standing.base)
     last = AdapterDistributor(setup.manifest, standing.adapter)
     rows = []
-    for client, (alone, judged) in zip(clients, local_only, strict=True):
+    for client, (alone, judged) in zip(clients, baselines, strict=True):
         received = last.for_rank(client.rank)
-        home = _personalize(over, client, received, alone)
-        rows.append(
-            _row(key, client, judged, _score_examples(over, client, received), _score_examples(over, client, home))
+        shifted = _with_class_prior(over, client, received)
+        # A closed-form head cannot be combined with the baseline's (worker/personalization/training.py).
+        start, other = (shifted or received, None) if standing.freezes_head else (received, alone)
+        scores = _CandidateScores(
+            alone=judged,
+            together=_score_examples(over, client, received),
+            fine_tuned=_score_examples(over, client, _personalize(over, client, start, other)),
+            class_prior=None if shifted is None else _score_examples(over, client, shifted),
         )
+        rows.append(_row(key, client, scores))
         told(len(rows))
     return tuple(sorted(rows, key=lambda row: row.client))
 
@@ -64,12 +91,25 @@ def _train_local_only(
     rounds = _rounds(finished, client)
     if not rounds:
         return initial
-    last = fine_tuning_stage(rounds)
+    last = local_only(fine_tuning_stage(rounds))
     steps = last.plan.local_steps + sum(plan.local_steps for plan in rounds)
     try:
         return _trained(finished, client, initial, replace(last, plan=replace(last.plan, local_steps=steps)))
     except WorkDiverged:
         return None
+
+
+def _with_class_prior(
+    finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter
+) -> ReceivedAdapter | None:
+    """Return the received adapter with the client's class prior, or None if the model or the task allows none."""
+    manifest = finished.setup.manifest
+    if manifest.model.task not in _ONE_CLASS_PER_RECORD or not len(finished.train_labels):
+        return None
+    labels = np.array([finished.train_labels[index] for index in client.train], np.int64)
+    counts, is_closed_form = np.bincount(labels, minlength=len(manifest.model.labels)), finished.standing.freezes_head
+    shifted = with_class_prior(received.adapter, manifest.spec, counts.tolist(), has_closed_form_head=is_closed_form)
+    return None if shifted is None else replace(received, adapter=shifted)
 
 
 def _personalize(
@@ -92,7 +132,8 @@ def _rounds(finished: FinishedFederation, client: SimulatedClient) -> list[Train
         if any(each.client_id == client.client_id for each in record.contributions)
     ]
     plans = [finished.setup.manifest.plan(number, client.client_id) for number in numbers]
-    return [replace(plan, local_steps=_steps(plan, client), local_epochs=0.0) for plan in plans]
+    frozen = finished.standing.freezes_head
+    return [replace(plan, local_steps=_steps(plan, client), local_epochs=0.0, freezes_head=frozen) for plan in plans]
 
 
 def _steps(plan: TrainingPlan, client: SimulatedClient) -> int:
@@ -130,14 +171,16 @@ def _score_examples(finished: FinishedFederation, client: SimulatedClient, recei
         return ExampleScores(np.zeros(held_out.size), None)
 
 
-def _row(
-    key: RunKey, client: SimulatedClient, alone: ExampleScores | None, together: ExampleScores, home: ExampleScores
-) -> GainRow:
+def _row(key: RunKey, client: SimulatedClient, scores: _CandidateScores) -> GainRow:
     split = client.validation.size
-    local_outcomes = np.empty(0) if alone is None else alone.outcomes
-    answers = (local_outcomes, together.outcomes, home.outcomes)
-    on_validation = Outcomes(*(each[:split].tolist() for each in answers))
-    on_test = Outcomes(*(each[split:].tolist() for each in answers))
+    alone, together, fine_tuned, class_prior = (
+        [] if each is None else each.outcomes.tolist()
+        for each in (scores.alone, scores.together, scores.fine_tuned, scores.class_prior)
+    )
+    on_validation = Outcomes(alone[:split], together[:split], fine_tuned[:split], scores.fine_tuned.num_classes)
+    on_validation = with_better_personalization(on_validation, class_prior[:split])
+    home = class_prior if on_validation.personalization is Personalization.CLASS_PRIOR else fine_tuned
+    on_test = Outcomes(alone[split:], together[split:], home[split:])
     return GainRow(
         key=key,
         client=client.client_id,
@@ -149,7 +192,10 @@ def _row(
         home=_accuracy(on_test.home),
         together_give_or_take=_confidence_margin(on_test.together, on_test.alone),
         home_give_or_take=_confidence_margin(on_test.home, on_test.alone),
-        kept=choose(replace(on_validation, num_classes=home.num_classes)).value,
+        kept=choose(on_validation).value,
+        personalization=on_validation.personalization.value,
+        fine_tuned=_accuracy(fine_tuned[split:]),
+        class_prior=_accuracy(class_prior[split:]),
     )
 
 

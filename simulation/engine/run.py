@@ -110,7 +110,7 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
             observer.trained_locally(0)
             results = run_local_baseline(run, setup, observer.trained_locally)
         else:
-            results = _federated_results(run, observer, store)
+            results = _federated_results(run, observer, store, material.train_labels)
         store.finish(results)
     return results.runs[0]
 
@@ -206,11 +206,12 @@ def _check(run: RunPlan) -> None:
         raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
 
-def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore) -> Results:
+def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore, labels: Sequence[int]) -> Results:
     setup, standing = observer.setup, _run_rounds(observer, store)
     results = results_of(run, setup.manifest, setup.population, standing.state)
     if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
-        return replace(results, gains=gains_of(run.key, FinishedFederation(setup, standing), observer.personalized))
+        finished = FinishedFederation(setup, standing, labels)
+        return replace(results, gains=gains_of(run.key, finished, observer.personalized))
     return results
 
 

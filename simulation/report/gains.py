@@ -24,7 +24,7 @@ class GainSummary:
     clients: int  # per seed
     alone: Spread
     together: Spread  # the global adapter as each client receives it
-    home: Spread  # the personalized adapter
+    home: Spread  # the personalized adapter: fine-tuned or with the class prior, as each client selected
     kept: Spread  # the adapter that each client selected among the three
     gained: Spread  # selected minus local-only
     worse_together: Spread  # the fraction of clients for which the global adapter is worse than local-only

@@ -1,6 +1,7 @@
 """A site's personalized adapter, trained by a real trainer after the federation finishes, and its reported gain."""
 
 import json
+import math
 import shutil
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.guard.egress import read_entries
 from raflora.worker.personalization import history
+from raflora.worker.personalization.class_prior import MAX_SHIFT
 from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.run import work
 
@@ -42,7 +44,7 @@ def federation_of(folder: Path, **changes: Any) -> CoordinatorConfig:
         "training__local_steps": 20,
         "training__learning_rate": 1e-2,
     }
-    return config_of(folder, **settings, **changes)
+    return config_of(folder, **(settings | changes))
 
 
 def site_in(folder: Path, address: str, data: DataConfig, **changes: Any) -> WorkerConfig:
@@ -104,17 +106,45 @@ async def test_a_site_gets_a_stock_peft_folder_and_an_accurate_gain_report(
     assert (told.gain.alone, told.gain.home, told.gain.kept) == (gain["alone"], gain["home"], gain["kept"])
     assert status.gains.sites == 1
     assert read_entries(config.state_dir)[0][-1]["metrics"]["alone"] == gain["alone"]
-    assert right_share(model, side_images(30, 1)) == gain["home"] > 0.8
+    assert right_share(model, side_images(30, 1)) == gain[gain["kept"]] > 0.8
 
     (home / "gain.json").unlink()
     shutil.rmtree(next((config.state_dir / history.WORK).glob("*/home")).parent)
     by_itself = await request_personalization(config.state_dir)  # as `raflora personalize` does, without a coordinator
     assert (by_itself.alone, by_itself.home) == (gain["alone"], gain["home"])
 
-    await check_other_test_splits(config, model, capsys)
+    await check_other_test_splits(config, capsys)
 
 
-async def check_other_test_splits(config: WorkerConfig, model: PeftModel, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.torch
+async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_scores_highest(tmp_path: Path) -> None:
+    site = save_vit(tmp_path / "site")
+    train = [row for row in side_images(40, 0) if row["label"] == SIDES[1]]
+    test = [row for number, row in enumerate(side_images(60, 1)) if row["label"] == SIDES[1] or number < 4]
+    for name, rows in (("train", train), ("test", test)):
+        (site / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    # At this learning rate nothing is learned, so only the class prior can improve on the initial adapter.
+    federation = federation_of(
+        tmp_path / "c", rounds__num_rounds=1, training__local_steps=1, training__learning_rate=1e-9
+    )
+    async with serving(federation) as address:
+        data = DataConfig(train=str(site / "train.jsonl"), test=str(site / "test.jsonl"))
+        config = site_in(site, address, data, policy=SitePolicy(may_send_gain=True))
+        await worked(config)
+        async with observing(address) as observer:
+            (told,) = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
+
+    home, gain = config.state_dir / "home", await request_personalization(config.state_dir)
+    assert (gain.kept, gain.personalization, told.gain.kept) == ("home", "class-prior", "home")
+    assert f"lack 1 of 2 classes ({SIDES[0]})" in gain.sentence
+    assert "output bias shifted" in (home / "README.md").read_text()
+    model = PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(site), home).eval()
+    assert right_share(model, test) == gain.home == 30 / 32
+    bias = model.classifier.modules_to_save["default"].bias.tolist()
+    assert bias == pytest.approx([-MAX_SHIFT, math.log(2 * 20.1 / 20.2)], abs=1e-4)
+
+
+async def check_other_test_splits(config: WorkerConfig, capsys: pytest.CaptureFixture[str]) -> None:
     """Check that a different test split gives a new result from the same adapters."""
     site = Path(config.model.path)
     (site / "more.jsonl").write_text("".join(json.dumps(row) + "\n" for row in side_images(60, 2)))
@@ -130,7 +160,8 @@ async def check_other_test_splits(config: WorkerConfig, model: PeftModel, capsys
         await personalize(config=settings, set_=(f"data.test={site / records}.jsonl",), format="json")
         told = json.loads(capsys.readouterr().out)
         assert told["sentence"].startswith(f"On your {'30' if records == 'test' else '60'} test records: local-only ")
-    assert told["home"] == right_share(model, side_images(60, 2))
+    kept = PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(site), told["folder"]).eval()
+    assert told[told["kept"]] == right_share(kept, side_images(60, 2))
     assert times_in(config.state_dir / history.WORK) == made
     # Training records are not a valid test split, so the previous result is returned with a note.
     held_out = await request_personalization(config.state_dir, data=config.data.model_copy(update={"test": None}))

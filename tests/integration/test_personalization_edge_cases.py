@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import headed_trainer
 import pytest
@@ -17,7 +18,8 @@ from structlog.testing import capture_logs
 from worker_site import RANK, SLICE, InstantClock, train
 
 from raflora.common.errors import ConfigError
-from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.lora.codec import WireDtype, encode
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
@@ -26,13 +28,14 @@ from raflora.worker.messages import PollResult
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.on_demand import request_personalization
+from raflora.worker.personalization.pipeline import personalize_adapter
 from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter
 from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, rest_of
 from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.run import work
 from raflora.worker.supervision.supervisor import TrainerProcess
-from raflora.worker.trainer_protocol import Load, ModelOrder
+from raflora.worker.trainer_protocol import Evaluate, Load, ModelOrder, Train, Trained
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 from raflora.worker.transport.retry import Clock, Retrier
 from raflora.worker.transport.wire_messages import task_of
@@ -111,6 +114,34 @@ async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> 
         with pytest.raises(ConfigError, match=r"\(see its log\)"):
             await asking
     assert seen[0] == PersonalizationProgress("training alone", 0, 10, seconds_left=10.0)
+
+
+class RecordingTrainer(TrainerProcess):
+    """A trainer process that remembers the plans that it trained with."""
+
+    plans: tuple[TrainingPlan, ...] = ()
+
+    async def train(self, order: Train, *more: Any, **options: Any) -> Trained:
+        self.plans += (order.plan,)
+        return await super().train(order, *more, **options)
+
+
+async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own(tmp_path: Path) -> None:
+    config = worker_config("127.0.0.1:0", tmp_path, "ada")  # no connection is made
+    trainer = RecordingTrainer(60.0, (sys.executable, headed_trainer.__file__))
+    load = Load(config.model_dump_json(), ModelOrder("sequence-classification", (), (), ("head",), RANK, 7), "tiny")
+    plans = dict.fromkeys((1, 2, 3), replace(PLAN, freezes_head=True, muon_step=0.05))
+    past = history.TrainingHistory(history.Federation(load, "f" * 64, "float32", RANK), plans)
+    received = tmp_path / ("a" * 64)
+    try:
+        loaded = replace(await trainer.load(load), num_test_examples=40)
+        context = PersonalizationContext(config, trainer, loaded, past)
+        received.write_bytes(encode(initial_adapter(context.spec, RANK, 0)))
+        await personalize_adapter(context, Evaluate(str(received), RANK, 1.0, "float32"))
+    finally:
+        await trainer.stop()
+    # Fine-tuning runs once. The baseline then repeats the three rounds and is fine-tuned too.
+    assert [(plan.freezes_head, plan.muon_step) for plan in trainer.plans] == [(True, 0.05)] + [(False, 0.0)] * 4
 
 
 # ---------------------------------------------------------------- between rounds

@@ -2,8 +2,16 @@
 
 import pytest
 
-from raflora.worker.personalization.messages import gain_sentence
-from raflora.worker.personalization.selection import FEW_RECORDS, Adapter, Outcomes, choose, difference
+from raflora.worker.personalization.messages import gain_sentence, lacking_classes_note
+from raflora.worker.personalization.selection import (
+    FEW_RECORDS,
+    Adapter,
+    Outcomes,
+    Personalization,
+    choose,
+    difference,
+    with_better_personalization,
+)
 
 
 def right(count: int, of: int = 100) -> tuple[float, ...]:
@@ -16,7 +24,31 @@ def outcomes(alone: int, together: int, home: int, of: int = 100) -> Outcomes:
 
 
 def test_the_personalized_adapter_is_kept_if_another_is_only_slightly_better() -> None:
-    assert choose(outcomes(alone=82, together=83, home=80)) is Adapter.HOME
+    assert choose(outcomes(alone=81, together=81, home=80)) is Adapter.HOME
+
+
+def test_a_lead_of_one_standard_error_decides_even_if_it_is_not_significant() -> None:
+    assert choose(outcomes(alone=4, together=8, home=5, of=13)) is Adapter.TOGETHER
+    told = gain_sentence(outcomes(alone=8, together=4, home=5, of=13))
+    assert "too close to tell). Local-only training scores higher here, so that adapter is kept." in told
+
+
+def test_the_class_prior_replaces_fine_tuning_only_if_it_scores_higher() -> None:
+    fine_tuned = outcomes(alone=85, together=70, home=80)
+    better = with_better_personalization(fine_tuned, right(90))
+    assert (better.home, better.personalization) == (right(90), Personalization.CLASS_PRIOR)
+    assert (choose(fine_tuned), choose(better)) == (Adapter.ALONE, Adapter.HOME)
+    for class_prior in ((), right(35), right(80)):
+        assert with_better_personalization(fine_tuned, class_prior) == fine_tuned
+    too_few = outcomes(0, 0, 0, of=FEW_RECORDS)
+    assert with_better_personalization(too_few, right(9, FEW_RECORDS)) == too_few
+
+
+def test_classes_that_the_site_lacks_are_named_unless_it_keeps_the_global_adapter() -> None:
+    assert "lack 4 of 5 classes (a, c, d, ...)" in lacking_classes_note(Adapter.HOME, "abcde", (0, 9, 0, 0, 0))
+    assert not lacking_classes_note(Adapter.TOGETHER, "ab", (0, 9))
+    assert not lacking_classes_note(Adapter.HOME, "ab", (1, 9))
+    assert not lacking_classes_note(Adapter.HOME, "ab", ())
 
 
 def test_the_best_of_the_clearly_better_adapters_is_kept() -> None:

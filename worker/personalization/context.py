@@ -12,7 +12,7 @@ from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy import steps_of
 from raflora.worker.personalization.history import WORK, TrainingHistory
-from raflora.worker.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage
+from raflora.worker.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage, local_only
 from raflora.worker.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Loaded, RemainderFile
@@ -67,7 +67,7 @@ class PersonalizationContext:
     @property
     def legs_alone(self) -> Sequence[Stage]:
         """The stages of the local-only baseline, which repeat the federation's rounds."""
-        return [Stage(plan, round=number) for number, plan in sorted(self.past.plans.items())]
+        return [local_only(Stage(plan, round=number)) for number, plan in sorted(self.past.plans.items())]
 
     @property
     def last_legs(self) -> Sequence[Stage]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.resumable_run import DTYPE
-from raflora.worker.personalization.selection import FEW_RECORDS, Outcomes
+from raflora.worker.personalization.selection import FEW_RECORDS, Outcomes, with_better_personalization
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, EvaluationPlan, ProgressMade
 
@@ -29,11 +29,17 @@ class CandidateEvaluator:
         self._context = bench
         self._received = handed
         self._found: dict[Kept, Evaluated] = {}
+        self._class_prior: Sequence[float] = ()
 
     async def see(self, kept: Kept, path: Path) -> None:
         """Evaluate a candidate, unless there are too few test records for a comparison."""
         if self._context.loaded.num_test_examples > FEW_RECORDS:
             self._found[kept] = await self._evaluate(kept, path)
+
+    async def see_class_prior(self, path: Path) -> None:
+        """Evaluate the adapter with the site's class prior, which competes with the fine-tuned one."""
+        if self._context.loaded.num_test_examples > FEW_RECORDS:
+            self._class_prior = (await self._evaluate(Kept.HOME, path)).outcomes
 
     @property
     def outcomes(self) -> Outcomes:
@@ -46,7 +52,8 @@ class CandidateEvaluator:
         if is_custom_script:
             return custom_script_outcomes(self._found)
         outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
-        return replace(outcomes, num_classes=next(iter(self._found.values())).num_classes)
+        outcomes = replace(outcomes, num_classes=next(iter(self._found.values())).num_classes)
+        return with_better_personalization(outcomes, self._class_prior)
 
     async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
         received, context = self._received, self._context

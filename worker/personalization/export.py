@@ -17,6 +17,7 @@ from raflora.worker.messages import printable
 from raflora.worker.peft_format import public_name, write_peft_folder
 from raflora.worker.personalization.history import TrainingHistory
 from raflora.worker.personalization.selection import Adapter as Kept
+from raflora.worker.personalization.selection import Personalization
 
 HOME = "home"  # the output folder, inside the state folder
 _RECORD = "raflora.json"  # the file name that `raflora export --from` reads
@@ -29,6 +30,10 @@ _METHOD = {
 _PRIVACY_NOTE = (
     "It was trained on this site's records without differential privacy, so anyone who\n"
     "obtains it can learn about them. It leaves this machine only if someone here copies it."
+)
+_CLASS_PRIOR_NOTE = (
+    "Its bias reveals this site's class shares,\n"
+    "without differential privacy. It leaves this machine only if someone here copies it."
 )
 _SHARING_NOTES = {
     Kept.HOME: _PRIVACY_NOTE,
@@ -47,6 +52,12 @@ class ExportContents:
     base_model: str  # the name or path from which this site loads the base model
     base_model_digest: str
     sentence: str  # summary of the site's gain
+    personalization: Personalization = Personalization.FINE_TUNING
+
+    @property
+    def is_class_prior(self) -> bool:
+        """Whether the adapter differs from the global one only in its output bias."""
+        return self.kept is Kept.HOME and self.personalization is Personalization.CLASS_PRIOR
 
 
 def with_remainder(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
@@ -92,13 +103,21 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "modules_to_save": federation.load.order.modules_to_save,
         "manifest_digest": federation.manifest_digest,
         "adapter_digest": "",
-        "method": _METHOD[made.kept],
+        "method": _method(made, past),
         "round": last_round,
         "num_rounds": last_round,
         "global_rank": made.adapter.rank,
         "rank": made.adapter.rank,
         "software_version": software_version(),
     }
+
+
+def _method(made: ExportContents, past: TrainingHistory) -> str:
+    if made.is_class_prior:
+        return "the global adapter with its output bias shifted toward this site's class shares"
+    if made.kept is Kept.HOME and past.freezes_head:
+        return "the global adapter, fine-tuned locally with its head frozen"
+    return _METHOD[made.kept]
 
 
 def _card(folder: Path, made: ExportContents, past: TrainingHistory) -> str:
@@ -119,7 +138,7 @@ tags:
 
     {made.sentence}
 
-This is {_METHOD[made.kept]}. {_SHARING_NOTES[made.kept]}
+This is {_method(made, past)}. {_CLASS_PRIOR_NOTE if made.is_class_prior else _SHARING_NOTES[made.kept]}
 
     federation  {printable(past.federation.load.federation)}
 {line}    rank        {made.adapter.rank}

@@ -56,6 +56,11 @@ class TrainingHistory:
         return self.federation.load.order.task == CUSTOM
 
     @property
+    def freezes_head(self) -> bool:
+        """Whether the global adapter's head was computed in closed form, and must therefore not be trained."""
+        return bool(self.plans) and self.plans[max(self.plans)].freezes_head
+
+    @property
     def settings(self) -> WorkerConfig:
         """The settings with which the worker was last started."""
         return WorkerConfig.model_validate_json(self.federation.load.config_json)

@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from raflora.worker.personalization.selection import Adapter, Outcomes, choose, share
+from raflora.worker.messages import printable
+from raflora.worker.personalization.selection import Adapter, Outcomes, Personalization, choose, share
 
 # These two sentences are log event names, so their wording must not change.
 ASK_LATER = "`raflora home` says what the federation gained this site, and makes an adapter of its own"
@@ -12,6 +13,7 @@ CUSTOM_SCRIPT_HINT = (
 )
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
+_MAX_NAMED_CLASSES = 3
 
 
 def gain_sentence(outcomes: Outcomes) -> str:
@@ -34,10 +36,24 @@ def gain_sentence(outcomes: Outcomes) -> str:
     if not outcomes.alone:
         score = f"federated {_percent(share(federated))} %"
         return f"On your {count} test records: {score}; no local-only baseline was trained."
-    ending = " Local-only training is better here, so that adapter is kept." if kept is Adapter.ALONE else ""
-    if not outcomes.difference(federated, than=outcomes.alone).is_clear:
+    is_clear = outcomes.difference(federated, than=outcomes.alone).is_clear
+    verdict = "is better" if is_clear else "scores higher"
+    ending = f" Local-only training {verdict} here, so that adapter is kept." if kept is Adapter.ALONE else ""
+    if not is_clear:
         ending += _MORE_RECORDS
     return f"On your {count} test records: {_comparison(outcomes, federated)}.{ending}"
+
+
+def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Sequence[int]) -> str:
+    """Return a sentence to append if the kept adapter neglects classes that the site lacks, otherwise ""."""
+    lacking = [printable(label) for label, count in zip(labels, class_counts, strict=False) if not count]
+    if kept is Adapter.TOGETHER or not lacking:
+        return ""
+    names = ", ".join(lacking[:_MAX_NAMED_CLASSES]) + (", ..." if len(lacking) > _MAX_NAMED_CLASSES else "")
+    return (
+        f" Your training records lack {len(lacking)} of {len(labels)} classes ({names}): the kept adapter will often "
+        "miss such records, so use the global adapter if they can occur."
+    )
 
 
 def reason_in(sentence: str) -> str:
@@ -49,9 +65,14 @@ def reason_in(sentence: str) -> str:
 def first_sentence(outcomes: Outcomes) -> str:
     """Describe the preliminary result, before the local-only baseline is trained."""
     federated, personalized = (_percent(share(one)) for one in (outcomes.together, outcomes.home))
+    how = (
+        "with your class prior"
+        if outcomes.personalization is Personalization.CLASS_PRIOR
+        else "after local fine-tuning"
+    )
     return (
-        f"First result, on your {len(outcomes.home)} test records: global adapter {federated} %, after local "
-        f"fine-tuning {personalized} %. The local-only baseline is trained next; the final adapter combines both."
+        f"First result, on your {len(outcomes.home)} test records: global adapter {federated} %, {how} "
+        f"{personalized} %. The local-only baseline is trained next."
     )
 
 

@@ -18,18 +18,20 @@ from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
+from raflora.worker.personalization.class_prior import with_class_prior
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.evaluation import CandidateEvaluator
 from raflora.worker.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.personalization.history import TrainingHistory, held_out
-from raflora.worker.personalization.messages import first_sentence, gain_sentence
+from raflora.worker.personalization.messages import first_sentence, gain_sentence, lacking_classes_note
 from raflora.worker.personalization.progress import ProgressReporter
 from raflora.worker.personalization.selection import Adapter as Kept
-from raflora.worker.personalization.selection import Outcomes, choose, share
+from raflora.worker.personalization.selection import Outcomes, Personalization, choose, share
 from raflora.worker.personalization.training import CandidateTraining
 from raflora.worker.trainer_protocol import Evaluate
 
 _GAIN = "gain.json"
+_CLASS_PRIOR = "class-prior.safetensors"
 _DIGEST_PREFIX_LENGTH = 12  # length of the digest prefix that identifies a global adapter
 _NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
 _OTHER_RECORDS = (
@@ -52,6 +54,7 @@ class Gain:
     home: float = 0.0
     give_or_take: float = 0.0  # 95% confidence half-width of the difference between federated and local-only
     records: str = ""  # the test split, as `held_out` describes it
+    personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
 
 
 async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -> Gain:
@@ -71,16 +74,27 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
         CandidateEvaluator(bench, handed),
         ProgressReporter(bench.config.state_dir, bench.seconds_per_step),
     )
-    personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress)
+    class_prior = await asyncio.to_thread(_write_class_prior, bench, received, run_dir / _CLASS_PRIOR)
+    personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress, class_prior)
     try:
         paths = await personalization.made_before(together) or await _make(personalization, together, received)
     finally:
         progress.end()
     gain = replace(_gain(evaluator.outcomes), records=held_out(bench.config.data))
-    await asyncio.to_thread(_write, bench, handed, paths, gain)
+    gain = await asyncio.to_thread(_export, personalization, paths, gain)
     await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
     await asyncio.to_thread(_tidy, run_dir)
     return gain
+
+
+def _write_class_prior(context: PersonalizationContext, received: Adapter, path: Path) -> Path | None:
+    """Write the global adapter with the site's class prior. Return None if the model or the task allows none."""
+    counts, is_closed_form = context.loaded.class_counts, context.past.freezes_head
+    shifted = with_class_prior(received, context.spec, counts, has_closed_form_head=is_closed_form)
+    if shifted is None:
+        return None
+    write_durably(path, encode(shifted))
+    return path
 
 
 async def _make(personalization: CandidateTraining, together: Path, received: Adapter) -> Mapping[Kept, Path]:
@@ -93,11 +107,23 @@ async def _make(personalization: CandidateTraining, together: Path, received: Ad
     first = await personalization.first(together)
     if first is not None:
         paths[Kept.HOME] = first
-        known_by_now = Gain(first_sentence(evaluator.outcomes), choose(evaluator.outcomes))
-        await asyncio.to_thread(_write, context, global_adapter, paths, known_by_now)
+        outcomes = evaluator.outcomes
+        known_by_now = Gain(first_sentence(outcomes), choose(outcomes), personalization=outcomes.personalization)
+        await asyncio.to_thread(_export, personalization, paths, known_by_now)
     paths[Kept.ALONE] = await personalization.alone()
     paths[Kept.HOME] = await personalization.home(paths[Kept.ALONE], received)
     return paths
+
+
+def _export(personalization: CandidateTraining, paths: Mapping[Kept, Path], gain: Gain) -> Gain:
+    """Export the selected adapter, and return the gain with a note on the classes that this adapter neglects."""
+    context = personalization.bench
+    if personalization.class_prior is not None and gain.personalization is Personalization.CLASS_PRIOR:
+        paths = {**paths, Kept.HOME: personalization.class_prior}
+    note = lacking_classes_note(gain.kept, context.past.federation.load.order.labels, context.loaded.class_counts)
+    gain = replace(gain, sentence=gain.sentence + note)
+    _write(context, personalization.handed, paths, gain)
+    return gain
 
 
 def gain_for_data(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
@@ -116,7 +142,8 @@ def _tidy(run_dir: Path) -> None:
     earlier = [folder for folder in run_dir.parent.glob("?" * _DIGEST_PREFIX_LENGTH) if folder != run_dir]
     for folder in (run_dir / "first", *earlier):
         shutil.rmtree(folder, ignore_errors=True)
-    (run_dir / "together.safetensors").unlink(missing_ok=True)
+    for name in ("together.safetensors", _CLASS_PRIOR):
+        (run_dir / name).unlink(missing_ok=True)
 
 
 def _gain(outcomes: Outcomes) -> Gain:
@@ -132,6 +159,7 @@ def _gain(outcomes: Outcomes) -> Gain:
         together=share(outcomes.together),
         home=share(outcomes.home),
         give_or_take=outcomes.difference(federated, than=outcomes.alone).give_or_take,
+        personalization=outcomes.personalization,
     )
 
 
@@ -159,7 +187,7 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
     elif gain.kept is not Kept.ALONE:
         adapter = with_remainder(adapter, _read(context, global_adapter)[1], scaling=scaling)
     where, digest = context.loaded.base_model or context.config.model.path, context.loaded.base_model_digest
-    made = ExportContents(adapter, scaling, gain.kept, where, digest, gain.sentence)
+    made = ExportContents(adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization)
     write_personalized(context.config.state_dir / HOME, made, context.past)
 
 
@@ -188,6 +216,7 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
     try:
         content = json.loads((folder / _GAIN).read_bytes())
         made_of, kept = content.pop("of"), Kept(content.pop("kept"))
-        return Gain(kept=kept, **content) if of in ("", made_of) else None
+        personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))
+        return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None

@@ -42,6 +42,11 @@ def fine_tuning_rounds(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
     ]
 
 
+def local_only(stage: Stage) -> Stage:
+    """Return the stage as the local-only baseline runs it. Its head is random, so it must be trained."""
+    return replace(stage, plan=replace(stage.plan, freezes_head=False, muon_step=0.0))
+
+
 def rest_of(leg: Stage, steps_done: int) -> Stage:
     """Return the remainder of an interrupted stage. A decaying learning rate resumes from its last value."""
     if not steps_done:

@@ -1,12 +1,15 @@
 """Selection of the adapter that a site keeps: the local-only, the global or the personalized one.
 
+The personalized adapter is the fine-tuned one, or the one with the site's class prior if that scores higher.
+
 Small test splits are noisy: in simulations, always keeping the personalized adapter beat keeping the highest score.
-Another candidate therefore wins only if its lead exceeds the confidence interval of a paired comparison.
+Another candidate therefore wins only if its lead exceeds one standard error of a paired comparison. A 95% confidence
+interval would be too strict for a choice: on a small split it ignores leads of twenty points.
 """
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
@@ -18,7 +21,14 @@ class Adapter(StrEnum):
 
     ALONE = "alone"  # local-only: trained from the base model on this site's records only
     TOGETHER = "together"  # the federation's global adapter
-    HOME = "home"  # personalized: the global adapter, fine-tuned on this site's records
+    HOME = "home"  # personalized: the global adapter, adapted to this site's records
+
+
+class Personalization(StrEnum):
+    """The ways of making the personalized adapter."""
+
+    FINE_TUNING = "fine-tuning"
+    CLASS_PRIOR = "class-prior"  # see class_prior.py
 
 
 @dataclass(frozen=True)
@@ -31,6 +41,7 @@ class Outcomes:
     num_classes: int | None = None  # number of classes among these records; None if the task has no classes
     is_paired: bool = True  # False if only the number of correct records is known, not which ones
     untold: str = ""  # the reason why there are no scores, if any
+    personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
 
     def of(self, adapter: Adapter) -> Sequence[float]:
         """Return the scores of one candidate."""
@@ -57,6 +68,11 @@ class Difference:
     def is_clear(self) -> bool:
         """Whether the confidence interval excludes zero."""
         return abs(self.mean) > self.give_or_take
+
+    @property
+    def standard_error(self) -> float:
+        """The standard error of `mean`."""
+        return self.give_or_take / _QUANTILE
 
 
 def share(outcomes: Sequence[float]) -> float:
@@ -88,11 +104,21 @@ def difference_of_counts(right: Sequence[float], than: Sequence[float]) -> Diffe
     return Difference(share(right) - share(than), _QUANTILE * math.sqrt(variance))
 
 
+def with_better_personalization(outcomes: Outcomes, class_prior: Sequence[float]) -> Outcomes:
+    """Replace the fine-tuned adapter's scores with those of the class prior if they are higher.
+
+    Without evidence, fine-tuning stays, because a class prior ruins a model that is not calibrated.
+    """
+    if not (class_prior and outcomes.tell_something and share(class_prior) > share(outcomes.home)):
+        return outcomes
+    return replace(outcomes, home=class_prior, personalization=Personalization.CLASS_PRIOR)
+
+
 def choose(outcomes: Outcomes) -> Adapter:
-    """Return the personalized adapter, unless another candidate is significantly better."""
+    """Return the personalized adapter, unless another candidate leads it by more than one standard error."""
     if not outcomes.tell_something:
         return Adapter.HOME
     others = [adapter for adapter in (Adapter.TOGETHER, Adapter.ALONE) if outcomes.of(adapter)]
     found = {adapter: outcomes.difference(outcomes.of(adapter), than=outcomes.home) for adapter in others}
-    better = [adapter for adapter in others if found[adapter].mean > 0 and found[adapter].is_clear]
+    better = [adapter for adapter in others if found[adapter].mean > found[adapter].standard_error]
     return max(better, key=lambda adapter: share(outcomes.of(adapter)), default=Adapter.HOME)

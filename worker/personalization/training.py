@@ -3,6 +3,9 @@
 Fine-tuning the global adapter takes few steps, so it runs first and gives a preliminary result. The local-only baseline
 follows and takes as long as the site's training in the federation. Fine-tuning then runs again, starting from a
 combination of the two adapters.
+
+A closed-form head cannot be combined with the baseline's, so there fine-tuning runs once, with the head frozen. It
+starts from the class prior, so that LoRA need not distort the features to learn the site's class shares.
 """
 
 import asyncio
@@ -18,7 +21,7 @@ from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.initialization import from_both
 from raflora.worker.personalization.messages import first_sentence, gain_sentence, sentence_so_far
 from raflora.worker.personalization.progress import ProgressReporter
-from raflora.worker.personalization.recipe import FINE_TUNING_ROUNDS
+from raflora.worker.personalization.recipe import FINE_TUNING_ROUNDS, local_only
 from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate
@@ -33,6 +36,7 @@ class CandidateTraining:
     ending: Path  # this run's working folder
     judge: CandidateEvaluator
     course: ProgressReporter
+    class_prior: Path | None = None  # the global adapter with the site's class prior, if the model allows one
 
     async def made_before(self, together: Path) -> Mapping[Kept, Path]:
         """Evaluate the three candidates of an earlier run and return their paths, or {} if one is missing."""
@@ -42,6 +46,7 @@ class CandidateTraining:
         paths = {Kept.TOGETHER: together, **{kept: await run.go(stages) for kept, run in runs.items()}}
         for kept, path in paths.items():
             await self.judge.see(kept, path)
+        await self._see_class_prior()
         return paths
 
     async def first(self, together: Path) -> Path | None:
@@ -53,11 +58,13 @@ class CandidateTraining:
         if not self.judge.outcomes.tell_something:
             self.course.answer(gain_sentence(self.judge.outcomes))
             return None
+        await self._see_class_prior()
         rounds_alone = self.bench.alone_on_its_way(self.handed.lora_rank, self.handed.scaling).legs_done
         if self._baseline_run.has_begun or len(self.bench.legs_alone) - rounds_alone <= FINE_TUNING_ROUNDS:
             return None
         self.course.begin("training on at home", self._last_steps)
-        path = await self._fine_tune("first", await asyncio.to_thread(together.read_bytes))
+        name, start = (HOME, self.class_prior or together) if self.bench.past.freezes_head else ("first", together)
+        path = await self._fine_tune(name, await asyncio.to_thread(start.read_bytes))
         await self.judge.see(Kept.HOME, path)
         self.course.answer(first_sentence(self.judge.outcomes))
         return path
@@ -77,17 +84,27 @@ class CandidateTraining:
                     self.course.answer(sentence_so_far(self.judge.outcomes, part))
             path = await self.bench.train_alone(rank, scaling, on_step=self.course.at)
             await asyncio.to_thread(lambda: baseline.begin(path.read_bytes()))
-        path = await baseline.go(self.bench.last_legs, lambda stage, step: self.course.at(len(stages) + stage, step))
+        last = [local_only(stage) for stage in self.bench.last_legs]
+        path = await baseline.go(last, lambda stage, step: self.course.at(len(stages) + stage, step))
         await self.judge.see(Kept.ALONE, path)
         return path
 
     async def home(self, alone: Path, received: Adapter) -> Path:
-        """Combine the local-only and the global adapter, then fine-tune and evaluate the result."""
-        self.course.begin("training on at home, with what was learnt alone", self._last_steps)
-        local_only = await asyncio.to_thread(self.bench.adapter_in, alone, self.handed.lora_rank)
-        path = await self._fine_tune(HOME, encode(from_both(local_only, received)))
+        """Fine-tune and evaluate the global adapter, combined with the local-only one unless its head is frozen."""
+        if self.bench.past.freezes_head:
+            self.course.begin("training on at home", self._last_steps, self._fine_tuning_run(HOME).legs_done)
+            start = await asyncio.to_thread(self.class_prior.read_bytes) if self.class_prior else encode(received)
+        else:
+            self.course.begin("training on at home, with what was learnt alone", self._last_steps)
+            baseline = await asyncio.to_thread(self.bench.adapter_in, alone, self.handed.lora_rank)
+            start = encode(from_both(baseline, received))
+        path = await self._fine_tune(HOME, start)
         await self.judge.see(Kept.HOME, path)
         return path
+
+    async def _see_class_prior(self) -> None:
+        if self.class_prior is not None:
+            await self.judge.see_class_prior(self.class_prior)
 
     async def _fine_tune(self, name: str, initial: bytes) -> Path:
         """Fine-tune the `initial` adapter, or resume the interrupted run with this name."""

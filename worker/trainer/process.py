@@ -211,6 +211,7 @@ class _Trainer:
             memory_bytes=memory_bytes(model.device),
             num_test_examples=len(data.test),
             reading=preprocessing_digests(model, config.data.image_size),
+            class_counts=data.class_counts,
         )
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:

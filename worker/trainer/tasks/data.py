@@ -35,6 +35,7 @@ class PreparedExamples:
 
     examples: Sequence[Example]
     num_records: int  # records in the examples; a task may drop records or pack several into one example
+    class_counts: tuple[int, ...] = ()  # records by class index; empty unless each record has one class
 
 
 class ExamplePreparer(Protocol):
@@ -62,6 +63,7 @@ class LocalData:
     test: Sequence[Example]
     test_rows: Sequence[Row] = ()  # the source rows of `test`, for evaluation by generation or multiple choice
     num_packed: int = 0  # the number of records in `train`, if an example holds several
+    class_counts: tuple[int, ...] = ()  # of `train`, as in PreparedExamples
 
     @property
     def num_examples(self) -> int:
@@ -133,7 +135,8 @@ def load_data(config: DataConfig, preparation: ExamplePreparer, *, seed: int, of
     if rows and config.test is not None:
         warn_overlap(rows, test, config, given)
     packed = train.num_records if train.num_records != len(train.examples) else 0
-    return LocalData(train.examples, preparation.examples(test, is_training=False).examples, test, packed)
+    test_examples = preparation.examples(test, is_training=False).examples
+    return LocalData(train.examples, test_examples, test, packed, train.class_counts)
 
 
 def read_first(config: DataConfig, *, offline: bool) -> Row:

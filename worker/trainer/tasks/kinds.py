@@ -5,7 +5,7 @@ To add a task type, add a class here. The model, data and training code does not
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
@@ -161,6 +161,11 @@ def image_processor_in(folder: Path) -> Any:
         ) from None
 
 
+def _count_classes(labels: Iterable[int], names: Sequence[str]) -> tuple[int, ...]:
+    counts = Counter(labels)
+    return tuple(counts[number] for number in range(len(names)))
+
+
 class _EagerPreparation(ABC):
     """A preparation that converts all rows up front, for tasks whose examples are small."""
 
@@ -173,7 +178,7 @@ class _EagerPreparation(ABC):
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         found = [self.example(row) for row in rows]
         warn_missing_classes({self._names[one["labels"]] for one in found}, self._names, is_training=is_training)
-        return PreparedExamples(found, len(rows))
+        return PreparedExamples(found, len(rows), _count_classes([one["labels"] for one in found], self._names))
 
 
 class _Texts(_EagerPreparation):
@@ -245,7 +250,7 @@ class _Images:
         self._scans.look_at(self._deep)
         self._deep.clear()
         warn_low_contrast([self._image_cell(row) for row in rows], self._scans.range)
-        return PreparedExamples(found, len(rows))
+        return PreparedExamples(found, len(rows), _count_classes(map(self._label.number, rows), self._names))
 
     def _check(self, row: Row) -> None:
         self._classes.add(self._names[self._label.number(row)])
