@@ -62,6 +62,9 @@ class ModelSection(Section):
     """Offline mode: never contact the Hugging Face Hub."""
     device: Device = "auto"
     """The device to train on: `auto`, `cpu`, `cuda`, or a specific GPU such as `cuda:1`."""
+    dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
+    """The data type of the frozen weights, as in a worker's `model.dtype`. On a CPU without bfloat16 instructions,
+    `float32` is several times faster."""
     script: tuple[str, ...] = ()
     """A custom training script, followed by its arguments, that trains every simulated client in place of the
     built-in training loop. See `raflora docs python`."""

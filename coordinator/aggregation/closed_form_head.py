@@ -66,7 +66,7 @@ def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:
 
 
 def _with_unknown_classes(centroids: Numbers, is_known: np.typing.NDArray[np.bool_], variances: Numbers) -> Numbers:
-    """Give each class without records a random centroid at the typical distance, onto which LoRA can learn to map it."""
+    """Give each class without records a random centroid at the typical distance, which LoRA can learn to use."""
     drawn = np.random.default_rng(0).standard_normal(centroids.shape) * np.sqrt(variances)
     distance = np.median(np.linalg.norm(centroids[is_known], axis=1))
     return np.where(is_known[:, None], centroids, distance * drawn / np.linalg.norm(drawn, axis=1, keepdims=True))

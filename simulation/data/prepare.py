@@ -148,7 +148,9 @@ def _source(model: ModelSection, experiment_folder: Path) -> ModelConfig:
         path = digits.BASE_FOLDER
     else:
         path = inside if inside.is_dir() else Path(model.path)
-    return ModelConfig(path=str(path), revision=model.revision, device=model.device, offline=model.offline)
+    return ModelConfig(
+        path=str(path), revision=model.revision, device=model.device, dtype=model.dtype, offline=model.offline
+    )
 
 
 def _with_class_name_head(
@@ -229,6 +231,7 @@ def _with_activation_cache(
 ) -> PreparedExperiment:
     """Return the same experiment with cached activations for the layers below the trained ones."""
     shape = (resolve_folder(plain.model_config) / "config.json").read_text(encoding="utf-8")
+    shape += "" if plain.model_config.dtype == "auto" else plain.model_config.dtype
     source = ActivationSource(
         plain.model_config,
         plain.order(lora_rank=1, seed=0),

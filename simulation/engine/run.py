@@ -192,7 +192,7 @@ def _dump(section: Section, *, newer: set[str]) -> dict[str, Any]:
 
 def _model_settings(model: ModelSection) -> dict[str, Any]:
     """Return the model settings, including the digest of a custom script, because the script affects the results."""
-    settings = _dump(model, newer={"script", "skip_padding"})
+    settings = _dump(model, newer={"script", "skip_padding", "dtype"})
     if not model.script:
         return settings
     script = Path(model.script[0])

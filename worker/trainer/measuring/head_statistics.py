@@ -1,4 +1,4 @@
-"""Collection of a site's head statistics in one forward pass over its training data (common/lora/head_statistics.py)."""
+"""Collection of a site's head statistics (common/lora/head_statistics.py) in one pass over its training data."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
