@@ -192,7 +192,7 @@ class CoordinatorContext:
         if self.manifest is None or self.engine.has_ended:
             return []
         state = self.engine.state
-        self.slices.keep_only(state.adapter_digest, *([state.best.adapter_digest] if state.best else []))
+        self.slices.keep_only(state.adapter_digest, state.start_digest, state.best.adapter_digest if state.best else "")
         return self.blobs.set_aside(self.blobs.digests() - self._needed())
 
     def _needed(self) -> set[str]:
@@ -211,7 +211,8 @@ class CoordinatorContext:
     def expects_upload(self, client_id: str) -> bool:
         """Return whether the client may still upload for the open round. Thread-safe."""
         state = self.engine.state
-        return state.open is not None and state.open.kind is Kind.TRAIN and state.takeable_by(client_id) is not None
+        takes_uploads = state.open is not None and state.open.kind is not Kind.EVALUATE
+        return takes_uploads and state.takeable_by(client_id) is not None
 
     def warnings(self) -> list[str]:
         """Return a warning for each storage problem. docs/how-to/troubleshooting.md explains what to do."""

@@ -3,7 +3,7 @@
 import hashlib
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import cos, pi, sqrt
 from pathlib import Path
@@ -270,7 +270,9 @@ class Manifest:
             batch_size=training.batch_size,
         )
 
-    def plan(self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1) -> TrainingPlan:
+    def plan(
+        self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1, freezes_head: bool = False
+    ) -> TrainingPlan:
         """Return a client's training plan. Every attempt at a round gets the same plan, so that it is reproducible.
 
         With secure aggregation the seed changes per attempt. Otherwise the difference between two sums would reveal
@@ -278,12 +280,13 @@ class Manifest:
         """
         again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
-        return build_plan(
+        plan = build_plan(
             self.training,
             learning_rate=self.learning_rate(round_number, num_rounds=num_rounds),
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
             freezes_lora_A=self.freezes_lora_A,
         )
+        return replace(plan, freezes_head=freezes_head)
 
     @property
     def rules(self) -> Rules:
@@ -311,7 +314,10 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     """Build the state machine's rules from a manifest or from the settings."""
     rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
     metric = evaluation.metric_of(source.model.task)
+    exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     return Rules(
+        exchanges_statistics=exchanges,
+        min_organisations=source.aggregation.min_organisations if exchanges and source.aggregation.masked else 0,
         num_rounds=rounds.num_rounds,
         global_rank=source.adapter.global_rank,
         seed=rounds.seed,

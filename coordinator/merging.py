@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 import numpy as np
@@ -17,7 +17,15 @@ import structlog
 
 from raflora.common.errors import CorruptStore, NotFinite, RafloraError
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.codec import MAX_MAGNITUDE, encoded_pieces, extreme_of, name_of_lora_A, name_of_lora_B
+from raflora.common.lora.codec import (
+    MAX_MAGNITUDE,
+    Layout,
+    encoded_pieces,
+    extreme_of,
+    name_of_lora_A,
+    name_of_lora_B,
+    read_tensor,
+)
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.report import RoundReport
@@ -122,6 +130,8 @@ def merge(
             aggregated, train_loss = merge_masked(command, command.masked, manifest, levels, blobs)
     except np.linalg.LinAlgError as error:
         raise NotFinite(f"round {command.number}: the singular values did not converge: {error}") from error
+    if command.freezes_head:
+        aggregated = replace(aggregated, adapter=_with_previous_head(aggregated.adapter, command, manifest, blobs))
     reach("adapter.merged")
     check_slices(aggregated.adapter, manifest, levels)
     digest = blobs.put_pieces(encoded_pieces(aggregated.adapter))
@@ -179,6 +189,13 @@ def _aggregate_unmasked(
     finally:
         for verified in verifying:
             verified.result()  # a corrupt input takes precedence, because it explains any other error
+
+
+def _with_previous_head(adapter: Adapter, command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Adapter:
+    """Put the previous head back, bit for bit. Older workers train it, and even a mean of equal values is rounded."""
+    path, layout = blobs.open(command.previous_digest), Layout(manifest.trained_spec, manifest.adapter.global_rank)
+    head = {tensor.name: np.array(read_tensor(path, layout, tensor.name)) for tensor in manifest.spec.tensors}
+    return Adapter(adapter.modules, {**adapter.tensors, **head})
 
 
 def _run_of(job: AggregationJob, pool: Executor) -> MapFunction:

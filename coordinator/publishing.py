@@ -3,18 +3,20 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 import structlog
 
-from raflora.common.errors import RafloraError, StorageFailed, TooBusy
+from raflora.common.errors import RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
+from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishHead
 from raflora.coordinator.federation.state import Membership
-from raflora.coordinator.federation.step import Aggregate, pending
+from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending
+from raflora.coordinator.head_exchange import compute_head
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
@@ -61,13 +63,11 @@ class Publisher:
         self._merging += 1
         reach("round.merging")
         try:
-            wait, what = self._foundation.when_there_is_room, f"round {command.number} is closed but not yet published"
-            merged = await wait(what, lambda: self._merge(command))
-            if merged is not None:
-                with self._foundation.slices.holding(merged.adapter_digest, merged.adapter):
-                    await wait(what, lambda: self._publish(command, merged))
-                    await self._make_slices(merged.adapter_digest)
-                del merged  # frees the adapter's memory
+            if isinstance(command, SumStatistics):
+                what = "head statistics are collected but the head is not yet published"
+                await self._foundation.when_there_is_room(what, lambda: self._publish_head(command))
+            else:
+                await self._publish_round(command)
         finally:
             self._merging -= 1
         reach("round.sweeping")
@@ -129,6 +129,34 @@ class Publisher:
             with self._foundation.pinned(best.adapter_digest):  # the best adapter may change during the export
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
+    async def _publish_round(self, command: Aggregate) -> None:
+        wait, what = self._foundation.when_there_is_room, f"round {command.number} is closed but not yet published"
+        merged = await wait(what, lambda: self._merge(command))
+        if merged is not None:
+            with self._foundation.slices.holding(merged.adapter_digest, merged.adapter):
+                await wait(what, lambda: self._publish(command, merged))
+                await self._make_slices(merged.adapter_digest)
+
+    async def _publish_head(self, command: SumStatistics) -> None:
+        """Compute and publish the head, or end the exchange with a reason."""
+        foundation, engine = self._foundation, self._foundation.engine
+        if command not in pending(engine.state):  # aborted while waiting for storage
+            return
+        try:
+            head = await foundation.on_disk(compute_head, command, foundation.known_manifest, foundation.blobs)
+        except (StorageFailed, TooBusy):
+            raise
+        except (RafloraError, OSError, MemoryError) as error:
+            if isinstance(error, OSError) and (shortage := shortage_of(error)):
+                raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
+            if command in pending(engine.state):
+                with suppress(StaleRound):  # an operator has just aborted it
+                    await engine.submit(AbortRound(command.number, str(error) or type(error).__name__))
+            return
+        await engine.submit(
+            PublishHead(command.attempt, head.adapter_digest, head.statistics_digest, head.missing_classes)
+        )
+
     async def _merge(self, command: Aggregate) -> MergedRound | None:
         foundation = self._foundation
         manifest, state = foundation.known_manifest, foundation.engine.state
@@ -167,7 +195,7 @@ class Publisher:
     async def _make_slices(self, adapter_digest: str) -> None:
         """Build the slices for a round that has opened on this adapter, since its clients are about to request them."""
         opened = self._foundation.engine.state.open
-        if opened is None or self._foundation.engine.state.adapter_digest != adapter_digest:
+        if opened is None or self._foundation.engine.state.start_digest != adapter_digest:
             return
         try:
             await self._foundation.slices.make(adapter_digest, {a.rank for a in opened.assignments})

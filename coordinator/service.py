@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import isfinite
 
 import structlog
@@ -18,6 +18,7 @@ from raflora.common.errors import (
     UnknownBlob,
 )
 from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.text.formatting import plain
 from raflora.common.transport.transfer import check_digest
@@ -196,6 +197,7 @@ class CoordinatorService:
         await self.foundation.found_if_new(spec, base_model_digest, whose)
         check_base_model(self.foundation.known_manifest.base_model_digest, base_model_digest, whose)
         check_spec(self.foundation.known_manifest, spec, whose)
+        request = replace(request, profile=self._with_checked_offer(client_id, profile))
         known = self.engine.state.clients.get(client_id)
         is_change = known is not None and enrolled(self.engine.state, request) != known
         transition = await (self.change(request) if is_change else self.engine.submit(request))
@@ -311,7 +313,7 @@ class CoordinatorService:
         assignment = state.open.assignment_of(client_id) if state.open else None
         # An assigned slice stays valid after a restart, when the slice cache is still empty.
         is_own = assignment is not None and (
-            assignment.slice_digest == digest or await slices.goes_with(state.adapter_digest, assignment.rank, digest)
+            assignment.slice_digest == digest or await slices.goes_with(state.start_digest, assignment.rank, digest)
         )
         if not is_own and not slices.owns(digest):
             raise UnknownBlob(f"client {client_id!r}: {digest[:12]} is not a slice of the current adapter; poll again")
@@ -363,6 +365,13 @@ class CoordinatorService:
 
     # ------------------------------------------------------------ inside
 
+    def _with_checked_offer(self, client_id: str, profile: Profile) -> Profile:
+        """Keep a client's offer of head statistics only if the federation can use it, and note its organization."""
+        layer = self.foundation.known_manifest.closed_form_layer
+        if profile.sends_statistics and layer is not None and layer.width <= MAX_WIDTH:
+            return replace(profile, organisation=self.security.organisation_of(client_id))
+        return replace(profile, sends_statistics=False)
+
     def _check_rate_limit(self, client_id: str) -> None:
         self._rate_limiter.check(client_id, self.engine.now, self.engine.state.round)
 
@@ -380,9 +389,7 @@ class CoordinatorService:
     async def _rebuild_slice(self, assignment: Assignment) -> None:
         """Rebuild a corrupt slice, so that neither the retry nor other clients of this rank receive corrupt bytes."""
         try:
-            await self.foundation.slices.mend(
-                self.engine.state.adapter_digest, assignment.rank, assignment.slice_digest
-            )
+            await self.foundation.slices.mend(self.engine.state.start_digest, assignment.rank, assignment.slice_digest)
         except CorruptStore as error:  # from now on, every task request gets this error
             log.error("the global adapter is damaged, so no slice can be made of it", why=str(error))
 
@@ -392,8 +399,10 @@ class CoordinatorService:
         is_first = not assignment.lease_token and not assignment.failures
         if not is_first and assignment.lease_token != held_token:
             self._check_rate_limit(client_id)
-        reference = await self.foundation.slices.slice_of(self.engine.state.adapter_digest, assignment.rank)
-        remainder = await self.foundation.slices.remainder_of(self.engine.state.adapter_digest, assignment.rank)
+        state, slices = self.engine.state, self.foundation.slices
+        reference = await slices.slice_of(state.start_digest, assignment.rank)
+        is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
+        remainder = None if is_exchange else await slices.remainder_of(state.start_digest, assignment.rank)
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
             Claim(client_id, opened.kind, opened.number, opened.attempt, reference.digest, held_token, assignment.step)
@@ -416,7 +425,13 @@ class CoordinatorService:
             scaling=manifest.scaling(assignment.rank),
             slice=reference,
             remainder=remainder,
-            plan=manifest.plan(opened.number, client_id, num_rounds=opened.num_rounds, attempt=opened.attempt),
+            plan=manifest.plan(
+                state.round + 1 if is_exchange else opened.number,
+                client_id,
+                num_rounds=opened.num_rounds,
+                attempt=opened.attempt,
+                freezes_head=state.freezes_head,
+            ),
             deadline_seconds=max(0.0, now_open.deadline_at - self.engine.now),
             masked=masked,
         )

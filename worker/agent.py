@@ -46,12 +46,14 @@ from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.guard import egress, policy, validation
+from raflora.worker.guard.statistics_offer import OFFERED, offered_layer
 from raflora.worker.lease import LeaseLost
-from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, printable
+from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, TaskKind, printable
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.result_cache import compute_data_stamp
+from raflora.worker.statistics_assignment import StatisticsAssignment
 from raflora.worker.supervision.custom_script import ScriptLeft, check_script, deliver_final_adapter
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import Load, Loaded
@@ -207,17 +209,9 @@ class Agent:
         )
         if welcome.trains_core:
             await self._refuse_unless(lambda: policy.check_core(config.policy, spec, welcome.model.global_rank))
-        profile = RankProfile(
-            max_rank=min(config.rank_in(welcome.model.global_rank), spec.largest_rank),
-            device=loaded.device,
-            memory_bytes=loaded.memory_bytes,
-            num_examples=reported_examples(config.policy, loaded.num_examples),
-            examples_per_second=reported_speed(config.policy, settled.examples_per_second),
-            measured=settled.measured,
-            evaluates_only=config.evaluator,
-            num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
-            privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples),
-        )
+        layer = await asyncio.to_thread(offered_layer, config, welcome, spec)
+        max_rank = min(config.rank_in(welcome.model.global_rank), spec.largest_rank)
+        profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None)
         enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading)
         await record_egress(self._context, _join_entry(enrolment))
         place = await self._context.contact.insist(lambda: self._context.client.join(enrolment))
@@ -236,6 +230,7 @@ class Agent:
             min_organisations=welcome.min_organisations,
             trains_core=welcome.trains_core,
             core_beside=welcome.core_beside,
+            statistics_layer=layer,
         )
         size_bytes = terms.layout(place.lora_rank).size_bytes
         more = {"computes_with": f"all {terms.global_rank} ranks"} if welcome.gives_whole_adapter else {}
@@ -288,7 +283,8 @@ class Agent:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
         try:
             await self._check_budget(task)
-            outcome = await Assignment(self._context, terms, task).carry_out()
+            kind = StatisticsAssignment if task.kind is TaskKind.STATISTICS else Assignment
+            outcome = await kind(self._context, terms, task).carry_out()
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))
             return False
@@ -375,10 +371,27 @@ def _message_or_placeholder(message: str) -> str:
     return printable(message) or "see the worker's log for details"
 
 
+def _profile_of(settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends_statistics: bool) -> RankProfile:
+    config = settled.config
+    return RankProfile(
+        max_rank=max_rank,
+        device=loaded.device,
+        memory_bytes=loaded.memory_bytes,
+        num_examples=reported_examples(config.policy, loaded.num_examples),
+        examples_per_second=reported_speed(config.policy, settled.examples_per_second),
+        measured=settled.measured,
+        evaluates_only=config.evaluator,
+        num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
+        privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples),
+        sends_statistics=sends_statistics,
+    )
+
+
 def _join_entry(enrolment: JoinDetails) -> egress.EgressEntry:
     profile, spec = enrolment.profile, enrolment.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
+    more += OFFERED if profile.sends_statistics else ""
     more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
     if (measured := profile.measured) is not None:

@@ -57,20 +57,7 @@ class Assignment:
         Raises PolicyRefused, LeaseLost, TaskFailed, TrainerDied, or the error that the coordinator returned.
         """
         validation.check_task(self._task)
-        cannot_evaluate = bool(self._context.config.trainer.script) and not self._terms.num_test_examples
-        if self._task.kind is TaskKind.EVALUATE and cannot_evaluate:
-            raise TaskFailed(NOTHING_TO_EVALUATE, "this site's custom training script does not evaluate")
-        check_task(
-            self._context.config.policy,
-            self._task,
-            max_rank=self._terms.max_rank,
-            num_examples=self._terms.num_examples,
-            num_test_examples=self._terms.num_test_examples,
-            evaluates_only=self._context.config.evaluator,
-            core_rank=self._terms.global_rank if self._terms.trains_core else 0,
-        )
-        reported = reported_examples(self._context.config.policy, self._terms.num_examples)
-        check_masked_task(self._task, self._terms.min_organisations, reported)
+        self._check_policy()
         if self._task.manifest_digest != self._terms.manifest_digest:
             raise AdapterMismatch(
                 f"round {self._task.round}: the task is for manifest {self._task.manifest_digest[:12]}, but this "
@@ -81,8 +68,8 @@ class Assignment:
                 f"round {self._task.round}: the slice has {self._task.adapter.size_bytes} bytes, but rank "
                 f"{self._task.lora_rank} in {self._terms.wire_dtype} is exactly {self._layout.size_bytes}"
             )
-        down, up = self._layout.size_bytes + self._remainder_bytes(), self._update_layout.size_bytes
-        check_size(self._context.config.policy, self._task, max(down, up))
+        down = self._layout.size_bytes + self._remainder_bytes()
+        check_size(self._context.config.policy, self._task, max(down, self._upload_bytes))
         client, contact = self._context.client, self._context.contact
         # Heartbeats stop before the submission, because submitting ends the lease and must not look like losing it.
         if self._task.kind is TaskKind.EVALUATE:
@@ -101,6 +88,23 @@ class Assignment:
         outcome = await uploads.submit(update, self._update_path, client, contact)
         reach("update.submitted")
         return outcome
+
+    def _check_policy(self) -> None:
+        """Raise PolicyRefused unless the site policy allows the task, or TaskFailed if the site cannot evaluate."""
+        cannot_evaluate = bool(self._context.config.trainer.script) and not self._terms.num_test_examples
+        if self._task.kind is TaskKind.EVALUATE and cannot_evaluate:
+            raise TaskFailed(NOTHING_TO_EVALUATE, "this site's custom training script does not evaluate")
+        check_task(
+            self._context.config.policy,
+            self._task,
+            max_rank=self._terms.max_rank,
+            num_examples=self._terms.num_examples,
+            num_test_examples=self._terms.num_test_examples,
+            evaluates_only=self._context.config.evaluator,
+            core_rank=self._terms.global_rank if self._terms.trains_core else 0,
+        )
+        reported = reported_examples(self._context.config.policy, self._terms.num_examples)
+        check_masked_task(self._task, self._terms.min_organisations, reported)
 
     async def _train(self) -> Update:
         done = await self._fetch_and_train()
@@ -135,10 +139,7 @@ class Assignment:
         num_examples = reported_examples(self._context.config.policy, trained.num_examples)
         self._lease.turn_to(replace(self._lease.progress, activity="uploading"))
         await self._record_egress("update", blob, num_examples, metrics, words, training=done.training)
-        upload = uploads.Upload(path, blob, task.lease_token)
-        await self._with_timeout(
-            uploads.send(upload, self._context.client, self._context.contact, self._context.transfers), _UPLOAD
-        )
+        await self._send(path, blob)
         log.info(
             "trained",
             round=task.round,
@@ -149,15 +150,25 @@ class Assignment:
         )
         return Update(task, blob, num_examples, metrics, reported_speed(self._context.config.policy, trained.seconds))
 
+    async def _send(self, path: Path, blob: Blob) -> None:
+        upload = uploads.Upload(path, blob, self._task.lease_token)
+        await self._with_timeout(
+            uploads.send(upload, self._context.client, self._context.contact, self._context.transfers), _UPLOAD
+        )
+
     async def _answer(self, request: MaskedTask) -> bytes:
         """Return this site's answer to a secure aggregation step other than the masked upload."""
         part = self._participant(request)
         if request.step is MaskedStep.WORK:
-            done = await self._fetch_and_train()
-            num_examples = reported_examples(self._context.config.policy, done.trained.num_examples)
-            return await asyncio.to_thread(part.offer, done.update.digest, num_examples)
+            return await self._offer(part)
         self._lease.turn_to(Progress("summing"))
         return await asyncio.to_thread(part.share if request.step is MaskedStep.SHARE else part.opening)
+
+    async def _offer(self, part: Participant) -> bytes:
+        """Train, and return the public keys for the sum that the update goes into."""
+        done = await self._fetch_and_train()
+        num_examples = reported_examples(self._context.config.policy, done.trained.num_examples)
+        return await asyncio.to_thread(part.offer, done.update.digest, num_examples)
 
     async def _mask(self, request: MaskedTask) -> Update:
         """Mask this round's trained update and upload the masked vector in its place."""
@@ -170,13 +181,17 @@ class Assignment:
         slice_path = await self._with_timeout(self._context.slices.fetch(self._task.adapter), "download")
         usual = part.usual_change(done.trained.num_examples)
         trained = KeptTraining(slice_path, path, self._layout, self._task.scaling, loss, usual, self._task.max_change)
-        vector = await asyncio.to_thread(part.vector, trained)
+        vector = await asyncio.to_thread(part.vector, replace(trained, freezes_head=self._task.plan.freezes_head))
         words = egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED
         return await self._upload(done, vector, await asyncio.to_thread(blob_of, vector), {}, words)
 
     def _participant(self, request: MaskedTask) -> Participant:
         config, client = self._context.config, self._context.client
         return Participant(config.state_dir, client.client_id, client.papers, config.policy, self._task, request)
+
+    @property
+    def _upload_bytes(self) -> int:
+        return self._update_layout.size_bytes
 
     @property
     def _update_path(self) -> Path:

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.telemetry.logs import LogFormat
@@ -235,7 +236,8 @@ class SitePolicy(Section):
     max_rank: int = Field(default=4096, ge=1)
     """Maximum LoRA rank. A core matrix may have as many parameters as LoRA factors of this rank."""
     max_update_bytes: int = Field(default=1 << 30, ge=1)
-    """Maximum size in bytes of an uploaded update and of a downloaded adapter. The default is 1 GiB."""
+    """Maximum size in bytes of an uploaded update, of head statistics and of a downloaded adapter. The default is
+    1 GiB."""
     max_local_steps: int = Field(default=100_000, ge=1)
     """Maximum number of optimizer steps in one training task."""
     max_learning_rate: float = Field(default=1.0, gt=0)
@@ -259,6 +261,13 @@ class SitePolicy(Section):
     may_send_gain: bool | None = None
     """Whether to report this site's personalization result, the gain over local-only training, to the coordinator.
     Also requires `may_send_metrics`. Unset: not reported."""
+    may_send_head_statistics: bool | None = None
+    """Whether to send head statistics to a federation with a closed-form head. They reveal the number of records and
+    the mean features of each class. A site with `privacy` never sends them. Unset: true, unless this worker has
+    already joined without offering them, for example under an earlier release."""
+    min_class_records: int = Field(default=MIN_CLASS_RECORDS, ge=1)
+    """Minimum number of records of a class in head statistics. Smaller classes are left out, except from a secure
+    aggregation sum."""
     require_offline: bool = False
     """Refuse to start unless `model.offline` is true."""
     privacy: PrivacyPolicy | None = None

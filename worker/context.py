@@ -8,6 +8,7 @@ from functools import cached_property
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
+from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.telemetry.trackers import Trackers
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
@@ -36,6 +37,7 @@ class JoinTerms:
     min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
     trains_core: bool = False  # train core matrices of the global rank instead of LoRA factors
     core_beside: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
+    statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

@@ -27,6 +27,7 @@ class TaskKind(Enum):
 
     TRAIN = "train"
     EVALUATE = "evaluate"
+    STATISTICS = "statistics"  # compute and upload head statistics
 
 
 class Outcome(Enum):
@@ -73,6 +74,7 @@ class HandshakeResult:
     gives_whole_adapter: bool = False  # clients also receive the frozen remainder of the global adapter
     min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
     software_version: str = ""  # the coordinator's
+    wants_statistics: bool = False  # the head is computed from the sites' head statistics
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "software_version", printable(self.software_version))
@@ -128,6 +130,7 @@ class RankProfile:
     evaluates_only: bool = False
     num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
+    sends_statistics: bool = False  # this site may be asked for head statistics
 
 
 @dataclass(frozen=True)

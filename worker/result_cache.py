@@ -21,6 +21,7 @@ _IMAGE_TASK = "image-classification"
 _NEWER_SETTINGS = frozenset({"group_column", "image_range", "image_size", "keep_frozen"})
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
+_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step"})  # like _NEWER_SETTINGS, for the work digest
 _MAX_FILES = 20_000  # data with more files gets no stamp
 
 
@@ -60,6 +61,7 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
 def work_digest(task: Task, stamp: str) -> str:
     """Return a digest of everything that determines an update's bytes: the task and the data."""
     order = {name: value for name, value in asdict(task).items() if name not in _VOLATILE_FIELDS}
+    order["plan"] = {name: value for name, value in order["plan"].items() if value or name not in _NEWER_PLAN_FIELDS}
     return hashlib.sha256(json.dumps([order, stamp], sort_keys=True, default=str).encode()).hexdigest()
 
 

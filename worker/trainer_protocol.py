@@ -111,6 +111,15 @@ class Evaluate:
 
 
 @dataclass(frozen=True)
+class Collect:
+    """Request: compute the head statistics of the training data and write them to `statistics_path`."""
+
+    given: Evaluate  # location of the slice, which holds the frozen layers of the head
+    statistics_path: str
+    min_records: int  # a class with fewer records is left out
+
+
+@dataclass(frozen=True)
 class DryRun:
     """Request: profile training steps on synthetic examples. Loads only the base model, unless already loaded."""
 
@@ -186,6 +195,11 @@ class Evaluated:
 
 
 @dataclass(frozen=True)
+class Collected:
+    """Answer to Collect. The statistics are in the file `Collect.statistics_path`."""
+
+
+@dataclass(frozen=True)
 class DryRunDone:
     """Answer to DryRun."""
 
@@ -206,8 +220,8 @@ class Failed:
     fatal: bool = False
 
 
-Request: TypeAlias = Load | Train | Evaluate | DryRun | Stop | End
-Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | DryRunDone | Failed
+Request: TypeAlias = Load | Train | Evaluate | Collect | DryRun | Stop | End
+Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Failed
 
 
 def to_line(message: Request | Answer) -> bytes:
@@ -257,6 +271,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
             return Train(plan=plan, remainder=remainder, privacy=privacy, examples=examples, **content)
         case "Evaluate":
             return _evaluate(content)
+        case "Collect":
+            return Collect(given=_evaluate(content.pop("given")), **content)
         case "End":
             result = content.pop("result")
             return End(result=None if result is None else _evaluate(result), **content)
@@ -298,6 +314,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             return Trained(**content)
         case "Evaluated":
             return Evaluated(outcomes=tuple(content.pop("outcomes", ())), **content)
+        case "Collected":
+            return Collected(**content)
         case "DryRunDone":
             return DryRunDone(**content)
         case "Failed":

@@ -27,6 +27,7 @@ from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import policy, validation
 from raflora.worker.guard.policy_file import with_policy_file
+from raflora.worker.guard.statistics_offer import reason_to_withhold
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.profiling.measurement import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
@@ -86,19 +87,24 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     draft = settings_of(
         WorkerConfig, None, overrides=(*initial, f"model.path={_toml_string(joining.model or '?')}", *set_)
     )
-    welcome = await _fetch_welcome(with_policy_file(draft))
+    effective = with_policy_file(draft)
+    welcome = await _fetch_welcome(effective)
     found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft))
     base = joining.model or _hub_model_id(welcome)
     print(*_summary_lines(token, welcome, base, joining.data), *_examples(rows, found), sep="\n")
     print(
         f"uploads     {_describe_upload(welcome)}",
+        *(f"            {line}" for line in _describe_statistics(welcome, effective)),
         "            losses, accuracies and record counts; never your records",
         sep="\n",
     )
     _confirm(joining)
     columns = [f"data.{key}={_toml_string(column)}" for key, column in found.columns.items()]
     own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
-    settings = [*initial, *own_rank, f"model.path={_toml_string(base)}", *columns, *set_]
+    # The settings record the answer, so that the site sends head statistics only if the summary announced them.
+    sends = welcome.wants_statistics and not reason_to_withhold(effective)
+    consent = [f"policy.may_send_head_statistics={str(sends).lower()}"] if welcome.wants_statistics else []
+    settings = [*initial, *own_rank, f"model.path={_toml_string(base)}", *columns, *set_, *consent]
     settings_of(WorkerConfig, None, overrides=settings)  # validate before writing
     write_durably(file, _as_toml(settings).encode())
     print(f"settings    {file}; next time, run: raflora worker --config {file}")
@@ -189,6 +195,22 @@ def _describe_upload(welcome: HandshakeResult) -> str:
     if not fewest:
         return f"{what}, which the coordinator can read"
     return f"{what}, with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"
+
+
+def _describe_statistics(welcome: HandshakeResult, config: WorkerConfig) -> Iterator[str]:
+    """Describe the head statistics that this site sends, if the federation asks for any."""
+    if not welcome.wants_statistics:
+        return
+    if reason := reason_to_withhold(config):
+        yield f"no head statistics from this site, because {reason}"
+        return
+    yield "once, head statistics: they reveal how many records you have of each class, each class's mean"
+    yield "features, and how the features vary together (to decline: --set policy.may_send_head_statistics=false);"
+    if welcome.min_organisations:
+        yield f"the coordinator sees them only summed over at least {welcome.min_organisations} organizations"
+    else:
+        fewest = config.policy.min_class_records
+        yield f"the coordinator can read them; classes with fewer than {fewest} records are left out"
 
 
 def _examples(rows: Sequence[Row], found: DetectedColumns) -> Iterator[str]:

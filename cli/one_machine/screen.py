@@ -144,7 +144,7 @@ def _progress_line(status: status_pb2.FederationStatus) -> Table:
     line.add_row(
         Text(f"round {status.round}/{status.num_rounds}", style="bold"),
         ProgressBar(total=2 * workers, completed=behind + sum(done), width=_PROGRESS_WIDTH),
-        Text(phase_name(status.phase), style="green"),
+        Text("preparing" if status.exchanges_statistics else phase_name(status.phase), style="green"),
         f"{sum(part == 1.0 for part in done)} of {counted(workers, 'worker')} done",
     )
     return line

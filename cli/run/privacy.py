@@ -53,13 +53,14 @@ def privacy(
 
 def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
     left = report.left
+    statistics = ", head statistics" if left.head_statistics else ""
     parts: list[RenderableType] = [
         Text(_budget_summary(report), style="bold"),
         Text(),
         Text(
             f"Sent so far: {counted(left.private_updates + left.other_updates, 'update')} "
-            f"({human_bytes(left.update_bytes)} of trained factors), {counted(left.evaluations, 'evaluation')}. "
-            "Records never leave the site."
+            f"({human_bytes(left.update_bytes)} of trained factors), {counted(left.evaluations, 'evaluation')}"
+            f"{statistics}. Records never leave the site."
         ),
         Text(f"Based on the files in {plain(str(folder))}."),
     ]

@@ -60,6 +60,8 @@ def status_screen(status: status_pb2.FederationStatus, notice: str = "") -> Grou
     if status.security:
         is_open = status.security.startswith("INSECURE")
         parts.append(Text(f"Connections: {plain(status.security)}", style="bold red" if is_open else "dim"))
+    if status.head:
+        parts.append(Text(f"Head: {plain(status.head)}", style="dim"))
     if status.privacy:
         parts.append(Text(f"Privacy: {plain(status.privacy)}", style="dim"))
     if status.forecast.sentence:
@@ -82,7 +84,8 @@ def state_line(status: status_pb2.FederationStatus) -> Text:
     """Render "round 3/20  training  2 of 3 updates, quorum 2, deadline in 42 s"."""
     line = Text(f"round {status.round}/{status.num_rounds}", style="not bold")
     explanation = Text(plain(status.explanation))
-    marks = {phase_name(status.phase): "green"} | ({"paused": "bold yellow"} if status.paused else {})
+    phase = "preparing" if status.exchanges_statistics else phase_name(status.phase)
+    marks = {phase: "green"} | ({"paused": "bold yellow"} if status.paused else {})
     for mark, style in marks.items():
         if explanation.plain.startswith(mark):  # "finished: ..." already names the phase
             explanation.stylize(style, 0, len(mark))

@@ -36,6 +36,8 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "version": status.software_version,
         "outdated": named(status.outdated_clients),
         "security": status.security,
+        "head": status.head,
+        "exchanges_statistics": status.exchanges_statistics,
         "phase": pb.Phase.Name(status.phase) if status.phase in pb.Phase.values() else "PHASE_UNSPECIFIED",
         "verdict": verdict_of(status, conditions),
         "explanation": status.explanation,

@@ -4,6 +4,8 @@ X25519, HKDF-SHA-256, AES-256 in counter mode and ChaCha20-Poly1305 all come fro
 derivation includes the roster's digest, which binds the derived key to one roster.
 """
 
+from typing import Any
+
 import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -11,16 +13,16 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from numpy.typing import NDArray
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.secure_aggregation.quantization import WORD_BYTES, Words
 
 KEY_BYTES = 32
 SEAL_BYTES = 16  # the size of the authentication tag that encryption adds
 _NONCE = bytes(12)  # a fixed nonce is safe because each key encrypts only one message
 _COUNTER = bytes(16)  # the initial counter of every stream; each stream has its own key
-_PIECE_WORDS = 1 << 18  # mask words generated at a time, so that they stay in the CPU cache
-_ZEROS = memoryview(bytes(_PIECE_WORDS * WORD_BYTES))
+_PIECE_BYTES = 1 << 19  # mask bytes generated at a time, so that they stay in the CPU cache
+_ZEROS = memoryview(bytes(_PIECE_BYTES))
 
 
 def new_key() -> bytes:
@@ -46,26 +48,28 @@ def derive_shared_key(key: bytes, other: bytes, purpose: bytes) -> bytes:
 
 
 class MaskStream:
-    """A sequential stream of uniform mask words, derived from a seed and a segment index."""
+    """A sequential stream of uniform mask words of any width, derived from a seed and a segment index."""
 
     def __init__(self, seed: bytes, segment: int) -> None:
         key = HKDF(SHA256(), KEY_BYTES, None, b"segment %d" % segment).derive(seed)
         self._cipher = Cipher(algorithms.AES256(key), modes.CTR(_COUNTER)).encryptor()
 
-    def add_to(self, words: Words) -> None:
+    def add_to(self, words: NDArray[np.unsignedinteger[Any]]) -> None:
         """Add the next words of the stream to a contiguous array, in place."""
-        for start in range(0, len(words), _PIECE_WORDS):
-            piece = words[start : start + _PIECE_WORDS]
-            piece += self._next(len(piece))
+        count = _PIECE_BYTES // words.itemsize
+        for start in range(0, len(words), count):
+            piece = words[start : start + count]
+            piece += self._next(len(piece), words.itemsize)
 
-    def subtract_from(self, words: Words) -> None:
+    def subtract_from(self, words: NDArray[np.unsignedinteger[Any]]) -> None:
         """Subtract the next words of the stream from a contiguous array, in place."""
-        for start in range(0, len(words), _PIECE_WORDS):
-            piece = words[start : start + _PIECE_WORDS]
-            piece -= self._next(len(piece))
+        count = _PIECE_BYTES // words.itemsize
+        for start in range(0, len(words), count):
+            piece = words[start : start + count]
+            piece -= self._next(len(piece), words.itemsize)
 
-    def _next(self, count: int) -> Words:
-        return np.frombuffer(self._cipher.update(_ZEROS[: count * WORD_BYTES]), "<u2")
+    def _next(self, count: int, word_bytes: int) -> NDArray[np.unsignedinteger[Any]]:
+        return np.frombuffer(self._cipher.update(_ZEROS[: count * word_bytes]), f"<u{word_bytes}")
 
 
 def seal(key: bytes, content: bytes, receiver: str) -> bytes:

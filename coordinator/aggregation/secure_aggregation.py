@@ -10,23 +10,28 @@ from functools import cached_property
 from hashlib import sha256
 from math import prod
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec, Array
 from raflora.common.lora.codec import Layout, WireDtype, name_of_lora_A, name_of_lora_B, read_module, read_tensor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
-from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, from_words
+from raflora.common.secure_aggregation.quantization import Numbers, from_words
 from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.shamir import recover
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
+from raflora.common.secure_aggregation.wide_sum import WideWords
 from raflora.coordinator.aggregation.factor_means import apply_changes
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import weight_rule
 from raflora.coordinator.aggregation.report import Participation
 from raflora.coordinator.aggregation.round import AggregationResult, assembled, blas
+
+Word = TypeVar("Word", np.uint16, np.uint64)
 
 
 @dataclass(frozen=True)
@@ -86,11 +91,7 @@ def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:
     """Unmask and dequantize the sum. Raises the same errors as `aggregate_masked`."""
     roster, unmasking = inputs.roster, _Unmasking(inputs)
-    if not roster.opens(0, inputs.vectors):
-        raise InvalidRequest(
-            f"secure aggregation of {len(inputs.vectors)} clients: unmasking needs at least {roster.min_organisations} "
-            "organizations, none with more than two thirds of the weight"
-        )
+    _check_opens(inputs)
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
     for module in spec.modules:
         changes[name_of_lora_A(module.name)] = np.zeros((global_rank, module.in_features))
@@ -99,7 +100,7 @@ def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> Ma
     for segment, bounds in enumerate(roster.segments):
         count = segment_words(spec, bounds)
         if roster.opens(segment, inputs.vectors):
-            words = unmasking.total(segment, offset, count)
+            words = unmasking.total(segment, offset, count, np.uint16)
             sent = sum(weight for name, weight in roster.weights(segment).items() if name in inputs.vectors)
             members, at = len(roster.members), 0
             for piece in pieces_of(spec, bounds):
@@ -119,6 +120,21 @@ def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> Ma
     return MaskedSum(changes, cut, train_loss / reporting_weight if reporting_weight > 0.0 else None)
 
 
+def wide_total(inputs: MaskedInputs, count: int) -> WideWords:
+    """Unmask a sum of head statistics with `count` words. Raises the same errors as `aggregate_masked`."""
+    _check_opens(inputs)
+    return _Unmasking(inputs).total(0, 0, count, np.uint64)
+
+
+def _check_opens(inputs: MaskedInputs) -> None:
+    roster = inputs.roster
+    if not roster.opens(0, inputs.vectors):
+        raise InvalidRequest(
+            f"secure aggregation of {len(inputs.vectors)} clients: unmasking needs at least {roster.min_organisations} "
+            "organizations, none with more than two thirds of the weight"
+        )
+
+
 class _Unmasking:
     """Recovers the secrets that remove the masks. One instance serves all segments."""
 
@@ -128,14 +144,14 @@ class _Unmasking:
         answers = sorted(inputs.openings.items())[: self._roster.threshold]
         self._answers = {self._roster.places[holder]: opening for holder, opening in answers}
 
-    def total(self, segment: int, offset: int, count: int) -> Words:
+    def total(self, segment: int, offset: int, count: int, word: type[Word]) -> NDArray[Word]:
         """Return the unmasked sum of one segment over its senders. It starts at word `offset` of every vector."""
-        total = np.zeros(count, np.uint16)
+        total = np.zeros(count, word)
         arrived = self._inputs.vectors
         for member in self._roster.owners(segment):
             if member.client_id not in arrived:
                 continue
-            total += np.memmap(arrived[member.client_id], "<u2", "r", offset * WORD_BYTES, (count,))
+            total += np.memmap(arrived[member.client_id], f"<u{total.itemsize}", "r", offset * total.itemsize, (count,))
             crypto.MaskStream(self._seed(member.client_id, segment), segment).subtract_from(total)
             for lost, key in self._lost_keys.items():
                 if self._roster.member(lost).rank < self._roster.segments[segment][1]:

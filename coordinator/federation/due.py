@@ -13,6 +13,7 @@ from raflora.coordinator.federation.events import (
     RoundExtended,
     RoundOpened,
 )
+from raflora.coordinator.federation.exchanges import due_in_exchange, exchange_before_round
 from raflora.coordinator.federation.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
@@ -37,6 +38,9 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
         if now < state.open.deadline_at:
             return None
         return _extended(state, now) if had_no_room else EvaluationClosed(now)
+    if state.open.kind is Kind.STATISTICS:
+        is_awaiting = _is_awaiting(state, state.open)
+        return due_in_exchange(state, state.open, now, is_awaiting=is_awaiting, had_no_room=had_no_room)
     return _due_in_training(state, state.open, now, had_no_room=had_no_room)
 
 
@@ -86,9 +90,13 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return None
     if _has_stalled(state, now) and state.missing_members and now < (state.rejoin_until or now + rules.rejoin_seconds):
         return None if state.rejoin_until else MembersAwaited(now + rules.rejoin_seconds)
-    number, attempt = state.round + 1, state.attempt + 1
+    return exchange_before_round(state, now) or _next_round(state, now)
+
+
+def _next_round(state: State, now: float) -> RoundOpened:
+    rules, number, attempt = state.known_rules, state.round + 1, state.attempt + 1
     cohort = select_cohort(rules, state.training_clients, number, attempt)
-    return RoundOpened(Kind.TRAIN, number, attempt, now, deadline, cohort)
+    return RoundOpened(Kind.TRAIN, number, attempt, now, now + rules.round_deadline_seconds, cohort)
 
 
 def _has_enough(state: State) -> bool:
@@ -101,7 +109,8 @@ def _has_stalled(state: State, now: float) -> bool:
     if not state.history or state.attempt:
         return False
     last = state.history[-1]
-    return now > (last.published_at if last.evaluated_at is None else last.evaluated_at)
+    ended_at = last.published_at if last.evaluated_at is None else last.evaluated_at
+    return now > max(ended_at, state.head.ended_at if state.head else 0.0)
 
 
 def _has_rounds_left(state: State) -> bool:

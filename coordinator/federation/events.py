@@ -9,6 +9,7 @@ from typing import TypeAlias, assert_never
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.gains import GainReported
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.leaving import ClientLost, with_membership, withdrawn, without_identity
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
 from raflora.coordinator.federation.rounds import (
@@ -175,6 +176,25 @@ class AdapterPublished:
 
 
 @dataclass(frozen=True)
+class HeadComputed:
+    """The closed exchange's statistics were added to the sum. The next round starts from the adapter with its head."""
+
+    adapter_digest: str
+    statistics_digest: str
+    missing_classes: int
+    ended_at: float
+
+
+@dataclass(frozen=True)
+class ExchangeFailed:
+    """An exchange of head statistics ended without a new head, or the first one could not open."""
+
+    reason: str
+    ended_at: float
+    trains_head: bool = False  # the head is trained with the adapter, and no further exchange opens
+
+
+@dataclass(frozen=True)
 class EvaluationClosed:
     """A round's evaluation closed with the results received so far."""
 
@@ -242,6 +262,8 @@ Event: TypeAlias = (
     | PauseSet
     | LeasesSkipped
     | MembersAwaited
+    | HeadComputed
+    | ExchangeFailed
 )
 
 
@@ -254,7 +276,7 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
         case RulesChanged(rules):
             return replace(state, rules=rules)
         case ClientJoined(client):
-            return state.with_client(client)
+            return _joined(state, client)
         case MembershipChanged(client_id, membership, reason):
             return with_membership(state, client_id, membership, reason)
         case ClientLost(client_id, heard_at):
@@ -291,6 +313,8 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             return _abandoned(state, event)
         case AdapterPublished():
             return _published(state, event)
+        case HeadComputed() | ExchangeFailed():
+            return _exchange_ended(state, event)
         case EvaluationClosed(evaluated_at):
             return _evaluated(state, evaluated_at)
         case FederationStopped(reason):
@@ -323,6 +347,14 @@ def _without_round(state: State) -> State:
     return replace(state, open=None, phase=Phase.FINISHED if is_over else Phase.WAITING_FOR_CLIENTS)
 
 
+def _joined(state: State, client: Client) -> State:
+    """Record a client. One that rejoins without offering head statistics leaves the open exchange."""
+    state, exchange = state.with_client(client), state.exchange
+    if exchange is None or client.profile.sends_statistics or state.phase is Phase.AGGREGATING:
+        return state
+    return replace(state, open=exchange.without(client.client_id))
+
+
 def _opened(state: State, event: RoundOpened) -> State:
     opened = OpenRound(
         kind=event.kind,
@@ -333,6 +365,9 @@ def _opened(state: State, event: RoundOpened) -> State:
         assignments=tuple(Assignment(client_id, rank) for client_id, rank in event.cohort),
         num_rounds=state.known_rules.num_rounds,
     )
+    if event.kind is Kind.STATISTICS:
+        head = (state.head or Head()).asking(opened, state.round)
+        return replace(state, open=opened, phase=Phase.TRAINING, head=head, rejoin_until=0.0)
     phase = Phase.TRAINING if event.kind is Kind.TRAIN else Phase.EVALUATING
     return replace(state, open=opened, phase=phase, attempt=event.attempt, rejoin_until=0.0)
 
@@ -386,8 +421,26 @@ def _published(state: State, event: AdapterPublished) -> State:
             attempt=0,
             clients=clients,
             history=(*state.history, record),
+            head=state.head and replace(state.head, adapter_digest=""),
         )
     )
+
+
+def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State:
+    head = replace(state.head or Head(), ended_at=event.ended_at)
+    if state.open is not None:
+        head = head.after(state.open)
+    if isinstance(event, ExchangeFailed):
+        return _without_round(replace(state, head=replace(head, failure=event.reason, is_trained=event.trains_head)))
+    head = replace(
+        head,
+        statistics_digest=event.statistics_digest,
+        adapter_digest=event.adapter_digest,
+        counted=tuple(sorted({*head.counted, *(c.client_id for c in _open(state).contributions)})),
+        missing_classes=event.missing_classes,
+        failure="",
+    )
+    return _without_round(replace(state, head=head))
 
 
 def _evaluated(state: State, evaluated_at: float) -> State:

@@ -17,6 +17,8 @@ def explain(state: State, now: float) -> str:
         return _at_the_end(state)
     if state.open is None:
         return _between_rounds(state, now)
+    if state.exchange is not None:
+        return _in_exchange(state, state.exchange, now)
     if state.phase is Phase.AGGREGATING:
         return f"round {state.open.number} is closed with {len(state.open.contributions)} updates; aggregating"
     return _in_round(state, state.open, now) + ("; paused after this round" if state.is_paused else "")
@@ -31,6 +33,23 @@ def explain_no_best(state: State) -> str:
         return f"there is no best adapter yet: {state.round} rounds are published, and none of them is evaluated"
     why = reason_not_counted(evaluated, rules.stopping) or "no client took part"
     return f"there is no best adapter yet: round {evaluated.number} was evaluated, but does not count: {why}"
+
+
+def explain_head(state: State) -> str:
+    """Say whether the head was computed or is trained instead. Empty if no exchange of head statistics has ended."""
+    head = state.head
+    if head is not None and head.is_trained:
+        return f"trained with the adapter instead of computed, because {head.failure}"
+    if head is None or not state.freezes_head:
+        return ""
+    sites = "1 site" if len(head.counted) == 1 else f"{len(head.counted)} sites"
+    missing = {0: "every class has", 1: "1 class has no"}.get(head.missing_classes)
+    classes = f"{missing or f'{head.missing_classes} classes have no'} records"
+    counted = set(head.counted)
+    others = sum(client.client_id not in counted for client in state.enrolled_to_train)
+    without = f"; {others} more {'trains' if others == 1 else 'train'} with it but sent none" if others else ""
+    failed = f"; the latest exchange failed: {head.failure}" if head.failure else ""
+    return f"computed from the statistics of {sites} and frozen; {classes}{without}{failed}"
 
 
 def _at_the_end(state: State) -> str:
@@ -61,14 +80,28 @@ def _between_rounds(state: State, now: float) -> str:
     return f"waiting for clients: {here} of {needed} are active{beside}{abandoned}"
 
 
+def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
+    before = f"before round {state.round + 1}"
+    if state.phase is Phase.AGGREGATING:
+        return f"computing the head {before}, from the statistics of {len(opened.contributions)} of the sites"
+    doing = "collecting head statistics" if opened.step is MaskedStep.WORK else "summing head statistics securely"
+    left = _format_duration(max(0.0, opened.deadline_at - now))
+    done = f"{opened.tally.done} of {len(opened.assignments)} sites"
+    return f"{doing} {before}: {done}, at most {left} more{_waiting_for(state, opened)}"
+
+
+def _waiting_for(state: State, opened: OpenRound) -> str:
+    missing = [a.client_id for a in awaited(state, opened)]
+    names = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
+    return f"; waiting for {names}" if missing else ""
+
+
 def _in_round(state: State, opened: OpenRound, now: float) -> str:
     total = len(opened.assignments)
     left = max(0.0, opened.deadline_at - now)
     undone = [a for a in opened.assignments if not a.is_done]
     done = total - len(undone)
-    missing = [a.client_id for a in awaited(state, opened)]
-    names = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
-    waiting = f"; waiting for {names}" if missing else ""
+    waiting = _waiting_for(state, opened)
     if opened.kind is Kind.EVALUATE:
         return (
             f"evaluating round {opened.number}: {done} of {total} clients, "

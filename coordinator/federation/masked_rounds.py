@@ -9,7 +9,7 @@ from raflora.common.errors import UnknownTask, UpdateConflict
 from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
 from raflora.coordinator.federation.events import RoundAbandoned, RoundClosed, StepAnswered, StepOpened
 from raflora.coordinator.federation.requests import NOTHING, AnswerStep, Decision, Outcome
-from raflora.coordinator.federation.rounds import Kind, OpenRound
+from raflora.coordinator.federation.rounds import Kind, OpenRound, kind_of_upload
 from raflora.coordinator.federation.state import Phase, Rules, State, check_lease_was_issued
 
 _NEXT = {MaskedStep.WORK: MaskedStep.SHARE, MaskedStep.SHARE: MaskedStep.MASK, MaskedStep.MASK: MaskedStep.OPEN}
@@ -23,7 +23,7 @@ ANSWERS = {  # what each step collects, as shown in status messages
 
 def is_masked(rules: Rules, opened: OpenRound) -> bool:
     """Return whether the round uses secure aggregation."""
-    return rules.masks_updates and opened.kind is Kind.TRAIN
+    return rules.masks_updates and opened.kind is not Kind.EVALUATE
 
 
 def needed(rules: Rules, opened: OpenRound) -> int:
@@ -56,7 +56,7 @@ def answer_step(state: State, request: AnswerStep, _now: float) -> Decision:
     if not state.known_rules.masks_updates:
         raise UnknownTask(f"{whose}: no such task, because this federation does not use secure aggregation")
     # Compare the kind too: a round's evaluation has the same number, and a retried answer can arrive that late.
-    asked = (Kind.TRAIN, request.number, request.attempt)
+    asked = (kind_of_upload(request.number), request.number, request.attempt)
     if opened is None or (opened.kind, opened.number, opened.attempt) != asked:
         return Outcome.STALE, ()
     assignment = opened.assignment_of(request.client_id)

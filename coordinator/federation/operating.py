@@ -6,11 +6,13 @@ from raflora.coordinator.federation.events import (
     ClientRevoked,
     ClientWithdrawn,
     EvaluationClosed,
+    ExchangeFailed,
     MembershipChanged,
     PauseSet,
     RankSet,
     RoundAbandoned,
 )
+from raflora.coordinator.federation.exchanges import exchange_failed
 from raflora.coordinator.federation.masked_rounds import abandon_attempt, after_step, is_masked, needed
 from raflora.coordinator.federation.members import known_client
 from raflora.coordinator.federation.requests import (
@@ -48,10 +50,10 @@ def close_round(state: State, request: CloseRound, now: float) -> Decision:
         return Outcome.ACCEPTED, (EvaluationClosed(now),)
     have = opened.tally.done
     if not have:
-        raise InvalidRequest(f"round {opened.number} holds no update yet, so it cannot be closed; abort it instead")
+        raise InvalidRequest(f"round {request.number} holds no update yet, so it cannot be closed; abort it instead")
     if opened.step is not MaskedStep.WORK and have < (fewest := needed(state.known_rules, opened)):
         raise InvalidRequest(
-            f"round {opened.number} uses secure aggregation: unmasking needs answers from {fewest} of "
+            f"round {request.number} uses secure aggregation: unmasking needs answers from {fewest} of "
             f"{opened.roster_size} sites, but {have} have answered; abort it instead"
         )
     return Outcome.ACCEPTED, (after_step(state.known_rules, opened, now),)
@@ -62,33 +64,37 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
     opened = _named_round(state, request.number, may_aggregate=True)
     if opened.kind is Kind.EVALUATE:
         return Outcome.ACCEPTED, (EvaluationClosed(now),)
+    if opened.kind is Kind.STATISTICS:
+        return Outcome.ACCEPTED, (exchange_failed(state, request.reason, now),)
     return Outcome.ACCEPTED, (abandon_attempt(state.known_rules, opened, request.reason),)
 
 
 def _named_round(state: State, number: int, *, may_aggregate: bool = False) -> OpenRound:
-    if state.open is None or state.open.number != number:
-        now_open = f"round {state.open.number}" if state.open else "none"
+    """Return the open round. An exchange also answers to the number of the round that it precedes, as in the status."""
+    shown = state.round + 1 if state.exchange or state.open is None else state.open.number
+    if state.open is None or number not in (state.open.number, shown):
+        now_open = f"round {shown}" if state.open else "none"
         raise StaleRound(f"round {number} is not open; currently open: {now_open}")
     if state.phase is Phase.AGGREGATING and not may_aggregate:
         raise StaleRound(f"round {number} is already closed and is being aggregated")
     return state.open
 
 
-def evict(state: State, request: Evict, _now: float) -> Decision:
+def evict(state: State, request: Evict, now: float) -> Decision:
     """Evict a client, which then cannot rejoin."""
     client = known_client(state, request.client_id)
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
     evicted = MembershipChanged(request.client_id, Membership.EVICTED, request.reason)
-    return Outcome.ACCEPTED, (evicted, *_abandon_if_contributed(state, request.client_id, "was evicted"))
+    return Outcome.ACCEPTED, (evicted, *_abandon_if_contributed(state, request.client_id, "was evicted", now))
 
 
-def revoke(state: State, request: Revoke, _now: float) -> Decision:
+def revoke(state: State, request: Revoke, now: float) -> Decision:
     """Remove a revoked client from the federation and from the open round."""
     client, opened = known_client(state, request.client_id), state.open
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
-    abandoned = _abandon_if_contributed(state, request.client_id, "was revoked")
+    abandoned = _abandon_if_contributed(state, request.client_id, "was revoked", now)
     is_frozen = opened is None or state.phase is Phase.AGGREGATING
     has_part = opened is not None and not is_frozen and opened.without(request.client_id) != opened
     if client.membership is Membership.LEFT and not has_part and not abandoned:
@@ -96,18 +102,20 @@ def revoke(state: State, request: Revoke, _now: float) -> Decision:
     return Outcome.ACCEPTED, (ClientRevoked(request.client_id, request.reason), *abandoned)
 
 
-def withdraw(state: State, request: Withdraw, _now: float) -> Decision:
+def withdraw(state: State, request: Withdraw, now: float) -> Decision:
     """Remove a client permanently, regardless of its membership status."""
     client = known_client(state, request.client_id)
     if client.membership is Membership.WITHDRAWN:
         return NOTHING
     return Outcome.ACCEPTED, (
         ClientWithdrawn(request.client_id),
-        *_abandon_if_contributed(state, request.client_id, "has withdrawn"),
+        *_abandon_if_contributed(state, request.client_id, "has withdrawn", now),
     )
 
 
-def _abandon_if_contributed(state: State, client_id: str, why: str) -> tuple[RoundAbandoned, ...]:
+def _abandon_if_contributed(
+    state: State, client_id: str, why: str, now: float
+) -> tuple[RoundAbandoned | ExchangeFailed, ...]:
     """Abandon a closed round if it contains an update from this client.
 
     The update must not be aggregated and the frozen input list must not change, so the round is retried. A secure
@@ -118,6 +126,8 @@ def _abandon_if_contributed(state: State, client_id: str, why: str) -> tuple[Rou
         return ()
     if is_masked(state.known_rules, opened):
         return ()
+    if opened.kind is Kind.STATISTICS:
+        return (ExchangeFailed(f"{client_id} {why}", now),)  # the other clients are asked again
     return (abandon_attempt(state.known_rules, opened, f"{client_id} {why}"),)
 
 

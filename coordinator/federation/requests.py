@@ -224,6 +224,16 @@ class Publish:
 
 
 @dataclass(frozen=True)
+class PublishHead:
+    """A request to adopt the head of an exchange, once its adapter and the sum of the statistics are durable."""
+
+    attempt: int
+    adapter_digest: str
+    statistics_digest: str
+    missing_classes: int
+
+
+@dataclass(frozen=True)
 class Tick:
     """A notice that time has passed, which triggers any due events."""
 
@@ -249,6 +259,7 @@ Request: TypeAlias = (
     | ChangeRules
     | NoteSilence
     | Publish
+    | PublishHead
     | Tick
 )
 

@@ -8,12 +8,20 @@ from typing import Any
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 
+EXCHANGE = 0  # the round number of every exchange of head statistics; training rounds count from 1
+
 
 class Kind(StrEnum):
     """The type of task that a round assigns to its cohort."""
 
     TRAIN = "train"
     EVALUATE = "evaluate"
+    STATISTICS = "statistics"  # an exchange of head statistics, which clients upload in place of an update
+
+
+def kind_of_upload(number: int) -> Kind:
+    """Return the kind of the round to which an upload with this round number belongs."""
+    return Kind.STATISTICS if number == EXCHANGE else Kind.TRAIN
 
 
 @dataclass(frozen=True)

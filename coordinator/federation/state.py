@@ -15,9 +15,11 @@ from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.coordinator.federation.gains import Gain
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Best,
+    Kind,
     OpenRound,
     RoundRecord,
 )
@@ -99,6 +101,8 @@ class Rules:
     rejoin_seconds: float = 0.0  # how long a round waits after a stall for the previous round's clients
     masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
+    exchanges_statistics: bool = False  # the head is computed from the clients' head statistics
+    min_organisations: int = 0  # in a secure sum of head statistics; 0: there is none
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.
@@ -143,6 +147,8 @@ class Profile:
     evaluates_only: bool = False  # an evaluator, which is never part of a training cohort
     num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
+    sends_statistics: bool = False  # may be asked for head statistics
+    organisation: str = ""  # set by the coordinator, and only for a client that sends head statistics
 
 
 @dataclass(frozen=True)
@@ -201,12 +207,32 @@ class State:
     stopped_early: str = ""  # why the federation ended before its last round
     rejoin_until: float = 0.0  # when the next round stops waiting for missing clients; 0: not waiting
     copy_id: str = ""  # distinguishes a journal restored from a backup from the original
+    head: Head | None = None  # None until an exchange of head statistics is due
 
     @property
     def known_rules(self) -> Rules:
         """The rules. Accessing them before the federation is initialized is a programming error."""
         assert self.rules is not None, "the federation is not initialized yet"  # noqa: S101
         return self.rules
+
+    @property
+    def exchange(self) -> OpenRound | None:
+        """The open round, if it is an exchange of head statistics."""
+        return self.open if self.open is not None and self.open.kind is Kind.STATISTICS else None
+
+    @property
+    def freezes_head(self) -> bool:
+        """Whether the head was computed in closed form, so that no round changes it."""
+        return self.head is not None and bool(self.head.statistics_digest)
+
+    @property
+    def start_digest(self) -> str:
+        """The adapter that tasks start from: the latest one, with any head that was computed after it.
+
+        Evaluations, exports and downloads use the latest adapter as it was published, so a round has one digest.
+        """
+        newer = self.head.adapter_digest if self.head is not None and self.phase is not Phase.EVALUATING else ""
+        return newer or self.adapter_digest
 
     def standing_of(self, client: Client) -> str:
         """Return a client's status for display. A client that goes silent after the last round is done, not lost."""
@@ -255,8 +281,10 @@ class State:
 
     @property
     def required_blobs(self) -> frozenset[str]:
-        """The blobs that must be kept: the manifest, the latest and best adapters, and those of the open round."""
+        """The blobs that must be kept: the manifest, the latest and best adapters, the head's and the open round's."""
         required = {self.manifest_digest, self.adapter_digest, self.best.adapter_digest if self.best else ""}
+        if self.head is not None:
+            required |= {self.head.statistics_digest, self.head.adapter_digest}
         if self.open is not None:
             required |= {c.update.digest for c in self.open.contributions}
             required |= {d for a in self.open.assignments for d in (a.slice_digest, a.keys, a.shares, a.opening)}

@@ -34,7 +34,9 @@ from raflora.coordinator.federation.events import (
     UpdateAccepted,
     evolve,
 )
+from raflora.coordinator.federation.exchanges import publish_head
 from raflora.coordinator.federation.gains import GainReported, check_gain
+from raflora.coordinator.federation.head import DECLINED
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.masked_rounds import answer_step, is_masked
 from raflora.coordinator.federation.members import check_num_evaluated, enrolled, known_client
@@ -55,6 +57,7 @@ from raflora.coordinator.federation.requests import (
     Outcome,
     Pause,
     Publish,
+    PublishHead,
     ReportGain,
     Request,
     Resume,
@@ -65,7 +68,7 @@ from raflora.coordinator.federation.requests import (
     Tick,
     Withdraw,
 )
-from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound
+from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound, kind_of_upload
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
 
 _MAX_CASCADE = 8  # one request can at most close, publish and open a round; more events would indicate a loop
@@ -80,6 +83,14 @@ class Aggregate:
     previous_digest: str
     inputs: tuple[Contribution, ...]
     masked: OpenRound | None = None  # under secure aggregation, the round with all of its assignments
+    freezes_head: bool = False  # keep the previous adapter's fully trained tensors, whatever the updates contain
+
+
+@dataclass(frozen=True)
+class SumStatistics(Aggregate):
+    """The command to aggregate head statistics instead. The executor responds with `PublishHead` or `AbortRound`."""
+
+    statistics_digest: str = ""  # the sum of the earlier exchanges; empty: there is none
 
 
 Command: TypeAlias = Aggregate
@@ -122,7 +133,10 @@ def pending(state: State) -> tuple[Command, ...]:
         return ()
     opened = state.open
     masked = opened if is_masked(state.known_rules, opened) else None
-    return (Aggregate(opened.number, opened.attempt, state.adapter_digest, opened.contributions, masked),)
+    inputs = opened.number, opened.attempt, state.start_digest, opened.contributions, masked
+    if opened.kind is Kind.STATISTICS and state.head is not None:
+        return (SumStatistics(*inputs, statistics_digest=state.head.statistics_digest),)
+    return (Aggregate(*inputs, freezes_head=state.freezes_head),)
 
 
 # ---------------------------------------------------------------- worker requests
@@ -157,7 +171,7 @@ def _claim(state: State, request: Claim, _now: float) -> Decision:
 
 
 def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision:
-    assignment = _submitted_to(state, request, Kind.TRAIN)
+    assignment = _submitted_to(state, request, kind_of_upload(request.number))
     if isinstance(assignment, Outcome):
         return assignment, ()
     if assignment.update is not None:
@@ -208,7 +222,8 @@ def _fail(state: State, request: Fail, _now: float) -> Decision:
         return Outcome.SUPERSEDED, ()  # 0 is never a valid lease, even while the task is unclaimed
     is_permanent = state.phase is Phase.EVALUATING and request.is_no_evaluation
     has_failed_often = assignment.failures + 1 >= state.known_rules.max_failures and not request.is_for_want_of_room
-    is_final = has_failed_often or is_permanent
+    has_declined = state.exchange is not None and request.failure.startswith(DECLINED)
+    is_final = has_failed_often or is_permanent or has_declined
     return Outcome.ACCEPTED, (TaskFailed(request.client_id, request.failure, is_final),)
 
 
@@ -316,5 +331,6 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     ChangeRules: _change_rules,
     NoteSilence: _note_silence,
     Publish: _publish,
+    PublishHead: publish_head,
     Tick: _tick,
 }

@@ -29,11 +29,11 @@ from raflora.common.telemetry.metric_names import SHARES
 from raflora.common.transport.prefetch import OneBehind
 from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.federation.requests import MAX_EXAMPLES, Outcome, SubmitEvaluation, SubmitUpdate
-from raflora.coordinator.federation.rounds import Assignment, Kind
+from raflora.coordinator.federation.rounds import Assignment, Kind, kind_of_upload
 from raflora.coordinator.federation.state import Client, check_lease_holds
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
-from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, UnmaskedUpdates
+from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, StatisticsUploads, UnmaskedUpdates
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.delivery import Delivery
@@ -81,7 +81,8 @@ class Intake:
             InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
         )
         is_masked = foundation.config.aggregation.masked
-        self._expected: ExpectedUpdates = (
+        self._statistics = StatisticsUploads(foundation)
+        self._updates: ExpectedUpdates = (
             MaskedUpdates(foundation) if is_masked else UnmaskedUpdates(foundation, self.ledger, self._inspectors)
         )
         self._foundation = foundation
@@ -263,14 +264,15 @@ class Intake:
         client_id, update, on_disk = request.client_id, request.update, self._foundation.on_disk
         state = self._engine.state
         assignment = state.takeable_by(client_id)
-        opened, asked = state.open, (request.number, Kind.TRAIN)
+        opened, asked = state.open, (request.number, kind_of_upload(request.number))
         if assignment is not None and assignment.update is not None:
             assignment = None  # the update was already accepted; secure aggregation keeps the task open for more steps
         if opened is None or assignment is None or (opened.number, opened.kind) != asked:
             return (await self._engine.submit(request)).outcome
+        expected = self._expected  # the round may end during the next call
         path = await on_disk(self._uploads.checked_path, client_id, update.digest)
         try:
-            size_bytes = await self._expected.inspect(path, request, assignment)
+            size_bytes = await expected.inspect(path, request, assignment)
         except InvalidRequest as error:
             if isinstance(error, InspectionFailed):
                 log.error("inspection failed", client=client_id, round=request.number, why=str(error))
@@ -288,14 +290,22 @@ class Intake:
             outcome = (await self._engine.submit(request)).outcome
         reach("update.recorded")
         if outcome is Outcome.ACCEPTED:
-            log.info("update accepted", client=client_id, round=request.number, digest=digest[:12])
+            if kind_of_upload(request.number) is Kind.STATISTICS:
+                log.info("head statistics accepted", client=client_id, digest=digest[:12])
+            else:
+                log.info("update accepted", client=client_id, round=request.number, digest=digest[:12])
             self.ledger.forget(client_id)
             await self._foundation.on_disk(self._uploads.discard, client_id, digest)
         return outcome
 
+    @property
+    def _expected(self) -> ExpectedUpdates:
+        """The checks for an upload to the open round."""
+        return self._updates if self._engine.state.exchange is None else self._statistics
+
     def _training_task_of(self, client_id: str) -> Assignment | None:
         opened = self._engine.state.open
-        return opened.assignment_of(client_id) if opened and opened.kind is Kind.TRAIN else None
+        return opened.assignment_of(client_id) if opened and opened.kind is not Kind.EVALUATE else None
 
     def _task_held_by(self, client_id: str, lease_token: int) -> Assignment:
         """Return the client's training task. Raises UnknownTask or LeaseSuperseded if the lease is not current."""

@@ -1,9 +1,12 @@
 """Validation of updates. Plain updates are fully inspected; with secure aggregation, only the size can be checked."""
 
+import asyncio
 from pathlib import Path
 from typing import Protocol
 
 from raflora.common.errors import WrongRank, WrongSize
+from raflora.common.lora.statistics_file import StatisticsLayout, check_statistics, decode_statistics, max_count_of
+from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
 from raflora.coordinator.incoming.inspection import Inspection
@@ -94,3 +97,47 @@ class UnmaskedUpdates:
             return ()
         clients = self._foundation.engine.state.clients.values()
         return partition_bounds([client.rank for client in clients if not client.profile.evaluates_only], rank)
+
+
+class StatisticsUploads:
+    """ExpectedUpdates for an exchange of head statistics. Masked statistics are checked only as a sum."""
+
+    def __init__(self, foundation: CoordinatorContext) -> None:
+        self._foundation = foundation
+        self._checking = asyncio.Lock()  # a check holds several copies of the second moment in memory
+
+    def check_size(self, assignment: Assignment, size_bytes: int) -> None:
+        """See ExpectedUpdates."""
+        if size_bytes != self._size_bytes:
+            raise WrongSize(
+                f"client {assignment.client_id!r}: {size_bytes} bytes were announced, but {self._layout.whats} is "
+                f"exactly {self._size_bytes}{' when masked' if self._is_masked else ''}"
+            )
+
+    async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
+        """See ExpectedUpdates."""
+        self.check_size(assignment, (await asyncio.to_thread(path.stat)).st_size)  # it may be a round's upload
+        if not self._is_masked:
+            async with self._checking:
+                await self._foundation.on_disk(self._check, path, request)
+        return self._size_bytes
+
+    def _check(self, path: Path, request: SubmitUpdate) -> None:
+        whose, task = f"client {request.client_id!r}, head statistics", self._foundation.known_manifest.model.task
+        statistics = decode_statistics(path.read_bytes(), self._layout, whose)
+        # The state machine rejects a submission with more examples than the client declared.
+        check_statistics(statistics, max_count_of(task, request.update.num_examples), whose)
+
+    @property
+    def _is_masked(self) -> bool:
+        return self._foundation.known_manifest.aggregation.masked
+
+    @property
+    def _layout(self) -> StatisticsLayout:
+        layer = self._foundation.known_manifest.closed_form_layer
+        assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
+        return StatisticsLayout(layer)
+
+    @property
+    def _size_bytes(self) -> int:
+        return WIDE_WORD_BYTES * self._layout.num_values if self._is_masked else self._layout.size_bytes

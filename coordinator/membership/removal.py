@@ -79,7 +79,9 @@ def _remains(state: State, client_id: str) -> RetainedContributions:
 
 def _sent(state: State) -> frozenset[str]:
     """Return the IDs of the clients that have an update in the open round."""
-    return frozenset(c.client_id for c in state.open.contributions) if state.open is not None else frozenset()
+    if state.open is None or state.exchange is not None:
+        return frozenset()
+    return frozenset(c.client_id for c in state.open.contributions)
 
 
 def _number_of_open(state: State) -> int:

@@ -3,7 +3,8 @@
 from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
-from raflora.coordinator.federation.rounds import Assignment, OpenRound
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
+from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
 
@@ -16,6 +17,8 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster
         if part.keys:
             offer = _offer(part, blobs)
             members.append(member_of(offer, part.client_id, part.rank, signer_of(offer, attempt, part.client_id)))
+    if opened.kind is Kind.STATISTICS:
+        return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     largest = max(member.num_examples for member in members)
     limit = manifest.change_limit(opened.number, largest, num_rounds=opened.num_rounds)
     return Roster(attempt, tuple(members), limit, manifest.aggregation.min_organisations)
@@ -23,6 +26,8 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster
 
 def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:
     """Return the identifier of this attempt: the manifest digest, the round number and the attempt number."""
+    if opened.kind is Kind.STATISTICS:
+        return statistics_attempt(manifest.digest, opened.attempt)
     return Attempt(manifest.digest, opened.number, opened.attempt)
 
 

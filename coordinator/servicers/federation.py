@@ -50,7 +50,11 @@ _OUTCOMES = {
     Outcome.SUPERSEDED: pb.SUBMIT_OUTCOME_SUPERSEDED,
     Outcome.ROUND_CLOSED: pb.SUBMIT_OUTCOME_ROUND_CLOSED,
 }
-_KINDS = {Kind.TRAIN: pb.TASK_KIND_TRAIN, Kind.EVALUATE: pb.TASK_KIND_EVALUATE}
+_KINDS = {
+    Kind.TRAIN: pb.TASK_KIND_TRAIN,
+    Kind.EVALUATE: pb.TASK_KIND_EVALUATE,
+    Kind.STATISTICS: pb.TASK_KIND_STATISTICS,
+}
 _STEPS = {
     MaskedStep.WORK: pb.MASKED_STEP_WORK,
     MaskedStep.SHARE: pb.MASKED_STEP_SHARE,
@@ -102,6 +106,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             evaluates_only=request.profile.evaluates_only,
             num_eval_examples=request.profile.num_eval_examples,
             privacy=_claim(request.profile),
+            sends_statistics=request.profile.sends_statistics,
         )
         caller = current_caller()
         if caller is not None and caller.is_registered:

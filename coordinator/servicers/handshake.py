@@ -17,6 +17,7 @@ def handshake_response(
 ) -> pb.HandshakeResponse:
     """Build the handshake response. The digest is empty until the operator or the first worker has set it."""
     ranks = config.ranks
+    has_head = config.model.task not in ("causal-lm", "custom") and bool(config.adapter.modules_to_save)
     return pb.HandshakeResponse(
         protocol=protocol,
         software_version=software_version(),
@@ -29,6 +30,7 @@ def handshake_response(
         hands_out_remainder=config.adapter.gives_whole_adapter,
         trains_core=make_method(config.aggregation.options).trains_core,
         trains_core_beside=config.adapter.core,
+        wants_statistics=has_head and config.adapter.head == "closed-form",
         min_organisations=config.aggregation.min_organisations if config.aggregation.masked else 0,
         model=pb.ModelRequest(
             base_model=config.model.base_model,

@@ -7,6 +7,7 @@ from math import inf
 from raflora.common.version import is_older, software_version
 from raflora.coordinator.aggregation.clipping import Clipped
 from raflora.coordinator.config import AggregationConfig
+from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Kind, RoundRecord
@@ -36,7 +37,7 @@ class SharedStatus:
         """Return the status, which callers must not modify. The phase, round and pause flag are always current."""
         engine = self._service.engine
         state, now = engine.state, engine.now
-        key = (state.phase, state.round, state.attempt, state.is_paused)
+        key = (state.phase, state.round, state.attempt, state.is_paused, state.exchange is None)
         shared_seconds = SHARED_SECONDS_A_CLIENT * max(0, len(state.clients) - FRESH_CLIENTS)
         if key != self._made_in or now - self._made_at >= shared_seconds:
             self._status = status_of(self._service)
@@ -53,7 +54,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         software_version=software_version(),
         phase=f"PHASE_{state.phase.name}",
         paused=state.is_paused,
-        round=opened.number if opened else state.round + (state.phase is not Phase.FINISHED),
+        round=opened.number if opened and not state.exchange else state.round + (state.phase is not Phase.FINISHED),
         num_rounds=config.rounds.num_rounds,
         explanation=service.explanation(),
         method=config.aggregation.method,
@@ -85,6 +86,8 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         security=service.security.sentence,
         max_change=config.aggregation.max_change or 0.0,
         privacy=_privacy_sentence(state, config.aggregation),
+        head=explain_head(state),
+        exchanges_statistics=state.exchange is not None,
         disk_bytes=service.foundation.disk.room().used_bytes,
         disk_free_bytes=service.foundation.disk.room().free_bytes,
         uploads_open=service.foundation.uploads.open_streams,

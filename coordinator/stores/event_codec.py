@@ -20,12 +20,19 @@ _KINDS: dict[str, TypeAdapter[Event]] = {kind.__name__: TypeAdapter(kind) for ki
 _STATE = TypeAdapter(State)
 _RECORD = TypeAdapter(RoundRecord)
 _NO_HISTORY = '"history":[]'
+# Fields that only federations with a closed-form head use. They are omitted at their defaults, so that the journal of
+# any other federation stays readable by earlier releases. Like the marker above, they cannot occur inside a string.
+_OMITTED_DEFAULTS = (
+    ',"exchanges_statistics":false,"min_organisations":0',
+    ',"sends_statistics":false,"organisation":""',
+    ',"head":null',
+)
 
 
 def entry_of(event: Event, sequence: int, at: float) -> Entry:
     """Encode an event as a journal entry."""
     kind = type(event).__name__
-    return Entry(sequence, at, kind, _KINDS[kind].dump_json(event).decode())
+    return Entry(sequence, at, kind, _without_defaults(_KINDS[kind].dump_json(event)))
 
 
 def event_of(entry: Entry) -> Event:
@@ -39,13 +46,13 @@ def event_of(entry: Entry) -> Event:
         event = kind.validate_json(entry.body)
     except ValidationError as error:
         raise CorruptStore(f"journal entry {entry.sequence}: not a {entry.kind} {_describe_mismatch(error)}") from None
-    _check_round_trip(entry.body, kind.dump_json(event).decode(), f"journal entry {entry.sequence}")
+    _check_round_trip(entry.body, _without_defaults(kind.dump_json(event)), f"journal entry {entry.sequence}")
     return event
 
 
 def snapshot_of(state: State) -> str:
     """Encode the whole state, one round at a time so that other threads can run in between."""
-    frame = _STATE.dump_json(replace(state, history=())).decode()
+    frame = _without_defaults(_STATE.dump_json(replace(state, history=())))
     # This marker cannot occur inside a JSON string, where its quotes would be escaped.
     before, after = frame.split(_NO_HISTORY)
     history = ",".join(_RECORD.dump_json(record).decode() for record in state.history)
@@ -60,6 +67,13 @@ def state_of(snapshot: str) -> State:
         raise CorruptStore(f"journal snapshot: not a state {_describe_mismatch(error)}") from None
     _check_round_trip(snapshot, snapshot_of(state), "journal snapshot")
     return state
+
+
+def _without_defaults(content: bytes) -> str:
+    text = content.decode()
+    for default in _OMITTED_DEFAULTS:
+        text = text.replace(default, "")
+    return text
 
 
 def _describe_mismatch(error: ValidationError) -> str:

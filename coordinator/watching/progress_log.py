@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence, Set
 
 import structlog
 
+from raflora.coordinator.federation.explain import explain_head
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.scores import scores_of
 from raflora.coordinator.federation.state import Phase, State
@@ -42,6 +44,7 @@ async def log_progress(service: CoordinatorService) -> None:
 
 def _log_changes(service: CoordinatorService, before: State, state: State) -> None:
     _log_clients(before, state)
+    _log_head(before, state)
     _log_rounds(service, before, state)
     if state.is_paused and not before.is_paused:
         log.warning("paused", why=service.explanation())
@@ -78,6 +81,21 @@ def _log_clients(before: State, state: State) -> None:
             log.info("client has another rank", client=client_id, rank=client.rank, before=known.rank, why=why)
 
 
+def _log_head(before: State, state: State) -> None:
+    head, was = state.head, before.head or Head()
+    if head is None or head is was:
+        return
+    if head.statistics_digest != was.statistics_digest:
+        log.info("head computed", sites=len(head.counted), classes_without_records=head.missing_classes)
+    if head.is_trained and not was.is_trained:
+        log.warning("no closed-form head", why=f"the head is {explain_head(state)}")
+    elif head.failure and head.ended_at != was.ended_at:
+        log.warning("exchange of head statistics failed; training goes on", why=head.failure)
+    if state.exchange is not None and head.exchanges != was.exchanges:
+        asked = [assignment.client_id for assignment in state.exchange.assignments]
+        log.info("collecting head statistics", before_round=state.round + 1, clients=asked)
+
+
 def _log_rounds(service: CoordinatorService, before: State, state: State) -> None:
     for record in state.history[len(before.history) :]:
         report, _ = report_from_json(record.report_json)
@@ -97,9 +115,9 @@ def _log_rounds(service: CoordinatorService, before: State, state: State) -> Non
     if state.last_abandoned and was_open and (state.open is None or state.open.attempt != was_open.attempt):
         log.warning("round given up", round=state.round + 1, why=state.last_abandoned)
     opened = state.open
-    if opened is None:
+    if opened is None or opened.kind is Kind.STATISTICS:
         return
-    if was_open is None or opened.opened_at != was_open.opened_at:
+    if was_open is None or before.exchange is not None or opened.opened_at != was_open.opened_at:
         if opened.kind is Kind.TRAIN and opened.number == 1 and opened.attempt == 1:
             log.info("forecast", collapse=service.forecast().sentence)
         cohort = {a.client_id: a.rank for a in opened.assignments}

@@ -24,6 +24,7 @@ REFUSALS = "refusals.jsonl"
 PRIVATE = "trained under differential privacy"  # marks an update whose training is in the privacy ledger
 MASKED = "masked: of use in a sum with others alone"  # marks an update sent with secure aggregation
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
+STATISTICS = "statistics"  # the kind of an entry for head statistics
 _PRIVATE_ONES = (PRIVATE, MASKED_PRIVATE)
 _RESULTS = ("update", "evaluation")
 _DAY = timedelta(days=1)
@@ -35,7 +36,8 @@ _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
-    kind: str  # "join", "update", "evaluation", "gain", "failure", or "masking" (other secure aggregation messages)
+    # "join", "update", "statistics", "evaluation", "gain", "failure", or "masking" (other secure aggregation messages)
+    kind: str
     round: int = 0
     attempt: int = 0
     digest: str = ""  # for a join, the base model's digest
@@ -46,7 +48,7 @@ class EgressEntry:
     num_examples: int = 0
     metrics: Mapping[str, float] = field(default_factory=dict)
     # For a failure, the reason and the message sent. For a join, the device. For an update, PRIVATE, MASKED or
-    # MASKED_PRIVATE, if one applies.
+    # MASKED_PRIVATE, if one applies. For head statistics, MASKED or which classes are left out.
     words: str = ""
     training: str = ""  # for a DP-SGD update, the digest of its entry in the privacy ledger
 

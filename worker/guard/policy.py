@@ -53,6 +53,8 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         max_new_tokens=min(one.max_new_tokens, other.max_new_tokens),
         may_send_metrics=one.may_send_metrics and other.may_send_metrics,
         may_send_gain=_if_both(one.may_send_gain, other.may_send_gain),
+        may_send_head_statistics=_if_both(one.may_send_head_statistics, other.may_send_head_statistics),
+        min_class_records=max(one.min_class_records, other.min_class_records),
         require_offline=one.require_offline or other.require_offline,
         privacy=_more_private(one.privacy, other.privacy),
         require_masked=one.require_masked or other.require_masked,
@@ -144,9 +146,7 @@ def check_task(
     0 if LoRA factors are trained. `num_examples` and `num_test_examples` are the sizes of the training and test splits.
     With `evaluates_only`, every training task is refused.
     """
-    fewest, most = (core_rank, core_rank) if core_rank else (1, min(policy.max_rank, max_rank))
-    if not fewest <= task.lora_rank <= most:
-        raise _refusal(task, "rank", task.lora_rank, f"{fewest} to {most}")
+    check_rank(policy, task, max_rank=max_rank, core_rank=core_rank)
     if task.kind is TaskKind.EVALUATE:
         _check_evaluation(policy, task, num_test_examples)
         return
@@ -160,6 +160,13 @@ def check_task(
             allowed = f"the equivalent of 1 to {policy.max_local_steps} optimizer steps"
             raise _refusal(task, "local epochs", task.plan.local_epochs, allowed)
         raise _refusal(task, "optimizer steps", steps, f"1 to {policy.max_local_steps}")
+
+
+def check_rank(policy: SitePolicy, task: Task, *, max_rank: int, core_rank: int) -> None:
+    """Raise PolicyRefused unless the task's rank is allowed. The arguments are as in `check_task`."""
+    fewest, most = (core_rank, core_rank) if core_rank else (1, min(policy.max_rank, max_rank))
+    if not fewest <= task.lora_rank <= most:
+        raise _refusal(task, "rank", task.lora_rank, f"{fewest} to {most}")
 
 
 def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) -> None:
@@ -183,8 +190,13 @@ def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) ->
 def check_masked_task(task: Task, min_organisations: int, num_examples: int) -> None:
     """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations."""
     found = 0 if task.masked is None else task.masked.min_organisations
-    if task.kind is TaskKind.TRAIN and found < min_organisations:
-        asked = f"a sum of {found} organizations" if found else "an update that is not masked"
+    is_statistics = task.kind is TaskKind.STATISTICS
+    if is_statistics and task.masked is not None and not min_organisations:
+        # A secure sum includes the smallest classes, and this one could consist of this site alone.
+        raise PolicyRefused("site policy: masked head statistics are requested, but this worker joined without masks")
+    if task.kind is not TaskKind.EVALUATE and found < min_organisations:
+        unmasked = "head statistics that are not masked" if is_statistics else "an update that is not masked"
+        asked = f"a sum of {found} organizations" if found else unmasked
         raise PolicyRefused(
             f"site policy: round {task.round} asks for {asked}; this worker joined for secure aggregation with sums of "
             f"{min_organisations} or more"

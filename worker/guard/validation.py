@@ -28,6 +28,7 @@ MAX_LAYER_PATTERNS = 64  # each pattern is matched against every layer of the mo
 MAX_SCALING = 1e4  # lora_alpha / rank of any published recipe is below 1e3
 MAX_BATCH_SIZE = 1 << 16
 MAX_WARMUP_STEPS = 1_000_000
+MAX_MUON_STEP = 10.0
 MAX_HEARTBEAT_SECONDS = 3600.0
 MAX_NEW_TOKENS = 32_768  # per generated answer
 MAX_EVALUATED_EXAMPLES = 1 << 32  # the maximum number of examples per client
@@ -81,7 +82,7 @@ def check_task(task: Task) -> None:
         raise _invalid(f"round {task.round}: max_change", task.max_change, "1 or more, or 0 for none")
     if task.kind is TaskKind.TRAIN:
         _check_plan(task.plan, f"round {task.round}:")
-    else:
+    elif task.kind is TaskKind.EVALUATE:
         _check_evaluation(task.evaluation, f"round {task.round}:")
 
 
@@ -108,6 +109,8 @@ def _check_plan(plan: TrainingPlan, whose: str) -> None:
             raise _invalid(f"{whose} {name}", number, "a finite number, not negative")
     if not 0 <= plan.lora_dropout < 1:
         raise _invalid(f"{whose} lora_dropout", plan.lora_dropout, "at least 0 and below 1")
+    if not 0 <= plan.muon_step <= MAX_MUON_STEP:  # also rejects NaN
+        raise _invalid(f"{whose} muon_step", plan.muon_step, f"0 to {MAX_MUON_STEP:g}")
     if not 0 <= plan.warmup_steps <= MAX_WARMUP_STEPS:
         raise _invalid(f"{whose} warmup_steps", plan.warmup_steps, f"0 to {MAX_WARMUP_STEPS}")
 

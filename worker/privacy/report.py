@@ -22,6 +22,8 @@ class EgressSummary:
     evaluations: int = 0
     metrics: tuple[str, ...] = ()  # names of all metrics ever sent
     unreadable_lines: int = 0
+    head_statistics: int = 0  # distinct messages
+    masked_head_statistics: int = 0  # those of them that the coordinator sees only in a sum
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,7 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
     entries, unreadable = egress.read_entries(state_dir)
     updates = [entry for entry in entries if entry["kind"] == "update"]
     private = sum(egress.is_private(entry) for entry in updates)
+    statistics = {entry["digest"]: entry["words"] for entry in entries if entry["kind"] == egress.STATISTICS}
     return EgressSummary(
         private_updates=private,
         other_updates=len(updates) - private,
@@ -60,6 +63,8 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         evaluations=sum(entry["kind"] == "evaluation" for entry in entries),
         metrics=tuple(sorted({name for entry in entries for name in entry["metrics"]})),
         unreadable_lines=unreadable,
+        head_statistics=len(statistics),
+        masked_head_statistics=sum(words == egress.MASKED for words in statistics.values()),
     )
 
 
@@ -67,6 +72,9 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None) -> tuple[str
     found = []
     if left.other_updates:
         found.append(f"updates that were trained without differential privacy: {left.other_updates}")
+    if left.head_statistics:
+        summed = ", only as part of a secure sum" if left.masked_head_statistics == left.head_statistics else ""
+        found.append(f"head statistics: the number of records and the mean features of each class{summed}")
     how = f" ({policy.num_examples})" if policy else ""
     found.append(f"the number of this site's records{how}, which is sent with every update")
     if left.metrics:

@@ -15,19 +15,23 @@ import structlog
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
-from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, limit_of, steps_of, usual_change
+from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, limit_of, steps_of, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.transport.channel import Pem
 from raflora.worker.config import SitePolicy
 from raflora.worker.guard import policy
 from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.messages import MaskedTask, Task
+from raflora.worker.messages import MaskedTask, Task, TaskKind
 from raflora.worker.secure_aggregation import record
 from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, fix_vector, reveal_shares, share
-from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector
+from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
 
 _VECTOR = "masked-update"
+# Plan fields that members do not compare. Earlier releases lack the last two, and neither can isolate a site: a frozen
+# head is replaced by noise (vector.py), and Muon trains only core matrices that secure aggregation does not send.
+_NOT_COMPARED = ("seed", "freezes_head", "muon_step")
 
 log = structlog.get_logger()
 
@@ -46,12 +50,14 @@ class Participant:
     @property
     def attempt(self) -> Attempt:
         """The identifier of the sum: manifest, round and attempt."""
+        if self.task.kind is TaskKind.STATISTICS:
+            return statistics_attempt(self.task.manifest_digest, self.task.attempt)
         return Attempt(self.task.manifest_digest, self.task.round, self.task.attempt)
 
     @cached_property
     def plan(self) -> str:
         """The digest of the training plan, which must be the same for all members."""
-        received = {name: value for name, value in asdict(self.task.plan).items() if name != "seed"}
+        received = {name: value for name, value in asdict(self.task.plan).items() if name not in _NOT_COMPARED}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
 
     def offer(self, update: str, num_examples: int) -> bytes:
@@ -84,6 +90,16 @@ class Participant:
         target = self.state_dir / _VECTOR
         if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
             log.warning("this site's update changes far more than is usual and was clipped", round=self.task.round)
+        return self._fixed(kept, target)
+
+    def wide_vector(self, values: Numbers) -> Path:
+        """Write the masked vector of head statistics and return its path, with the same guarantee as `vector`."""
+        kept = agree_on_sharers(self._kept, self.roster, self._sealed)
+        target = self.state_dir / _VECTOR
+        write_wide_vector(target, values, kept, self.roster, frozenset(self._sealed))
+        return self._fixed(kept, target)
+
+    def _fixed(self, kept: Secrets, target: Path) -> Path:
         with target.open("rb") as file:
             digest = file_digest(file, "sha256").hexdigest()
         record.keep(self.state_dir, fix_vector(kept, digest))
@@ -121,6 +137,8 @@ class Participant:
             found = member_of(offer, member.client_id, member.lora_rank, signer)
             policy.check_partner(self.policy, found.organisation, "" if signer is None else signer.key_digest)
             members.append(found)
+        if self.task.kind is TaskKind.STATISTICS:
+            return statistics_roster(self.attempt, members, self.asked.min_organisations)
         plan, largest = self.task.plan, max(member.num_examples for member in members)
         steps = steps_of(
             largest, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size

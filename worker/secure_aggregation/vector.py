@@ -7,10 +7,13 @@ from pathlib import Path
 
 import numpy as np
 
+from raflora.common.lora.adapter import CORE
 from raflora.common.lora.codec import Layout, read_module, read_tensor
+from raflora.common.secure_aggregation.crypto import MaskStream
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, to_words
 from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.vectors import METERS, segment_words
+from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.worker.secure_aggregation.secrets import Secrets, masks_of
 
 
@@ -25,6 +28,7 @@ class KeptTraining:
     train_loss: float | None  # None: the site withholds its loss
     usual: float = 0.0  # the typical root mean square of the changes
     max_change: float = 0.0  # clipping threshold, as a multiple of `usual`; 0: no clipping
+    freezes_head: bool = False
 
 
 class _Changes:
@@ -83,10 +87,10 @@ class _Segment:
         self._added, self._subtracted = masks_of(kept, roster, sharers, segment)
         self.bounds = roster.segments[segment]
 
-    def masked(self, changes: Numbers, limit: float) -> bytes:
-        """Quantize and mask the next values of the segment."""
+    def masked(self, changes: Numbers, limit: float, noise: MaskStream | None = None) -> bytes:
+        """Quantize and mask the next values of the segment. Nobody can remove `noise`, not even from the sum."""
         words = to_words(changes.reshape(-1), self._weight, limit=limit, members=self._members)
-        for pad in self._added:
+        for pad in self._added if noise is None else (*self._added, noise):
             pad.add_to(words)
         for pad in self._subtracted:
             pad.subtract_from(words)
@@ -103,11 +107,14 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     sizes = [segment_words(spec, segment.bounds) * WORD_BYTES for segment in segments]
     ends = [sum(sizes[:place]) for place in range(len(segments))]  # each segment's next write offset
     trained_changes, num_clipped, count = _Changes(trained, [segment.bounds for segment in segments]), 0, 0
+    # A frozen head's sum would otherwise be the head update of the one site whose older worker still trains it.
+    # The channel key is the only secret that is never shared.
+    head_noise = MaskStream(b"frozen head" + kept.channel_key, 0) if trained.freezes_head else None
     target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
     with target.open("wb") as file:
 
-        def write(place: int, changes: Numbers, limit: float) -> None:
-            content = segments[place].masked(changes, limit)
+        def write(place: int, changes: Numbers, limit: float, noise: MaskStream | None = None) -> None:
+            content = segments[place].masked(changes, limit, noise)
             file.seek(ends[place])
             file.write(content)
             ends[place] += len(content)
@@ -115,7 +122,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
         for tensor in spec.tensors:
             changes = trained_changes.of_tensor(tensor.name)
             num_clipped, count = num_clipped + _beyond(changes, roster.limit), count + changes.size
-            write(0, changes, roster.limit)
+            write(0, changes, roster.limit, None if tensor.name.endswith(CORE) else head_noise)
         for module in spec.modules:
             lora_A, lora_B = trained_changes.of_module(module.name)
             num_clipped += _beyond(lora_A, roster.limit) + _beyond(lora_B, roster.scaled_limit)
@@ -129,6 +136,18 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
         for value, limit in zip((clipped_fraction, trained.train_loss or 0.0, float(has_loss)), METERS, strict=True):
             write(0, np.array([value]), limit)
     return trained_changes.are_clipped
+
+
+def write_wide_vector(target: Path, values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> None:
+    """Write the masked vector of head statistics. Raises OutOfBounds if the sum could overflow."""
+    words = to_wide_words(values, len(roster.members))
+    added, subtracted = masks_of(kept, roster, sharers, 0)
+    for pad in added:
+        pad.add_to(words)
+    for pad in subtracted:
+        pad.subtract_from(words)
+    target.unlink(missing_ok=True)
+    words.astype("<u8", copy=False).tofile(target)
 
 
 def _beyond(changes: Numbers, limit: float) -> int:

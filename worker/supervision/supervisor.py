@@ -27,6 +27,8 @@ from raflora.worker.supervision.process import (
 )
 from raflora.worker.trainer_protocol import (
     Answer,
+    Collect,
+    Collected,
     DryRun,
     DryRunDone,
     End,
@@ -49,7 +51,7 @@ MAX_PERSONALIZATION_SECONDS = 7 * 86_400.0  # for personalization training, whic
 STOP_SECONDS = 20.0  # grace period between a Stop request and killing the trainer: one step of a slow model
 SCRIPT_ENDS_SECONDS = 600.0  # time for a script that the worker started to save its results at the end
 
-Expected = TypeVar("Expected", Loaded, Trained, Evaluated, DryRunDone)
+Expected = TypeVar("Expected", Loaded, Trained, Evaluated, Collected, DryRunDone)
 Result = TypeVar("Result")
 OnProgress = Callable[[ProgressMade], None]
 
@@ -115,6 +117,10 @@ class TrainerProcess:
     async def evaluate(self, request: Evaluate, on_progress: OnProgress) -> Evaluated:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
+
+    async def collect(self, request: Collect, on_progress: OnProgress) -> Collected:
+        """Compute the head statistics."""
+        return await self._work(request, Collected, on_progress)
 
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:
         """Profile training steps. The trainer loads the base model itself, and is stopped after a failure."""

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from time import monotonic
 
 from raflora.common.telemetry.metrics import Reading, counter, gauge
-from raflora.worker.messages import Task, TaskKind
+from raflora.worker.messages import Task
 from raflora.worker.trainer_protocol import ProgressMade
 
 
@@ -32,8 +32,7 @@ class WorkerMetrics:
 
     def done(self, task: Task, training_seconds: float = 0.0) -> None:
         """Record a finished task."""
-        kind = "train" if task.kind is TaskKind.TRAIN else "evaluate"
-        self._finished[kind] += 1
+        self._finished[task.kind.value] += 1
         self._seconds += training_seconds
         self._made = ProgressMade("", 0, 0, self._made.train_loss, self._made.gpu_memory_bytes)
 

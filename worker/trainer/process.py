@@ -24,6 +24,8 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
+from raflora.common.lora.head_statistics import HeadStatistics, output_layer_of
+from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
@@ -40,6 +42,8 @@ from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
     SOCKET_OPTION,
     Answer,
+    Collect,
+    Collected,
     DryRun,
     DryRunDone,
     End,
@@ -161,6 +165,8 @@ class _Trainer:
                 return self._train(request)
             case Evaluate():
                 return self._evaluate(request)
+            case Collect():
+                return self._collect(request)
             case DryRun():
                 return self._dry_run(request)
             case Stop() | End():
@@ -320,6 +326,39 @@ class _Trainer:
             device=str(session.model.device),
         )
         return evaluated
+
+    def _collect(self, request: Collect) -> Collected:
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.head_statistics import collect_statistics  # noqa: PLC0415
+
+        session, group = self._load_slice(request.given), self._group or SINGLE_PROCESS
+        model, layer = session.model, output_layer_of(session.model.spec, len(session.model.labels))
+        if layer is None or session.config.evaluator:
+            raise InvalidRequest("trainer: Collect, but this worker has no output layer or no training data")
+        progress = Progress(self._say, "collecting statistics", self._stopping, model.device)
+
+        def at_once(micro_batch: int) -> HeadStatistics:
+            return collect_statistics(
+                model,
+                session.data.train,
+                layer,
+                collator=session.preparation.collator,
+                batch_size=micro_batch,
+                min_records=request.min_records,
+                report=progress,
+                group=group,
+            )
+
+        statistics, _ = session.evaluating.fit(
+            self._synchronized(at_once),
+            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
+            doing="collecting head statistics",
+            device=str(model.device),
+        )
+        if group.is_first:
+            write_durably(Path(request.statistics_path), encode_statistics(statistics, StatisticsLayout(layer)))
+        return Collected()
 
     def _load_slice(self, request: Train | Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""

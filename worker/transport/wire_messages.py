@@ -51,6 +51,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         gives_whole_adapter=answer.hands_out_remainder,
         min_organisations=answer.min_organisations,
         software_version=answer.software_version,
+        wants_statistics=answer.wants_statistics,
     )
 
 
@@ -103,6 +104,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
         examples_per_second=profile.examples_per_second,
         evaluates_only=profile.evaluates_only,
         num_eval_examples=profile.num_eval_examples,
+        sends_statistics=profile.sends_statistics,
     )
     if profile.measured is not None:
         message.measured.base_bytes = profile.measured.base_bytes
@@ -143,7 +145,11 @@ def _spec(spec: AdapterSpec) -> pb.AdapterSpec:
     )
 
 
-_KINDS = {pb.TASK_KIND_TRAIN: TaskKind.TRAIN, pb.TASK_KIND_EVALUATE: TaskKind.EVALUATE}
+_KINDS = {
+    pb.TASK_KIND_TRAIN: TaskKind.TRAIN,
+    pb.TASK_KIND_EVALUATE: TaskKind.EVALUATE,
+    pb.TASK_KIND_STATISTICS: TaskKind.STATISTICS,
+}
 _STEPS = {
     pb.MASKED_STEP_WORK: MaskedStep.WORK,
     pb.MASKED_STEP_SHARE: MaskedStep.SHARE,

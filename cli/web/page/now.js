@@ -29,7 +29,7 @@ function verdict(glance, isOld) {
     el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
       ["Time left", kind === "done" ? "none" : glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
-      glance.deadline_seconds > 0 && ["This round ends within", seconds(glance.deadline_seconds)],
+      glance.deadline_seconds > 0 && [glance.exchanges_statistics ? "This exchange ends within" : "This round ends within", seconds(glance.deadline_seconds)],
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
       glance.best && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
       glance.gains && ["Gain over local-only training", `${glance.gains.mean < 0 ? "−" : "+"}${Math.abs(100 * glance.gains.mean).toFixed(1)} points on average; ${glance.gains.better} of ${counted(glance.gains.sites, "site")} better off, ${glance.gains.worse} worse off${glance.gains.silent ? `, ${glance.gains.silent} more did not report` : ""}`],
@@ -69,7 +69,7 @@ function openRound(glance) {
   return el(
     "section",
     { class: "card", id: "open" },
-    el("h2", {}, `Round ${glance.round} progress`, el("span", { class: "faint" }, ` ${summary}`)),
+    el("h2", {}, glance.exchanges_statistics ? "Head statistics" : `Round ${glance.round} progress`, el("span", { class: "faint" }, ` ${summary}`)),
     el("div", { class: "scroll" }, el("table", {},
       el("thead", {}, el("tr", {}, ["Site", "Rank", "Activity", "Steps", "Loss", "Last seen"].map((name, index) =>
         el("th", { scope: "col", class: index === 1 || index > 3 ? "number" : null }, name)))),
@@ -109,6 +109,7 @@ function about(glance) {
       ["Base model", el("bdi", {}, glance.base_model)],
       ["Task", glance.task.replaceAll("-", " ")],
       ["Method", `${glance.method}, global rank ${glance.global_rank}`],
+      glance.head && ["Head", el("bdi", {}, capital(glance.head))],
       ["Adapter traffic", `${bytes(glance.bytes_received)} received, ${bytes(glance.bytes_sent)} sent`],
       ["Disk", `${bytes(glance.disk_bytes)} used, ${bytes(glance.disk_free_bytes)} free`],
       ["Coordinator", `${glance.version}, up ${seconds(glance.uptime_seconds)}`],

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
+from raflora.worker.trainer.distributed.group_training import part_of
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.data import Example
@@ -25,19 +27,21 @@ def collect_statistics(
     batch_size: int,
     min_records: int,
     report: Report,
+    group: Group = SINGLE_PROCESS,
 ) -> HeadStatistics:
     """Return the statistics of the base model's features, using the head that is loaded and ignoring the LoRA factors.
 
-    A class with fewer than `min_records` records is withheld: it contributes to none of the sums.
+    A class with fewer than `min_records` records is withheld: it contributes to none of the sums. In a process group,
+    each process reads a part of the examples, and all get the statistics of the whole.
     """
     records = Counter(label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
-    sent = torch.tensor([label for label in range(layer.num_classes) if records[label] >= max(1, min_records)])
-    classes, width = layer.num_classes, layer.width
+    classes, width, mine = layer.num_classes, layer.width, part_of(len(examples), group)
+    sent = torch.tensor([label for label in range(classes) if records[label] >= max(1, min_records)], dtype=torch.long)
     counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))
-    starts = range(0, len(examples), batch_size)
+    starts = mine[::batch_size]
     with evaluation_mode(model.live), _features_as_logits(model, layer):
         for step, start in enumerate(starts, start=1):
-            batch = collator([examples[number] for number in range(start, min(start + batch_size, len(examples)))])
+            batch = collator([examples[number] for number in range(start, min(start + batch_size, mine.stop))])
             labels = batch.pop("labels").flatten()
             found = model.live(**{name: value.to(model.device) for name, value in batch.items()}).logits
             is_sent = torch.isin(labels, sent)  # also excludes the tokens that have no label
@@ -46,6 +50,9 @@ def collect_statistics(
             sums.index_add_(0, labels, features)
             moment.addmm_(features.T, features)
             report(step, len(starts), 0.0)
+    group.agree()
+    for tensor in (counts, sums, moment):
+        group.add_up(tensor)
     return HeadStatistics(counts.numpy(), sums.numpy(), moment.numpy())
 
 

@@ -1,0 +1,96 @@
+"""Execution of the `SumStatistics` command: adds an exchange's statistics to the running sum and computes the head."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import reduce
+from operator import add
+
+import numpy as np
+
+from raflora.common.errors import NotFinite, RafloraError
+from raflora.common.lora.codec import encoded_pieces
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.statistics_file import (
+    StatisticsLayout,
+    check_statistics,
+    decode_statistics,
+    encode_statistics,
+    max_count_of,
+    statistics_of,
+)
+from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
+from raflora.coordinator.aggregation.closed_form_head import with_closed_form_head
+from raflora.coordinator.aggregation.secure_aggregation import wide_total
+from raflora.coordinator.federation.rounds import OpenRound
+from raflora.coordinator.federation.step import SumStatistics
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.merging import AdapterDiverged, check_slices
+from raflora.coordinator.secure_aggregation.merging import inputs_of
+from raflora.coordinator.slices import read_global_adapter
+from raflora.coordinator.stores.blobs import FileBlobs
+
+
+class NoHead(RafloraError):
+    """The statistics do not determine a usable head."""
+
+    reason = "no_head"
+
+
+@dataclass(frozen=True)
+class ComputedHead:
+    """The durable result of an exchange."""
+
+    adapter_digest: str  # the previous adapter with the new head
+    statistics_digest: str  # the new running sum
+    missing_classes: int
+
+
+def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> ComputedHead:
+    """Sum the statistics, compute the head, and store both durably. Blocking and deterministic.
+
+    Raises NoHead, CorruptStore if a blob changed on disk, or InvalidRequest if a secure sum is invalid.
+    """
+    layer = manifest.closed_form_layer
+    assert layer is not None, "an exchange closed in a federation without a closed-form head"  # noqa: S101
+    total: HeadStatistics = reduce(add, _summands(command, manifest, layer, blobs))
+    try:
+        adapter = with_closed_form_head(read_global_adapter(blobs, manifest, command.previous_digest), layer, total)
+        if adapter is None:
+            known = np.count_nonzero(total.counts)
+            raise NoHead(
+                f"the statistics cover {known} of {layer.num_classes} classes with {total.counts.sum():.0f} records; "
+                "a head needs two classes whose features vary"
+            )
+        pieces = encoded_pieces(adapter)
+        check_slices(adapter, manifest, ())
+    except (np.linalg.LinAlgError, NotFinite, AdapterDiverged) as error:
+        raise NoHead("the computed head has values that are too large or not finite") from error
+    statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
+    return ComputedHead(blobs.put_pieces(pieces), statistics_digest, int(np.sum(total.counts == 0)))
+
+
+def _summands(
+    command: SumStatistics, manifest: Manifest, layer: OutputLayer, blobs: FileBlobs
+) -> Iterator[HeadStatistics]:
+    """Yield the running sum, then the new statistics in the order of the client IDs, reading one at a time."""
+    if command.statistics_digest:
+        content = blobs.verify(command.statistics_digest).read_bytes()
+        yield decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+    if command.masked is not None:
+        yield _unmasked(command.masked, manifest, layer, blobs)
+        return
+    for each in command.inputs:
+        content = blobs.verify(each.update.digest).read_bytes()
+        yield decode_statistics(content, StatisticsLayout(layer), f"client {each.client_id!r}")
+
+
+def _unmasked(closed: OpenRound, manifest: Manifest, layer: OutputLayer, blobs: FileBlobs) -> HeadStatistics:
+    """Unmask a secure sum and check it, since no member's statistics could be checked."""
+    for each in closed.contributions:
+        blobs.verify(each.update.digest)
+    inputs = inputs_of(manifest, closed, blobs)
+    total = statistics_of(from_wide_words(wide_total(inputs, StatisticsLayout(layer).num_values)), layer)
+    num_examples, members = sum(inputs.roster.member(name).num_examples for name in inputs.vectors), len(inputs.vectors)
+    whose = f"the secure sum of the head statistics of {members} sites"
+    check_statistics(total, max_count_of(manifest.model.task, num_examples), whose, error=members * STEP / 2)
+    return total
