@@ -108,6 +108,7 @@ nav:
       - reference/glossary.md
   - Explanation:
       - Method: explanation/method.md
+      - Closed-form head: explanation/closed-form-head.md
       - Results: explanation/results.md
       - Performance: explanation/performance.md
       - Comparison with other systems: explanation/comparison.md

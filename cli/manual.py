@@ -13,6 +13,7 @@ PARTS = {"tutorials": "Tutorials", "how-to": "How-to guides", "reference": "Refe
 # A page or section, and the other names that lead to it: the field's terms, and page names that earlier releases print.
 _TOPICS = {
     "access-control": "access authentication mtls mutual-tls site tls",
+    "closed-form-head": "frozen-head head head-statistics",
     "comparison": "fedprox flower nvflare nvidia-flare",
     "configuration": "settings",
     "configuration#training": "learning-rate learning-rate-schedule",

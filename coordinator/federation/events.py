@@ -270,9 +270,8 @@ Event: TypeAlias = (
 def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one branch per event type
     """Return the state after an event. Never rejects an event, since it was validated before it was journaled."""
     match event:
-        case FederationFounded(rules, manifest, adapter):
-            state = replace(state, phase=Phase.WAITING_FOR_CLIENTS, rules=rules)
-            return replace(state, manifest_digest=manifest, adapter_digest=adapter)
+        case FederationFounded():
+            return _founded(state, event)
         case RulesChanged(rules):
             return replace(state, rules=rules)
         case ClientJoined(client):
@@ -345,6 +344,11 @@ def _assignment(state: State, client_id: str) -> Assignment:
 def _without_round(state: State) -> State:
     is_over = state.round >= state.known_rules.num_rounds and not state.is_evaluation_due
     return replace(state, open=None, phase=Phase.FINISHED if is_over else Phase.WAITING_FOR_CLIENTS)
+
+
+def _founded(state: State, event: FederationFounded) -> State:
+    state = replace(state, phase=Phase.WAITING_FOR_CLIENTS, rules=event.rules)
+    return replace(state, manifest_digest=event.manifest_digest, adapter_digest=event.adapter_digest)
 
 
 def _joined(state: State, client: Client) -> State:

@@ -171,3 +171,18 @@ async def test_no_settings_are_written_for_a_custom_task(tmp_path: Path, monkeyp
         with pytest.raises(ConfigError, match="every site needs a custom training script"):
             await ensure_settings(joining(token_at(identities, address)), ())
     assert not is_written()
+
+
+@pytest.mark.parametrize("agrees", [True, False])
+async def test_head_statistics_are_announced_and_the_answer_is_kept(
+    agrees, tmp_path: Path, monkeypatch, capsys
+) -> None:
+    identities = Identities(tmp_path / "authority")
+    monkeypatch.chdir(tmp_path)
+    write_notes(NOTES)
+    head = {"adapter__head": "closed-form", "adapter__modules_to_save": ["classifier"]}
+    declined = () if agrees else ("policy.may_send_head_statistics=false",)
+    async with serving(federation(tmp_path, identities, model__labels=["no", "yes"], **head)) as address:
+        file = await ensure_settings(joining(token_at(identities, address)), declined)
+    assert ("how many records you have of each class" in capsys.readouterr().out) == agrees
+    assert settings_of(WorkerConfig, file).policy.may_send_head_statistics is agrees

@@ -9,12 +9,17 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
+UNUSED = {  # the fields that a federation without a closed-form head does not write
+    "head": True,
+    "rules": {"exchanges_statistics", "min_organisations"},
+    "clients": {"__all__": {"profile": {"sends_statistics", "organisation"}}},
+}
 
 
 def test_a_snapshot_equals_the_state_serialized_in_one_pass() -> None:
     one_open = after(*one_round(), claims(ADA), uploads(ADA), start=started(num_rounds=3))
     for state in (State(), started(), one_open, after(*one_round(), start=one_open)):
-        assert snapshot_of(state) == WHOLE.dump_json(state).decode()
+        assert snapshot_of(state) == WHOLE.dump_json(state, exclude=UNUSED).decode()
         assert state_of(snapshot_of(state)) == state
 
 
@@ -22,7 +27,7 @@ def test_client_text_cannot_be_mistaken_for_the_history_field() -> None:
     state = started()
     said = {c: replace(client, last_failure='"history":[]') for c, client in state.clients.items()}
     liar = replace(state, clients={**said, "history": said[ADA]}, pause_reason='"history":[]')
-    assert snapshot_of(liar) == WHOLE.dump_json(liar).decode()
+    assert snapshot_of(liar) == WHOLE.dump_json(liar, exclude=UNUSED).decode()
     assert state_of(snapshot_of(liar)) == liar
 
 

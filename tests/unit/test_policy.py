@@ -180,6 +180,8 @@ LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the str
     "max_new_tokens": (4096, 64, 64),
     "may_send_metrics": (True, False, False),
     "may_send_gain": (True, False, False),
+    "may_send_head_statistics": (True, False, False),
+    "min_class_records": (4, 5, 5),
     "require_offline": (True, False, True),
     "privacy": (None, {"epsilon": 8}, {"epsilon": 8}),
     "require_masked": (True, False, True),

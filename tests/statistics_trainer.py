@@ -1,0 +1,61 @@
+"""tests/tiny_trainer.py with a head of three classes. Its features depend on the name of the model folder.
+
+Like an older worker, it trains the head even if the plan freezes it. Start it as `python tests/statistics_trainer.py`.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import numpy as np
+import tiny_trainer
+
+from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape
+from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
+from raflora.worker.trainer_protocol import Collect, Collected, Load, Loaded, Train, Trained, request_from_line, to_line
+
+LAYER = OutputLayer("classifier", 3, 4, has_bias=True)
+SPEC = AdapterSpec(
+    tiny_trainer.SPEC.modules, (TensorShape("classifier.bias", (3,)), TensorShape("classifier.weight", (3, 4)))
+)
+NUM_EXAMPLES = 40
+COMMAND = (sys.executable, __file__)
+
+
+def statistics_of(site: str, layer: OutputLayer = LAYER, min_records: int = 1) -> HeadStatistics:
+    """Return a site's statistics. It has 19 records of each of the first two classes, and two of the third."""
+    labels = np.repeat(range(3), (19, 19, 2))
+    features = np.random.default_rng(list(site.encode())).normal(labels[:, None], 1.0, (NUM_EXAMPLES, layer.width))
+    is_sent = np.bincount(labels)[labels] >= min_records
+    features, members = features[is_sent], np.eye(layer.num_classes)[labels[is_sent]]
+    return HeadStatistics(members.sum(axis=0), members.T @ features, features.T @ features)
+
+
+def main() -> None:
+    site = ""
+    for line in sys.stdin.buffer:
+        match request := request_from_line(line):
+            case Load():
+                site = Path(json.loads(request.config_json)["model"]["path"]).name
+                modules = tuple((m.name, m.out_features, m.in_features) for m in SPEC.modules)
+                tensors = tuple((t.name, t.shape) for t in SPEC.tensors)
+                answer = to_line(Loaded(tiny_trainer.BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30))
+            case Collect():
+                statistics = statistics_of(site, min_records=request.min_records)
+                Path(request.statistics_path).write_bytes(encode_statistics(statistics, StatisticsLayout(LAYER)))
+                answer = to_line(Collected())
+            case Train():
+                given = decode(Path(request.slice_path).read_bytes(), Layout(SPEC, request.lora_rank), "slice")
+                head = {name: tensor + 0.5 for name, tensor in given.tensors.items()}
+                Path(request.update_path).write_bytes(encode(Adapter(tiny_trainer.trained(given).modules, head)))
+                answer = to_line(Trained(NUM_EXAMPLES, 1.5, {"train_loss": 0.25}, request.privacy is not None))
+            case _:
+                continue
+        sys.stdout.buffer.write(answer)
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()
