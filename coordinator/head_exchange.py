@@ -8,6 +8,7 @@ from operator import add
 import numpy as np
 
 from raflora.common.errors import NotFinite, RafloraError
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encoded_pieces
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.statistics_file import (
@@ -53,20 +54,26 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
     layer = manifest.closed_form_layer
     assert layer is not None, "an exchange closed in a federation without a closed-form head"  # noqa: S101
     total: HeadStatistics = reduce(add, _summands(command, manifest, layer, blobs))
+    adapter = solve_head(read_global_adapter(blobs, manifest, command.previous_digest), layer, total, manifest)
+    statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
+    return ComputedHead(blobs.put_pieces(encoded_pieces(adapter)), statistics_digest, int(np.sum(total.counts == 0)))
+
+
+def solve_head(previous: Adapter, layer: OutputLayer, total: HeadStatistics, manifest: Manifest) -> Adapter:
+    """Return the adapter with the head that the summed statistics determine. Raises NoHead."""
     try:
-        adapter = with_closed_form_head(read_global_adapter(blobs, manifest, command.previous_digest), layer, total)
+        adapter = with_closed_form_head(previous, layer, total)
         if adapter is None:
             known = np.count_nonzero(total.counts)
             raise NoHead(
                 f"the statistics cover {known} of {layer.num_classes} classes with {total.counts.sum():.0f} records; "
                 "a head needs two classes whose features vary"
             )
-        pieces = encoded_pieces(adapter)
+        encoded_pieces(adapter)  # rejects values that are not finite
         check_slices(adapter, manifest, ())
     except (np.linalg.LinAlgError, NotFinite, AdapterDiverged) as error:
         raise NoHead("the computed head has values that are too large or not finite") from error
-    statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
-    return ComputedHead(blobs.put_pieces(pieces), statistics_digest, int(np.sum(total.counts == 0)))
+    return adapter
 
 
 def _summands(

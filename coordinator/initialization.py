@@ -30,7 +30,13 @@ from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file
-from raflora.coordinator.settings_checks import check_core, check_download, check_ranks, check_secure_aggregation
+from raflora.coordinator.settings_checks import (
+    check_core,
+    check_download,
+    check_momentum,
+    check_ranks,
+    check_secure_aggregation,
+)
 from raflora.coordinator.slices import Slices
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.delivery import Deliveries
@@ -238,6 +244,7 @@ def check_settings(config: CoordinatorConfig) -> None:
     if method.service_refusal:
         raise ConfigError(f"aggregation.method {method.name}: {method.service_refusal}; run it with raflora simulate")
     check_download(config.adapter.download, config.aggregation.options)
+    check_momentum(config.aggregation.momentum, config.aggregation.options)
     if config.adapter.core:
         check_core(config.adapter.download, config.aggregation.options)
     check_ranks(config)

@@ -316,6 +316,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     metric = evaluation.metric_of(source.model.task)
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     return Rules(
+        has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,
         min_organisations=source.aggregation.min_organisations if exchanges and source.aggregation.masked else 0,
         num_rounds=rounds.num_rounds,

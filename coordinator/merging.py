@@ -43,6 +43,7 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.merging import merge_masked
+from raflora.coordinator.server_momentum import stored_momentum
 from raflora.coordinator.stores.blobs import FileBlobs
 
 MAX_THREADS = 4  # each thread holds one module's factors; use processes for more CPU cores
@@ -182,6 +183,7 @@ def _aggregate_unmasked(
         options=manifest.aggregation.options,
         levels=levels,
         rule=rule,
+        momentum=stored_momentum(command, manifest, blobs),
     )
     verifying = [pool.submit(blobs.verify, digest) for digest in digests]  # concurrently with the aggregation
     try:

@@ -32,6 +32,15 @@ def check_core(download: str, method: MethodOptions) -> None:
         )
 
 
+def check_momentum(momentum: float | str, method: MethodOptions) -> None:
+    """Raise ConfigError if server momentum is set but the method does not keep the previous global adapter."""
+    if momentum and not make_method(method).averages_changes:
+        raise ConfigError(
+            f"aggregation.momentum: {method.name} does not support server momentum; remove the setting, or use the "
+            "method raflora"
+        )
+
+
 def check_ranks(config: CoordinatorConfig) -> None:
     """Raise ConfigError if `[ranks]` is set although the method trains the same core matrices at every site."""
     if make_method(config.aggregation.options).trains_core and config.ranks != RanksConfig():

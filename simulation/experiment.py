@@ -235,6 +235,8 @@ class Arm(MethodConfig):
     core: bool = False
     """Have every client also train a small core matrix that mixes all directions of the global adapter, as in
     `adapter.core`."""
+    head: Literal["trained", "closed-form"] = "trained"
+    """How the classification head is fitted, as in `adapter.head`."""
     global_rank: int = Field(default=0, ge=0)
     """The rank of the global adapter, if it should exceed every client's rank. 0: the largest client rank."""
     rank: int = Field(default=0, ge=0)
@@ -258,7 +260,7 @@ class Arm(MethodConfig):
     @property
     def adapter_settings(self) -> dict[str, Any]:
         """The arm's non-default settings of the global adapter, excluding the aggregation options."""
-        return self.model_dump(include={"download", "core", "global_rank"}, exclude_defaults=True)
+        return self.model_dump(include={"download", "core", "global_rank", "head"}, exclude_defaults=True)
 
 
 class TuningSection(Section):

@@ -14,7 +14,7 @@ from statistics import fmean
 
 from raflora.common.errors import ConfigError
 from raflora.coordinator.aggregation.methods import make_method
-from raflora.coordinator.settings_checks import check_core, check_download
+from raflora.coordinator.settings_checks import check_core, check_download, check_momentum
 from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.results import WITHOUT_FEDERATION, Results, RunKey
 
@@ -99,6 +99,7 @@ def check_arms(experiment: ExperimentConfig) -> None:
         try:
             make_method(arm.options)
             check_download(arm.download, arm.options)
+            check_momentum(arm.momentum, arm.options)
             if arm.core:
                 check_core(arm.download, arm.options)
         except ConfigError as error:

@@ -45,6 +45,7 @@ from raflora.coordinator.aggregation.clipping import (
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
+from raflora.coordinator.aggregation.momentum import Momentum
 from raflora.coordinator.aggregation.report import Participation, RoundReport, report_round
 from raflora.coordinator.aggregation.stored import ClippedPart, StoredPart, StoredUpdates
 from raflora.coordinator.aggregation.updates import parts_of
@@ -85,6 +86,7 @@ class AggregationJob:
     options: MethodOptions
     levels: tuple[int, ...]  # the distinct ranks in the federation; for the report only
     rule: ChangeRule | None = None  # None: no clipping
+    momentum: Momentum | None = None
 
     def __post_init__(self) -> None:
         inputs = tuple(sorted(self.inputs, key=lambda entry: entry.client_id))
@@ -139,6 +141,7 @@ class _Module:
     name: str
     previous: Factors
     core: Array | None = None  # the clients' mean core matrix, if they trained one with their slices
+    momentum: Momentum | None = None
 
 
 def aggregate(job: AggregationJob, run: MapFunction = map) -> AggregationResult:
@@ -152,7 +155,7 @@ def aggregate(job: AggregationJob, run: MapFunction = map) -> AggregationResult:
     with blas().limit(limits=1):
         kept, clipping = _clipped_stored(job, run)
         merged = dict(zip(names, run(partial(_merge_stored, job, kept), names), strict=True))
-        tensors = dict(zip(tensor_names, run(partial(_average_stored, job, kept), tensor_names), strict=True))
+        tensors = dict(zip(tensor_names, run(partial(_next_tensor, job, kept), tensor_names), strict=True))
     ranks, num_examples = zip(*((entry.rank, entry.num_examples) for entry in job.inputs), strict=True)
     return _with_clipping(
         assembled(merged, tensors, Participation(ranks, num_examples, job.levels, bool(job.cores))), clipping
@@ -167,8 +170,9 @@ def aggregate_adapters(
     rule: ChangeRule | None = None,
     *,
     run: MapFunction = map,
+    momentum: Momentum | None = None,
 ) -> AggregationResult:
-    """Aggregate in-memory adapters, reproducibly to the bit. `levels` and `rule` are as in AggregationJob."""
+    """Aggregate in-memory adapters, reproducibly to the bit. The other arguments are as in AggregationJob."""
     updates = sorted(updates, key=lambda update: update.client_id)
     cohort = _Cohort(
         client_ids=tuple(update.client_id for update in updates),
@@ -191,9 +195,14 @@ def aggregate_adapters(
             for name in started.tensors
         }
         held = [
-            (_Module(name, f, tensors.pop(name_of_core(name), None)), [u.adapter.modules[name] for u in updates])
-            for name, f in previous.modules.items()
+            (
+                _Module(name, factors, tensors.pop(name_of_core(name), None), momentum and momentum.of_module(name)),
+                [update.adapter.modules[name] for update in updates],
+            )
+            for name, factors in previous.modules.items()
         ]
+        if momentum is not None:
+            tensors = {name: momentum.on_tensor(name, mean, previous.tensors[name]) for name, mean in tensors.items()}
         merged = dict(zip(previous.modules, run(partial(_merge_held, options, cohort), held), strict=True))
     ranks = tuple(update.adapter.rank for update in updates)
     return _with_clipping(
@@ -296,7 +305,12 @@ def _merge_stored(job: AggregationJob, kept: KeptFractions, name: str) -> Merged
     )
     core = name_of_core(name)
     mean = _average_stored(job, kept, core) if core in job.cores else None
-    return _merge(job.options, _Module(name, previous, mean), StoredUpdates(parts), cohort)
+    return _merge(job.options, _Module(name, previous, mean, job.momentum), StoredUpdates(parts), cohort)
+
+
+def _next_tensor(job: AggregationJob, kept: KeptFractions, name: str) -> Array:
+    mean = _average_stored(job, kept, name)
+    return mean if job.momentum is None else job.momentum.on_tensor(name, mean, _previous_tensor(job, name))
 
 
 def _average_stored(job: AggregationJob, kept: KeptFractions, name: str) -> Array:
@@ -355,6 +369,11 @@ def _merge_held(options: MethodOptions, cohort: _Cohort, held: tuple[_Module, Se
 
 
 def _merge(options: MethodOptions, module: _Module, updates: Sequence[Factors], cohort: _Cohort) -> MergedModule:
+    merged = _apply_method(options, module, updates, cohort)
+    return merged if module.momentum is None else module.momentum.on_module(module.name, merged, module.previous)
+
+
+def _apply_method(options: MethodOptions, module: _Module, updates: Sequence[Factors], cohort: _Cohort) -> MergedModule:
     method = make_method(options)
     try:
         if module.core is None:

@@ -28,6 +28,7 @@ from raflora.common.secure_aggregation.wide_sum import WideWords
 from raflora.coordinator.aggregation.factor_means import apply_changes
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import weight_rule
+from raflora.coordinator.aggregation.momentum import Momentum
 from raflora.coordinator.aggregation.report import Participation
 from raflora.coordinator.aggregation.round import AggregationResult, assembled, blas
 
@@ -54,6 +55,7 @@ class MaskedJob:
     options: MethodOptions
     levels: tuple[int, ...]
     inputs: MaskedInputs
+    momentum: Momentum | None = None
 
 
 @dataclass(frozen=True)
@@ -81,10 +83,14 @@ def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
             lora_A, lora_B = (mean.changes[name(module.name)] for name in (name_of_lora_A, name_of_lora_B))
             previous = read_module(job.previous, layout, module.name)
             merged[module.name] = apply_changes(previous, lora_B * shrinkage, shrinkage[:, None] * lora_A)
+            if job.momentum is not None:
+                merged[module.name] = job.momentum.on_module(module.name, merged[module.name], previous)
         tensors: dict[str, Array] = {}
         for tensor in job.spec.tensors:
             before = read_tensor(job.previous, layout, tensor.name)
             tensors[tensor.name] = (before + mean.changes[tensor.name].reshape(tensor.shape)).astype(np.float32)
+            if job.momentum is not None:
+                tensors[tensor.name] = job.momentum.on_tensor(tensor.name, tensors[tensor.name], before)
     return assembled(merged, tensors, Participation(ranks, examples, job.levels)), mean
 
 

@@ -103,6 +103,7 @@ class Rules:
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
     exchanges_statistics: bool = False  # the head is computed from the clients' head statistics
     min_organisations: int = 0  # in a secure sum of head statistics; 0: there is none
+    has_momentum: bool = False  # server momentum: a round also reads the adapter before the latest one
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.
@@ -280,9 +281,15 @@ class State:
         return next((record for record in reversed(self.history) if record.evaluated_at is not None), None)
 
     @property
+    def earlier_digest(self) -> str:
+        """The adapter published before the latest one, if server momentum needs it; otherwise empty."""
+        return self.history[-2].adapter_digest if len(self.history) > 1 and self.known_rules.has_momentum else ""
+
+    @property
     def required_blobs(self) -> frozenset[str]:
         """The blobs that must be kept: the manifest, the latest and best adapters, the head's and the open round's."""
         required = {self.manifest_digest, self.adapter_digest, self.best.adapter_digest if self.best else ""}
+        required.add(self.earlier_digest)
         if self.head is not None:
             required |= {self.head.statistics_digest, self.head.adapter_digest}
         if self.open is not None:

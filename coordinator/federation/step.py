@@ -84,6 +84,7 @@ class Aggregate:
     inputs: tuple[Contribution, ...]
     masked: OpenRound | None = None  # under secure aggregation, the round with all of its assignments
     freezes_head: bool = False  # keep the previous adapter's fully trained tensors, whatever the updates contain
+    earlier_digest: str = ""  # see State.earlier_digest
 
 
 @dataclass(frozen=True)
@@ -136,7 +137,7 @@ def pending(state: State) -> tuple[Command, ...]:
     inputs = opened.number, opened.attempt, state.start_digest, opened.contributions, masked
     if opened.kind is Kind.STATISTICS and state.head is not None:
         return (SumStatistics(*inputs, statistics_digest=state.head.statistics_digest),)
-    return (Aggregate(*inputs, freezes_head=state.freezes_head),)
+    return (Aggregate(*inputs, freezes_head=state.freezes_head, earlier_digest=state.earlier_digest),)
 
 
 # ---------------------------------------------------------------- worker requests

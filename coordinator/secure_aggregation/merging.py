@@ -9,6 +9,7 @@ from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
+from raflora.coordinator.server_momentum import stored_momentum
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 
 _CLIPPING_WARNING_FRACTION = (
@@ -31,6 +32,7 @@ def merge_masked(
         options=manifest.aggregation.options,
         levels=levels,
         inputs=inputs_of(manifest, closed, blobs),
+        momentum=stored_momentum(command, manifest, blobs),
     )
     aggregated, total = aggregate_masked(job)
     if total.cut > _CLIPPING_WARNING_FRACTION:

@@ -20,12 +20,13 @@ _KINDS: dict[str, TypeAdapter[Event]] = {kind.__name__: TypeAdapter(kind) for ki
 _STATE = TypeAdapter(State)
 _RECORD = TypeAdapter(RoundRecord)
 _NO_HISTORY = '"history":[]'
-# Fields that only federations with a closed-form head use. They are omitted at their defaults, so that the journal of
-# any other federation stays readable by earlier releases. Like the marker above, they cannot occur inside a string.
+# Fields for the closed-form head and server momentum. They are omitted at their defaults, so that the journal of any
+# other federation stays readable by earlier releases. Like the marker above, they cannot occur inside a string.
 _OMITTED_DEFAULTS = (
     ',"exchanges_statistics":false,"min_organisations":0',
     ',"sends_statistics":false,"organisation":""',
     ',"head":null',
+    ',"has_momentum":false',
 )
 
 

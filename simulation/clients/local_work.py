@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.method import MethodOptions
@@ -44,6 +45,15 @@ class LocalTask:
     core_beside: int = 0  # the rank of the core matrix trained alongside the slice; 0: no core matrix
     privacy: Privacy | None = None  # None: without differential privacy
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
+
+
+@dataclass(frozen=True)
+class StatisticsTask:
+    """One client's task in the exchange of head statistics."""
+
+    client: SimulatedClient
+    adapter: Adapter  # the client's rank slice, of which only the head is used
+    layer: OutputLayer
 
 
 @dataclass(frozen=True)
@@ -112,6 +122,15 @@ class LocalWork(Protocol):
 
     def put_base(self, change: BaseChange) -> None:
         """Set the frozen weights to the original weights plus `change`. An empty change restores them exactly."""
+        ...
+
+
+@runtime_checkable
+class StatisticsWork(LocalWork, Protocol):
+    """A LocalWork that can collect the statistics for a closed-form head."""
+
+    def collect(self, task: StatisticsTask) -> HeadStatistics:
+        """Return the client's head statistics, without the classes that a site withholds by default."""
         ...
 
 

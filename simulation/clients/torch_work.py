@@ -15,6 +15,7 @@ import torch
 from transformers import EvalPrediction
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.telemetry.metric_names import SCORES, WHOLE_ANSWERS
 from raflora.simulation.clients.local_work import (
@@ -24,11 +25,14 @@ from raflora.simulation.clients.local_work import (
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
+    StatisticsTask,
     WorkDiverged,
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions
+from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -87,6 +91,19 @@ class TorchWork:
             _freeze_gc()  # the Trainer exists now and is long-lived too
         update = read_update(self._model, core_beside=task.core_beside)
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds)
+
+    def collect(self, task: StatisticsTask) -> HeadStatistics:
+        """See StatisticsWork."""
+        write_adapter(self._model, task.adapter, scaling=1.0)
+        return collect_statistics(
+            self._model,
+            _Selection(self._examples.train, task.client.train.tolist()),
+            task.layer,
+            collator=self._examples.collator,
+            batch_size=EvaluationOptions(None, _ignore_progress).batch,
+            min_records=MIN_CLASS_RECORDS,
+            report=_ignore_progress,
+        )
 
     def evaluate(
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER

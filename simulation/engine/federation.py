@@ -8,9 +8,10 @@ decision on a clock and accesses no files.
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import lru_cache
+from functools import cache, lru_cache, reduce
+from operator import add
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,14 @@ import numpy as np
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, effective
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.statistics_file import (
+    StatisticsLayout,
+    check_statistics,
+    decode_statistics,
+    encode_statistics,
+    max_count_of,
+)
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
@@ -32,17 +41,20 @@ from raflora.coordinator.federation.requests import (
     Outcome,
     Pause,
     Publish,
+    PublishHead,
     Request,
     Resume,
     SetRank,
     SubmitUpdate,
     Tick,
 )
-from raflora.coordinator.federation.rounds import Assignment, OpenRound, Update
+from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, Update
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, pending, step
+from raflora.coordinator.head_exchange import NoHead, solve_head
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import change_rule
+from raflora.coordinator.server_momentum import momentum_of
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -50,6 +62,8 @@ from raflora.simulation.clients.local_work import (
     LocalUpdate,
     LocalWork,
     ParallelWork,
+    StatisticsTask,
+    StatisticsWork,
     WorkDiverged,
 )
 from raflora.simulation.data.population import SimulatedClient
@@ -74,6 +88,14 @@ class Setup:
     work: LocalWork
     dropout: float = 0.0  # the probability that an invited client never responds
     privacy: PrivacySection | None = None  # applies to every client
+    has_builtin_training: bool = True  # False: a custom training script trains the clients
+
+    @property
+    def sends_statistics(self) -> bool:
+        """Whether the clients offer head statistics. As in the service, custom scripts and DP-SGD sites do not."""
+        is_private = self.privacy is not None and bool(self.privacy.epsilon)
+        can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
+        return self.manifest.closed_form_layer is not None and can_collect and not is_private
 
 
 @dataclass(frozen=True)
@@ -85,7 +107,12 @@ class Checkpoint:
     adapter: Adapter  # the effective global adapter
     base: BaseChange = field(default_factory=dict)  # accumulated over all rounds; empty for most methods
     downloads: BaseDownloads = field(default_factory=BaseDownloads)  # downloads of base model changes
-    freezes_head: bool = False
+    earlier: Adapter | None = None  # the global adapter before `adapter`, while server momentum needs it
+
+    @property
+    def freezes_head(self) -> bool:
+        """Whether the head was computed in closed form."""
+        return self.state.freezes_head
 
     @property
     def is_over(self) -> bool:
@@ -134,7 +161,9 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     driver.ask(Initialize(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:
-        profile = Profile(max_rank=client.rank, num_examples=client.num_examples)
+        profile = Profile(
+            max_rank=client.rank, num_examples=client.num_examples, sends_statistics=setup.sends_statistics
+        )
         driver.ask(Join(client.client_id, client.client_id, profile))
     driver.ask(Resume())
     return driver.advance()
@@ -183,10 +212,48 @@ class _FederationDriver:
         """Run one attempt of the open round, until it is published or aborted."""
         opened = self.standing.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
+        if opened.kind is Kind.STATISTICS:
+            self._exchange_statistics(opened, callbacks)
+            return
         updates, shrunk = self._train(opened, callbacks)
         self._wait_for_the_end(opened)
         for command in pending(self.standing.state):
             self._aggregate(command, updates, shrunk, callbacks)
+
+    # ------------------------------------------------------------ the closed-form head
+
+    def _exchange_statistics(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:
+        """Sum all clients' head statistics and publish the head. If they determine none, the head is trained."""
+        manifest, layer = self._setup.manifest, self._setup.manifest.closed_form_layer
+        assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
+        try:
+            total: HeadStatistics = reduce(add, self._statistics(opened, layer, callbacks))
+            adapter = solve_head(self.standing.adapter, layer, total, manifest)
+        except (NoHead, *DIVERGENCES) as error:
+            self.ask(AbortRound(opened.number, _failure_reason(error)))
+            return
+        stored = digest_of(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
+        self.standing = replace(self.standing, adapter=adapter)
+        self.ask(PublishHead(opened.attempt, digest_of(encode(adapter)), stored, int(np.sum(total.counts == 0))))
+
+    def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[HeadStatistics]:
+        """Submit and yield each client's statistics as a coordinator decodes them. No client drops out."""
+        manifest, work, layout = self._setup.manifest, self._setup.work, StatisticsLayout(layer)
+        assert isinstance(work, StatisticsWork), "the clients offered statistics"  # noqa: S101
+        clients = {client.client_id: client for client in self._setup.population}
+        for_rank = cache(AdapterDistributor(manifest, self.standing.adapter).for_rank)
+        work.put_base(self.standing.base)
+        for assignment in opened.assignments:
+            client, got = clients[assignment.client_id], for_rank(assignment.rank)
+            token, name = self._claim(opened, assignment, got.digest), client.client_id
+            content = encode_statistics(work.collect(StatisticsTask(client, got.adapter, layer)), layout)
+            statistics = decode_statistics(content, layout, name)
+            check_statistics(statistics, max_count_of(manifest.model.task, client.num_examples), name)
+            update = Update(digest_of(content), len(content), client.num_examples)
+            self.ask(SubmitUpdate(name, token, opened.number, opened.attempt, got.digest, update))
+            self._upload_bytes += len(content)
+            callbacks.trained(replace(opened, number=1), 0)
+            yield statistics
 
     # ------------------------------------------------------------ the clients' part
 
@@ -234,7 +301,8 @@ class _FederationDriver:
                 continue
             if rank not in handed_out:
                 handed_out[rank] = handout.for_rank(rank)
-            got, client, plan = handed_out[rank], clients[client_id], manifest.plan(opened.number, client_id)
+            got, client = handed_out[rank], clients[client_id]
+            plan = manifest.plan(opened.number, client_id, freezes_head=self.standing.freezes_head)
             task = LocalTask(
                 client=client,
                 adapter=got.adapter,
@@ -314,7 +382,12 @@ class _FederationDriver:
         try:
             options, rule = setup.manifest.aggregation.options, change_rule(setup.manifest, state)
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
-            merged = aggregate_adapters(self.standing.adapter, inputs, options, state.rank_levels, rule, run=run)
+            previous, earlier = self.standing.adapter, self.standing.earlier
+            momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
+            merged = aggregate_adapters(previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum)
+            if command.freezes_head:
+                head = {tensor.name: previous.tensors[tensor.name] for tensor in setup.manifest.spec.tensors}
+                merged = replace(merged, adapter=Adapter(merged.adapter.modules, {**merged.adapter.tensors, **head}))
             digest = digest_of(encode(merged.adapter))
             base = accumulated(self.standing.base, merged.base_changes)
             report = merged.report
@@ -334,7 +407,8 @@ class _FederationDriver:
         }
         for client_id, rank in sorted(shrunk.items()):
             self.ask(SetRank(client_id, rank))
-        self.standing = replace(self.standing, adapter=merged.adapter, base=base)
+        earlier = previous if state.known_rules.has_momentum and state.round else None
+        self.standing = replace(self.standing, adapter=merged.adapter, base=base, earlier=earlier)
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
 
     def _simulation_record(self, newest_change_bytes: int, base: BaseChange) -> "SimulatedRecord":

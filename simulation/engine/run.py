@@ -103,7 +103,7 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
     narrowest = min((min(module.in_features, module.out_features) for module in work.spec.modules), default=0)
     config = coordinator_config(run, material, population, narrowest_layer=narrowest)
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
-    setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy)
+    setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy, not run.experiment.model.script)
     with RunStore(folder, manifest.federation, settings) as store:
         observer = _RunObserver(run, setup, on_progress)
         if run.arm.alone or run.arm.pooled:
@@ -121,7 +121,7 @@ def coordinator_config(
     """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
     experiment, arm = run.experiment, run.arm
     rounds, per_round = experiment.rounds, experiment.clients.per_round
-    adapter: dict[str, Any] = {"global_rank": arm.global_rank, "download": arm.download, "core": arm.core}
+    adapter: dict[str, Any] = {"global_rank": arm.global_rank, **arm.adapter_settings}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
         preset = preset_settings(arm.preset, narrowest_layer)
@@ -170,6 +170,7 @@ def settings_of(
         "method": asdict(run.arm.options)
         | run.arm.adapter_settings
         | ({"max_change": run.arm.max_change} if run.arm.max_change else {})
+        | ({"momentum": run.arm.momentum} if run.arm.momentum else {})
         | ({"alone": True} if run.arm.alone else {})
         | ({"pooled": True} if run.arm.pooled else {})
         | ({"preset": preset_settings(run.arm.preset)} if run.arm.preset else {}),

@@ -2,7 +2,7 @@
 
     RUN/settings.json     the run's settings; a folder with other settings is rejected
     RUN/journal.sqlite    every event, with one commit per round; the rows can be derived from it
-    RUN/blobs/            the latest global adapter, and the method's accumulated change to the base model
+    RUN/blobs/            the latest global adapter (two with momentum), and the accumulated change to the base model
     RUN/*.csv             the result rows, once the run has finished
     RUN/finished          written last: the digests of the CSV files
     RUN/coordinator.lock  held by the process that executes the run
@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from raflora.common.errors import ConfigError, CorruptStore, StateInUse, UnknownBlob
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, decode, digest_of, encode
 from raflora.common.system.durable import write_durably
 from raflora.coordinator.federation.events import evolve
@@ -92,20 +93,24 @@ class RunStore:
                 "version of raflora; choose another results folder, or delete this one"
             )
         layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
-        content = self._blobs.verify(state.adapter_digest).read_bytes()
+
+        def adapter_of(digest: str) -> Adapter:
+            return decode(self._blobs.verify(digest).read_bytes(), layout, whose=f"{self._folder}: the newest adapter")
+
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
         return Checkpoint(
             state=state,
             now=now,
-            adapter=decode(content, layout, whose=f"{self._folder}: the newest adapter"),
+            adapter=adapter_of(state.adapter_digest),
             base=self._base(measured.get("base_digest", "")),
             downloads=downloads,
+            earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
         )
 
     def commit(self, advance: CheckpointUpdate) -> None:
         """Make a round durable: write the blobs first, then all its events in one transaction."""
         standing = advance.standing
-        keep = {self._blobs.put(encode(standing.adapter))}
+        keep = {self._blobs.put(encode(standing.adapter)), standing.state.earlier_digest}
         if standing.base:
             keep.add(self._blobs.put(base_content(standing.base)))
         entries = [

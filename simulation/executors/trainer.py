@@ -19,7 +19,7 @@ from raflora.common.lora.remainder import Remainder
 from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.config import BaseModelConfig
-from raflora.simulation.clients.local_work import BaseChange, EvaluationSet, LocalTask
+from raflora.simulation.clients.local_work import BaseChange, EvaluationSet, LocalTask, StatisticsTask
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.data.partition import Indices
@@ -100,8 +100,10 @@ class MapFunction:
     each: Sequence[Any]
 
 
-# The response to a LocalTask is a LocalUpdate.
-TrainerRequest: TypeAlias = Hello | Load | StoreFiles | PutBase | LocalTask | Evaluate | ScoreExamples | MapFunction
+# The response to a LocalTask is a LocalUpdate, and to a StatisticsTask a HeadStatistics.
+TrainerRequest: TypeAlias = (
+    Hello | Load | StoreFiles | PutBase | LocalTask | StatisticsTask | Evaluate | ScoreExamples | MapFunction
+)
 
 
 @dataclass(frozen=True)
@@ -152,6 +154,8 @@ class Trainer:
                 return self._work.put_base(order.change)
             case LocalTask():
                 return self._work.train(order)
+            case StatisticsTask():
+                return self._work.collect(order)
             case Evaluate():
                 extra = {"remainder": order.remainder} if order.remainder else {}  # not every LocalWork accepts it
                 return self._work.evaluate(order.adapter, order.examples, scaling=order.scaling, **extra)

@@ -6,6 +6,7 @@ from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.head_statistics import HeadStatistics
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -16,6 +17,7 @@ from raflora.simulation.clients.local_work import (
     LocalTask,
     LocalUpdate,
     Result,
+    StatisticsTask,
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.executors.pool import Job, Pool
@@ -44,6 +46,11 @@ class PooledWork:
         _, answer = self._submitted.pop(id(task), (task, None))
         update: LocalUpdate = (answer or self._submit(task)).result()
         return update
+
+    def collect(self, task: StatisticsTask) -> HeadStatistics:
+        """See StatisticsWork."""
+        found: HeadStatistics = self._submit(task).result()
+        return found
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
         """Map a function over the trainers, or locally if any may be remote: sending all updates would be slower."""

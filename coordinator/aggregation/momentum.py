@@ -1,0 +1,80 @@
+"""Server momentum on the low-rank product (heavy ball, as in FedAvgM, arXiv 1909.06335).
+
+With the round's aggregate P = B V^T and the last two global adapters W and W', the next global adapter is
+
+    P + beta (W - W') V V^T
+
+The previous change is projected onto the aggregate's row space, so the rank does not grow and no second truncation is
+needed. Core matrices change nothing outside that space. Fully trained tensors get the same term without the projection.
+
+- It needs nothing from the sites, so it works after secure aggregation and costs no privacy budget.
+- The only state is two published adapters. Server: O((m + n) r^2 + r^3) per layer, and no m x n matrix.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from math import sqrt
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+
+from raflora.common.lora.adapter import Adapter, Array, Factors
+from raflora.common.lora.codec import Layout, read_module, read_tensor
+from raflora.coordinator.aggregation.low_rank import completed
+from raflora.coordinator.aggregation.method import MergedModule
+from raflora.coordinator.aggregation.stacking import canonical
+
+MAX_AUTO = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
+
+
+@dataclass(frozen=True)
+class StoredAdapter:
+    """A global adapter in a file, which is read one module at a time."""
+
+    path: Path
+    layout: Layout
+
+
+@dataclass(frozen=True)
+class Momentum:
+    """A round's momentum coefficient, and the global adapter before the one that the round started from."""
+
+    beta: float
+    earlier: Adapter | StoredAdapter
+
+    def of_module(self, name: str) -> "Momentum":
+        """Return the part that one module needs, which is cheaper to send to another process."""
+        held = self.earlier
+        return replace(self, earlier=Adapter({name: held.modules[name]}, {})) if isinstance(held, Adapter) else self
+
+    def on_module(self, name: str, merged: MergedModule, previous: Factors) -> MergedModule:
+        """Add the momentum term to a module's aggregate, whose lora_A must have orthonormal rows."""
+        held = self.earlier
+        earlier = held.modules[name] if isinstance(held, Adapter) else read_module(held.path, held.layout, name)
+        rows = merged.factors.lora_A
+        change = previous.lora_B @ (previous.lora_A @ rows.T) - earlier.lora_B @ (earlier.lora_A @ rows.T)
+        columns = merged.factors.lora_B + self.beta * change.astype(np.float64)
+        # Slices are prefixes, so the directions must be orthogonal and sorted by strength again.
+        rotation = np.linalg.eigh(columns.T @ columns)[1][:, ::-1]
+        basis = rotation.T @ rows
+        moved = canonical(completed(columns @ rotation, basis, basis, merged.energy_lost, merged.certificate))
+        return replace(merged, factors=moved.factors, singular_values=moved.singular_values)
+
+    def on_tensor(self, name: str, mean: Array, previous: Array) -> Array:
+        """Add the momentum term to a fully trained tensor's aggregate."""
+        held = self.earlier
+        earlier = held.tensors[name] if isinstance(held, Adapter) else read_tensor(held.path, held.layout, name)
+        return np.asarray(mean + np.float32(self.beta) * (previous - earlier), np.float32)
+
+
+def coefficient_of(setting: float | Literal["auto"], num_examples: Sequence[int]) -> float:
+    """Return beta for a round whose updates have these weights.
+
+    The mean of K unrelated updates is sqrt(K) times shorter than each of them, and momentum lengthens steps by up to
+    1 / (1 - beta). `auto` makes the two cancel, with K the effective number of sites.
+    """
+    if setting != "auto":
+        return setting
+    sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
+    return min(MAX_AUTO, 1.0 - 1.0 / sqrt(sites))

@@ -1,0 +1,27 @@
+"""The inputs of a round's server momentum (aggregation/momentum.py), taken from the settings and the store."""
+
+from collections.abc import Callable
+
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import Layout
+from raflora.coordinator.aggregation.momentum import Momentum, StoredAdapter, coefficient_of
+from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.stores.blobs import FileBlobs
+
+
+def momentum_of(
+    command: Aggregate, manifest: Manifest, adapter_of: Callable[[str], Adapter | StoredAdapter]
+) -> Momentum | None:
+    """Return the round's momentum, or None if it has none. `adapter_of` finds a published adapter by its digest."""
+    beta = coefficient_of(manifest.aggregation.momentum, [each.update.num_examples for each in command.inputs])
+    if not beta or command.number < 2:
+        return None
+    # The initial adapter is not kept after round 1, but the manifest determines it.
+    return Momentum(beta, adapter_of(command.earlier_digest) if command.earlier_digest else manifest.first_adapter())
+
+
+def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:
+    """Return the round's momentum from the store. Blocking. Raises CorruptStore if the adapter changed on disk."""
+    layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
+    return momentum_of(command, manifest, lambda digest: StoredAdapter(blobs.verify(digest), layout))
