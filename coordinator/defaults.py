@@ -11,6 +11,7 @@ _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
 download = "whole"                # each site downloads the full adapter and trains only its rank slice
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
+head = "closed-form"              # compute a classification head from statistics; see `raflora docs closed-form-head`
 """
 _MASKED_RANKS = """\
 global_rank = {rank}
@@ -28,10 +29,19 @@ wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1
 _CLIPPING = """\
 max_change = 4.0                  # clip updates larger than this multiple of the median update
 """
+_MOMENTUM = """\
+momentum = "auto"                 # server momentum, chosen from the number of sites
+"""
 _TRAINING = """\
 learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
 local_epochs = 1
+"""
+_ADAMW = """\
 batch_size = 32
+"""
+_MUON = """\
+batch_size = 16
+core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
 
 
@@ -42,7 +52,7 @@ def default_sections(
 
     The width of the narrowest layer limits the global rank; 0 means that the width is unknown.
     """
-    masks, learning_rate = _MASKED if masked else "", "1e-3"
+    masks, learning_rate, optimizer = _MASKED if masked else "", "1e-3", _ADAMW
     if method == "core":
         ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
         learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
@@ -50,11 +60,12 @@ def default_sections(
         ranks, max_rank = _MASKED_RANKS, 64
         aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
     else:
-        ranks, max_rank, aggregation = _RANKS, 128, 'shrinkage = "sqrt-share"\n'
+        ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
+        optimizer = _MUON
     return {
         "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
-        "training": _TRAINING.format(rate=learning_rate),
+        "training": _TRAINING.format(rate=learning_rate) + optimizer,
     }
 
 

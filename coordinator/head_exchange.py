@@ -1,9 +1,6 @@
 """Execution of the `SumStatistics` command: adds an exchange's statistics to the running sum and computes the head."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from functools import reduce
-from operator import add
 
 import numpy as np
 
@@ -20,8 +17,9 @@ from raflora.common.lora.statistics_file import (
     statistics_of,
 )
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
-from raflora.coordinator.aggregation.closed_form_head import with_closed_form_head
+from raflora.coordinator.aggregation.closed_form_head import label_impurity, step_factor, with_closed_form_head
 from raflora.coordinator.aggregation.secure_aggregation import wide_total
+from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import SumStatistics
 from raflora.coordinator.manifest import Manifest
@@ -37,26 +35,37 @@ class NoHead(RafloraError):
     reason = "no_head"
 
 
-@dataclass(frozen=True)
-class ComputedHead:
-    """The durable result of an exchange."""
-
-    adapter_digest: str  # the previous adapter with the new head
-    statistics_digest: str  # the new running sum
-    missing_classes: int
-
-
-def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> ComputedHead:
+def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -> PublishHead:
     """Sum the statistics, compute the head, and store both durably. Blocking and deterministic.
 
     Raises NoHead, CorruptStore if a blob changed on disk, or InvalidRequest if a secure sum is invalid.
     """
     layer = manifest.closed_form_layer
     assert layer is not None, "an exchange closed in a federation without a closed-form head"  # noqa: S101
-    total: HeadStatistics = reduce(add, _summands(command, manifest, layer, blobs))
+    total, impurities = summed(_summands(command, manifest, layer, blobs))
+    if command.statistics_digest:
+        content = blobs.verify(command.statistics_digest).read_bytes()
+        total += decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
     adapter = solve_head(read_global_adapter(blobs, manifest, command.previous_digest), layer, total, manifest)
     statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
-    return ComputedHead(blobs.put_pieces(encoded_pieces(adapter)), statistics_digest, int(np.sum(total.counts == 0)))
+    return publication(command, total, impurities, (blobs.put_pieces(encoded_pieces(adapter)), statistics_digest))
+
+
+def summed(statistics: Iterator[HeadStatistics]) -> tuple[HeadStatistics, float]:
+    """Return the sum of the statistics and the sum of their label impurities, holding one at a time."""
+    total = next(statistics)
+    impurities = label_impurity(total.counts)
+    for each in statistics:
+        total, impurities = total + each, impurities + label_impurity(each.counts)
+    return total, impurities
+
+
+def publication(
+    command: SumStatistics, total: HeadStatistics, new_impurities: float, digests: tuple[str, str]
+) -> PublishHead:
+    """Return the request that publishes a head. `digests` are those of the adapter and of the running sum."""
+    impurities, missing = command.site_impurities + new_impurities, int(np.sum(total.counts == 0))
+    return PublishHead(command.attempt, *digests, missing, impurities, step_factor(impurities, total.counts))
 
 
 def solve_head(previous: Adapter, layer: OutputLayer, total: HeadStatistics, manifest: Manifest) -> Adapter:
@@ -79,10 +88,7 @@ def solve_head(previous: Adapter, layer: OutputLayer, total: HeadStatistics, man
 def _summands(
     command: SumStatistics, manifest: Manifest, layer: OutputLayer, blobs: FileBlobs
 ) -> Iterator[HeadStatistics]:
-    """Yield the running sum, then the new statistics in the order of the client IDs, reading one at a time."""
-    if command.statistics_digest:
-        content = blobs.verify(command.statistics_digest).read_bytes()
-        yield decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+    """Yield the new statistics in the order of the client IDs. A secure sum counts as one site's."""
     if command.masked is not None:
         yield _unmasked(command.masked, manifest, layer, blobs)
         return

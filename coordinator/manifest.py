@@ -14,7 +14,14 @@ from pydantic import ValidationError
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, digest_of
-from raflora.common.lora.core_matrix import balanced, core_spec, initial_cores, slice_and_core_spec
+from raflora.common.lora.core_matrix import (
+    MAX_MUON_STEP,
+    MUON_STEP,
+    balanced,
+    core_spec,
+    initial_cores,
+    slice_and_core_spec,
+)
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_of
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.training_plan import TrainingPlan
@@ -34,6 +41,7 @@ from raflora.coordinator.config import (
     RoundsConfig,
     TrainingConfig,
 )
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.state import Rules, StoppingRules
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
@@ -160,6 +168,11 @@ class Manifest:
         """The rank of the core matrix that every client trains alongside its slice, or 0 if there is none."""
         return self.adapter.global_rank if self.adapter.core else 0
 
+    @property
+    def muon_ratio(self) -> float:
+        """Muon's step size as a multiple of the learning rate, or 0 if Muon is not used."""
+        return MUON_STEP if self.adapter.core and self.training.core_optimizer == "muon" else 0.0
+
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
@@ -271,7 +284,7 @@ class Manifest:
         )
 
     def plan(
-        self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1, freezes_head: bool = False
+        self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1, head: Head | None = None
     ) -> TrainingPlan:
         """Return a client's training plan. Every attempt at a round gets the same plan, so that it is reproducible.
 
@@ -280,13 +293,17 @@ class Manifest:
         """
         again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
+        head = head or Head()
+        rate = head.step_factor * self.learning_rate(round_number, num_rounds=num_rounds)
         plan = build_plan(
             self.training,
-            learning_rate=self.learning_rate(round_number, num_rounds=num_rounds),
+            learning_rate=rate,
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
             freezes_lora_A=self.freezes_lora_A,
         )
-        return replace(plan, freezes_head=freezes_head)
+        return replace(
+            plan, freezes_head=bool(head.statistics_digest), muon_step=min(self.muon_ratio * rate, MAX_MUON_STEP)
+        )
 
     @property
     def rules(self) -> Rules:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from math import sqrt
 
 import numpy as np
 import structlog
@@ -26,6 +27,7 @@ from raflora.common.lora.codec import (
     name_of_lora_B,
     read_tensor,
 )
+from raflora.common.lora.core_matrix import CORE_STEP
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.report import RoundReport
@@ -241,7 +243,11 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     if times is None or opened is None:
         return None
     learning_rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds)
+    learning_rate *= state.head.step_factor if state.head else 1.0
+    # An orthogonal step of a core has a root mean square of 1 / sqrt(rank), where AdamW's is at most CORE_STEP.
+    of_muon = manifest.muon_ratio / sqrt(manifest.adapter.global_rank) / CORE_STEP
+    rule = ChangeRule(times, learning_rate, non_lora_scale=of_muon or float(state.freezes_head))
     if not state.history:
-        return ChangeRule(times, learning_rate)
+        return rule
     report, _ = report_from_json(state.history[-1].report_json)
-    return ChangeRule(times, learning_rate, report.clipping.pace)
+    return replace(rule, pace=report.clipping.pace)

@@ -13,7 +13,7 @@ from raflora.common.errors import RafloraError, StaleRound, StorageFailed, TooBu
 from raflora.common.lora.adapter import Adapter
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishHead
+from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending
 from raflora.coordinator.head_exchange import compute_head
@@ -153,9 +153,7 @@ class Publisher:
                 with suppress(StaleRound):  # an operator has just aborted it
                     await engine.submit(AbortRound(command.number, str(error) or type(error).__name__))
             return
-        await engine.submit(
-            PublishHead(command.attempt, head.adapter_digest, head.statistics_digest, head.missing_classes)
-        )
+        await engine.submit(head)
 
     async def _merge(self, command: Aggregate) -> MergedRound | None:
         foundation = self._foundation

@@ -430,7 +430,7 @@ class CoordinatorService:
                 client_id,
                 num_rounds=opened.num_rounds,
                 attempt=opened.attempt,
-                freezes_head=state.freezes_head,
+                head=state.head,
             ),
             deadline_seconds=max(0.0, now_open.deadline_at - self.engine.now),
             masked=masked,

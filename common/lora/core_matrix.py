@@ -35,6 +35,8 @@ _MIN_COLUMN_NORM = np.float32(
     1e-6
 )  # below this norm, client and server could disagree on the direction of a lora_B column
 CORE_STEP = 5.0  # step size of a core matrix trained with a slice, relative to the factors; both use one learning rate
+MUON_STEP = 300.0  # the spectral norm of Muon's largest step, as a multiple of the learning rate
+MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:

@@ -14,6 +14,8 @@ from raflora.common.lora.adapter import AdapterSpec
 Numbers = NDArray[np.float64]
 
 MIN_CLASS_RECORDS = 3  # without secure aggregation, a site withholds a class with fewer records by default
+_MIN_SHARE = 0.01  # of an equal share; a class that the head was computed without has an implied share of zero
+_RIDGE = 1e-6  # relative; if the rows leave several solutions, this selects the one nearest to equal shares
 
 
 @dataclass(frozen=True)
@@ -51,3 +53,12 @@ def output_layer_of(spec: AdapterSpec, num_classes: int) -> OutputLayer | None:
     if len(found) != 1 or num_classes < 2:
         return None
     return OutputLayer(found[0], num_classes, shapes[f"{found[0]}.weight"][1], f"{found[0]}.bias" in shapes)
+
+
+def implied_shares(weight: Numbers) -> Numbers:
+    """Return the shares p that minimize |p W| for the weight W [classes, width] of a closed-form head."""
+    count, gram = len(weight), weight @ weight.T
+    ridge = _RIDGE * (np.trace(gram) / count or 1.0)
+    solution = np.linalg.solve(gram + ridge * np.eye(count), np.ones(count))
+    shares: Numbers = np.maximum(solution / solution.sum(), _MIN_SHARE / count)
+    return shares / float(shares.sum())

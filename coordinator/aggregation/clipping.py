@@ -14,7 +14,7 @@ matrices, form a partition of their own. If no client is clipped, the result is 
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -37,6 +37,9 @@ class ChangeRule:
     times: float  # the clipping threshold, as a multiple of the usual change
     learning_rate: float
     pace: float = _FIRST_PACE
+    # If positive, only the factors define the usual change, and the change of the non-LoRA tensors is divided by this.
+    # A frozen head does not change, and Muon moves the cores by another amount than AdamW does.
+    non_lora_scale: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -129,7 +132,11 @@ def square_of(previous: Array, values: Iterable[Array]) -> Matrix:
 
 def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     """Return the fraction of each change to keep, and the clipping statistics for the report."""
-    steps, overall = np.asarray(changes.steps, np.float64), _distances(changes) / rule.learning_rate
+    reference = changes
+    if rule.non_lora_scale and changes.numbers[0]:
+        reference = replace(changes, beside=np.zeros_like(changes.beside), numbers=(changes.numbers[0], 0))
+        changes = replace(changes, beside=changes.beside / rule.non_lora_scale**2)
+    steps, overall = np.asarray(changes.steps, np.float64), _distances(reference) / rule.learning_rate
     usual = np.array([_usual(rule, overall, steps, client) for client in range(len(steps))])
     kept, clipped, furthest = KeptFractions(), [], 0.0
     for (low, high), distances in _by_partition(changes):

@@ -5,6 +5,8 @@ With class means mu_c, overall mean mu, class shares p_c and the within-class co
     w_c = t (C + shrinkage trace(C) / d I)^-1 (mu_c - mu)        b_c = -w_c . (mu_c + mu) / 2 + log p_c
 
 The scale t is the inverse temperature. It minimizes the expected loss on new records if the classes are Gaussian.
+If the classes are then far apart, w and b are scaled down together, which changes no prediction. A confident head
+already fits the sites' records and would leave the adapter no gradient to learn from. Training restores the confidence.
 
 - Known weakness: the classes share one covariance, which fits NER poorly. Training the adapter makes up for it.
 - Prior work: Fed3R (arXiv 2406.01116), FedNCM (arXiv 2306.03937) and FedCOF (arXiv 2412.14326).
@@ -16,8 +18,11 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
 from raflora.coordinator.aggregation.round import blas
 
-SHRINKAGE = 0.3  # the weight of the identity in the covariance, relative to the mean variance
-MAX_MARGIN = 10.0  # the true class's logit is on average at most this far above the mean logit
+SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
+# A margin is the mean distance of the true class's logit above the mean logit.
+MAX_MARGIN = 2.5  # of the published head
+_CALIBRATED_MARGIN = 11.0  # the limit for t; real classes have heavier tails than Gaussians
+_MIN_STEP_FACTOR = 0.1
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 _SAMPLES = 4096  # simulated records on which the temperature is fitted
 _SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
@@ -43,6 +48,21 @@ def with_closed_form_head(adapter: Adapter, layer: OutputLayer, statistics: Head
     return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
 
 
+def label_impurity(counts: Numbers) -> float:
+    """Return the number of records times the chance that two of them differ in class (Gini impurity)."""
+    total = float(counts.sum())
+    return total - float(counts @ counts) / total if total else 0.0
+
+
+def step_factor(site_impurities: float, counts: Numbers) -> float:
+    """Return the factor for all sites' learning rates, from the sum of their `label_impurity` and the overall counts.
+
+    It is 1 if every site has the overall class mix. A site with one or two classes sees few contrasts, and large steps
+    then distort the features more than they improve them. One factor for all sites keeps their mean unbiased.
+    """
+    return min(1.0, max(_MIN_STEP_FACTOR, (site_impurities / label_impurity(counts)) ** 2))
+
+
 def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:
     """Return the weight [classes, width] and the bias [classes]."""
     counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
@@ -59,10 +79,12 @@ def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:
     if not centroids.any():
         return None
     log_shares = np.log(sizes / total)
-    scale = _inverse_temperature(centroids, variances / shrunk, counts, log_shares)
+    scale, margin = _calibrated(centroids, variances / shrunk, counts, log_shares)
     weight = scale * centroids @ whitening.T
     bias = log_shares - scale * np.sum(centroids**2, axis=1) / 2 - weight @ center
-    return weight, bias - bias.mean()  # small values lose less in bfloat16
+    damping = min(1.0, MAX_MARGIN / margin)
+    # Like the weights, the centered bias sums to zero under the class shares, which lets sites infer these shares.
+    return damping * weight, damping * (bias - bias @ counts / total)
 
 
 def _with_unknown_classes(centroids: Numbers, is_known: np.typing.NDArray[np.bool_], variances: Numbers) -> Numbers:
@@ -72,12 +94,11 @@ def _with_unknown_classes(centroids: Numbers, is_known: np.typing.NDArray[np.boo
     return np.where(is_known[:, None], centroids, distance * drawn / np.linalg.norm(drawn, axis=1, keepdims=True))
 
 
-def _inverse_temperature(centroids: Numbers, variances: Numbers, counts: Numbers, log_shares: Numbers) -> float:
-    """Fit the scale of the logits on records simulated from the classes' Gaussians, in whitened coordinates."""
+def _calibrated(centroids: Numbers, variances: Numbers, counts: Numbers, log_shares: Numbers) -> tuple[float, float]:
+    """Return t and its margin, fitted on records simulated from the classes' Gaussians in whitened coordinates."""
     shares, freedom = counts / counts.sum(), variances.sum()
     logits = centroids @ centroids.T - np.sum(centroids**2, axis=1) / 2  # [true class, class], at the class means
-    # Real classes have heavier tails than Gaussians, so well-separated classes would get far too large a scale.
-    largest = MAX_MARGIN / (shares @ (np.diag(logits) - logits.mean(axis=1)))
+    largest = _CALIBRATED_MARGIN / (shares @ (np.diag(logits) - logits.mean(axis=1)))
     # New records vary more than those that the head was fitted on, and did not pull their class mean toward themselves.
     inflation = 1.0 / max(1.0 - freedom / counts.sum(), 0.1)
     logits -= np.diag(freedom * inflation / np.maximum(counts, 1.0))
@@ -86,7 +107,8 @@ def _inverse_temperature(centroids: Numbers, variances: Numbers, counts: Numbers
     noise = inflation * np.sqrt(variances) * generator.standard_normal((_SAMPLES, len(variances)))
     simulated = logits[labels] + noise @ centroids.T
     losses = [_cross_entropy(scale * simulated + log_shares, labels) for scale in largest * _SCALES]
-    return float(largest * _SCALES[np.argmin(losses)])
+    best = float(_SCALES[np.argmin(losses)])
+    return float(largest * best), _CALIBRATED_MARGIN * best
 
 
 def _cross_entropy(logits: Numbers, labels: np.typing.NDArray[np.int64]) -> float:

@@ -183,6 +183,8 @@ class HeadComputed:
     statistics_digest: str
     missing_classes: int
     ended_at: float
+    site_impurities: float = 0.0  # this field and the next are as in Head
+    step_factor: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -442,6 +444,8 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
         adapter_digest=event.adapter_digest,
         counted=tuple(sorted({*head.counted, *(c.client_id for c in _open(state).contributions)})),
         missing_classes=event.missing_classes,
+        site_impurities=event.site_impurities,
+        step_factor=event.step_factor,
         failure="",
     )
     return _without_round(replace(state, head=head))

@@ -57,7 +57,14 @@ def publish_head(state: State, request: PublishHead, now: float) -> Decision:
     opened = state.exchange
     if opened is None or state.phase is not Phase.AGGREGATING or opened.attempt != request.attempt:
         return Outcome.STALE, ()  # the exchange was aborted meanwhile
-    computed = HeadComputed(request.adapter_digest, request.statistics_digest, request.missing_classes, now)
+    computed = HeadComputed(
+        request.adapter_digest,
+        request.statistics_digest,
+        request.missing_classes,
+        now,
+        request.site_impurities,
+        request.step_factor,
+    )
     return Outcome.ACCEPTED, (computed,)
 
 

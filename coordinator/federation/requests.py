@@ -231,6 +231,8 @@ class PublishHead:
     adapter_digest: str
     statistics_digest: str
     missing_classes: int
+    site_impurities: float = 0.0  # this field and the next are as in Head
+    step_factor: float = 1.0
 
 
 @dataclass(frozen=True)

@@ -92,6 +92,7 @@ class SumStatistics(Aggregate):
     """The command to aggregate head statistics instead. The executor responds with `PublishHead` or `AbortRound`."""
 
     statistics_digest: str = ""  # the sum of the earlier exchanges; empty: there is none
+    site_impurities: float = 0.0  # of the earlier exchanges, as in Head
 
 
 Command: TypeAlias = Aggregate
@@ -136,7 +137,11 @@ def pending(state: State) -> tuple[Command, ...]:
     masked = opened if is_masked(state.known_rules, opened) else None
     inputs = opened.number, opened.attempt, state.start_digest, opened.contributions, masked
     if opened.kind is Kind.STATISTICS and state.head is not None:
-        return (SumStatistics(*inputs, statistics_digest=state.head.statistics_digest),)
+        return (
+            SumStatistics(
+                *inputs, statistics_digest=state.head.statistics_digest, site_impurities=state.head.site_impurities
+            ),
+        )
     return (Aggregate(*inputs, freezes_head=state.freezes_head, earlier_digest=state.earlier_digest),)
 
 

@@ -10,8 +10,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache, lru_cache, reduce
-from operator import add
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
@@ -41,7 +40,6 @@ from raflora.coordinator.federation.requests import (
     Outcome,
     Pause,
     Publish,
-    PublishHead,
     Request,
     Resume,
     SetRank,
@@ -50,8 +48,8 @@ from raflora.coordinator.federation.requests import (
 )
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, Update
 from raflora.coordinator.federation.state import Phase, Profile, State
-from raflora.coordinator.federation.step import Aggregate, pending, step
-from raflora.coordinator.head_exchange import NoHead, solve_head
+from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
+from raflora.coordinator.head_exchange import NoHead, publication, solve_head, summed
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import change_rule
 from raflora.coordinator.server_momentum import momentum_of
@@ -227,14 +225,16 @@ class _FederationDriver:
         manifest, layer = self._setup.manifest, self._setup.manifest.closed_form_layer
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
-            total: HeadStatistics = reduce(add, self._statistics(opened, layer, callbacks))
+            total, impurities = summed(self._statistics(opened, layer, callbacks))
             adapter = solve_head(self.standing.adapter, layer, total, manifest)
         except (NoHead, *DIVERGENCES) as error:
             self.ask(AbortRound(opened.number, _failure_reason(error)))
             return
         stored = digest_of(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
         self.standing = replace(self.standing, adapter=adapter)
-        self.ask(PublishHead(opened.attempt, digest_of(encode(adapter)), stored, int(np.sum(total.counts == 0))))
+        (command,) = pending(self.standing.state)
+        assert isinstance(command, SumStatistics), "all clients have sent their statistics"  # noqa: S101
+        self.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored)))
 
     def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[HeadStatistics]:
         """Submit and yield each client's statistics as a coordinator decodes them. No client drops out."""
@@ -302,7 +302,7 @@ class _FederationDriver:
             if rank not in handed_out:
                 handed_out[rank] = handout.for_rank(rank)
             got, client = handed_out[rank], clients[client_id]
-            plan = manifest.plan(opened.number, client_id, freezes_head=self.standing.freezes_head)
+            plan = manifest.plan(opened.number, client_id, head=self.standing.state.head)
             task = LocalTask(
                 client=client,
                 adapter=got.adapter,

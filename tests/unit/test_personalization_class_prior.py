@@ -12,9 +12,10 @@ import pytest
 from numpy_site import CLASSES, FEATURES, SPEC, NumpyWork, material_on, run_plan
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape, initial_adapter
-from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.closed_form_head import with_closed_form_head
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, LocalUpdate
 from raflora.simulation.data.population import make_population
@@ -22,7 +23,7 @@ from raflora.simulation.engine.federation import Setup, initialize_federation, p
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
 from raflora.simulation.engine.run import coordinator_config
 from raflora.simulation.results import GainRow, header_of, read_rows
-from raflora.worker.personalization.class_prior import MAX_SHIFT, implied_shares, with_class_prior
+from raflora.worker.personalization.class_prior import MAX_SHIFT, with_class_prior
 from raflora.worker.personalization.history import WORK, Federation, read_history
 from raflora.worker.personalization.pipeline import last_gain
 from raflora.worker.personalization.recipe import Stage, local_only
@@ -111,9 +112,10 @@ def test_simulated_clients_try_the_class_prior_and_keep_a_closed_form_head_froze
     config = coordinator_config(run, material_on(work), clients)
     setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), clients, work)
     standing = publish_next(setup, initialize_federation(setup).standing).standing
+    computed = replace(standing, state=replace(standing.state, head=Head(statistics_digest="sum")))
     work.tasks.clear()
 
-    rows = gains_of(run.key, FinishedFederation(setup, replace(standing, freezes_head=True), work.train_labels))
+    rows = gains_of(run.key, FinishedFederation(setup, computed, work.train_labels))
 
     assert [task.plan.freezes_head for task in work.tasks] == [False] * 4 + [True] * 4  # local-only, then fine-tuning
     assert sum(row.class_prior for row in rows) > sum(row.together for row in rows)

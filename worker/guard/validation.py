@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.core_matrix import MAX_MUON_STEP
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
@@ -28,7 +29,6 @@ MAX_LAYER_PATTERNS = 64  # each pattern is matched against every layer of the mo
 MAX_SCALING = 1e4  # lora_alpha / rank of any published recipe is below 1e3
 MAX_BATCH_SIZE = 1 << 16
 MAX_WARMUP_STEPS = 1_000_000
-MAX_MUON_STEP = 10.0
 MAX_HEARTBEAT_SECONDS = 3600.0
 MAX_NEW_TOKENS = 32_768  # per generated answer
 MAX_EVALUATED_EXAMPLES = 1 << 32  # the maximum number of examples per client

@@ -17,12 +17,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
-from raflora.common.lora.head_statistics import Numbers, output_layer_of
+from raflora.common.lora.head_statistics import Numbers, implied_shares, output_layer_of
 
 PSEUDO_RECORDS = 0.1  # per class; they keep the share of a class that the site lacks above zero
 MAX_SHIFT = 3.0  # per logit, so that strong evidence still selects a class that the site lacks
-_MIN_SHARE = 0.01  # of an equal share; a class that the head was computed without has an implied share of zero
-_RIDGE = 1e-6  # relative; if the rows leave several solutions, this selects the one nearest to equal shares
 
 
 def with_class_prior(
@@ -37,15 +35,6 @@ def with_class_prior(
     overall = implied_shares(weight.astype(np.float64)) if has_closed_form_head else equal
     shifted = bias + _shift(np.asarray(class_counts, np.float64), overall)
     return Adapter(adapter.modules, {**adapter.tensors, f"{layer.name}.bias": shifted.astype(np.float32)})
-
-
-def implied_shares(weight: Numbers) -> Numbers:
-    """Return the shares p that minimize |p W| for the weight W [classes, width] of a closed-form head."""
-    count, gram = len(weight), weight @ weight.T
-    ridge = _RIDGE * (np.trace(gram) / count or 1.0)
-    solution = np.linalg.solve(gram + ridge * np.eye(count), np.ones(count))
-    shares: Numbers = np.maximum(solution / solution.sum(), _MIN_SHARE / count)
-    return shares / float(shares.sum())
 
 
 def _shift(counts: Numbers, overall: Numbers) -> Numbers:

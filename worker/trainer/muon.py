@@ -1,12 +1,21 @@
 """Muon for the core matrices that are trained with a slice: momentum, orthogonalized by Newton-Schulz iterations.
 
 A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
-fast as the strong ones. The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not
-used: it computes in bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
+fast as the strong ones. With the orthogonalized momentum O, the gradient G and S steps in the round:
+
+    K -= muon_step  min(1, MAX_SLOPE / slope)  min(1, sqrt(FULL_STEPS / S))  O        slope = sum over cores of <G, O>
+
+The slope is the fall of the loss per unit step. It grows with the number of adapted layers and differs tenfold between
+models, so bounding it lets one setting serve all. The last factor keeps a long round from drifting further than a short
+one, since the noise of S steps grows with sqrt(S).
+
+The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
+bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import sqrt
 from typing import Any
 
 import torch
@@ -17,53 +26,76 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.model.core_with_slice import core_parameters
 
 MOMENTUM = 0.8  # lower than Muon's usual 0.95, because a round may have only a few steps
+MAX_SLOPE = 4.0
+FULL_STEPS = 8
+_SLOPE_DECAY = 0.95  # per step; the slope is a decaying maximum, so that one easy batch does not get a large step
 _ITERATIONS = 5
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
 
 
 @contextmanager
 def muon_for_cores(trainer: Any, model: torch.nn.Module, plan: TrainingPlan) -> Iterator[None]:
-    """Within the context, train the model's core matrices with Muon if the plan says so."""
+    """Within the context, make the Trainer step the model's core matrices with Muon, if the plan says so."""
     cores = core_parameters(model) if plan.muon_step else []
     if not cores:
         yield
         return
-    callback = _MuonCallback(cores, plan.muon_step)
-    trainer.add_callback(callback)
+    muon, training_step = _Muon(cores, plan.muon_step), trainer.training_step
+    replaced = vars(trainer).get("training_step")
+
+    def recording_step(*given: Any, **named: Any) -> Any:
+        # No callback sees the gradients before they are clipped, which would hide the slope.
+        loss = training_step(*given, **named)
+        scaler = trainer.accelerator.scaler
+        muon.record(1.0 if scaler is None else scaler.get_scale())
+        return loss
+
+    trainer.training_step = recording_step
+    trainer.add_callback(muon)
     try:
         yield
     finally:
-        trainer.remove_callback(callback)
+        trainer.remove_callback(muon)
+        del trainer.training_step
+        if replaced is not None:
+            trainer.training_step = replaced
 
 
 def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:
     """Return a batch of square matrices with their singular values, except for tiny ones, moved close to 1."""
     linear, cubic, quintic = _COEFFICIENTS
-    result = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=1e-20)
+    result: torch.Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=1e-20)
     for _ in range(_ITERATIONS):
         gram = result @ result.mT
         result = torch.baddbmm(result, torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic), result, beta=linear)
     return result
 
 
-class _MuonCallback(TrainerCallback):
+class _Muon(TrainerCallback):
     """A callback that steps the cores and removes their gradients, so that any optimizer of the Trainer skips them."""
 
     def __init__(self, cores: list[torch.Tensor], step_size: float) -> None:
         self._cores = cores
         self._step_size = step_size
         self._velocity = cores[0].new_zeros(len(cores), *cores[0].shape)
+        self._gradients = torch.zeros_like(self._velocity)
+        self._slope = cores[0].new_zeros(())
+
+    def record(self, loss_scale: float) -> None:
+        """Copy the gradients accumulated so far, as gradients of K."""
+        found = [torch.zeros_like(core) if core.grad is None else core.grad for core in self._cores]
+        self._gradients = torch.stack([each.to(self._velocity.device) for each in found]) / (loss_scale * CORE_STEP)
 
     def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
-        """Take a step with Nesterov momentum. The gradients are already accumulated, unscaled and clipped."""
-        found = [torch.zeros_like(core) if core.grad is None else core.grad for core in self._cores]
-        gradients = torch.stack([gradient.to(self._velocity.device) for gradient in found])
-        # In float16, an overflow makes the Trainer skip the step.
-        is_finite = gradients.isfinite().all()
-        gradients = torch.where(is_finite, gradients, 0.0)
+        """Take a step with Nesterov momentum."""
+        is_finite = self._gradients.isfinite().all()  # in float16, the Trainer skips a step that overflowed
+        gradients = torch.where(is_finite, self._gradients, 0.0)
         self._velocity.mul_(MOMENTUM).add_(gradients)
-        steps = orthogonalized(gradients.add_(self._velocity, alpha=MOMENTUM)) * is_finite
+        directions = orthogonalized(gradients.add(self._velocity, alpha=MOMENTUM))
+        self._slope = torch.maximum(_SLOPE_DECAY * self._slope, (gradients * directions).sum())
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
-        for core, step in zip(self._cores, steps, strict=True):
-            core.detach().sub_(step.to(core.device), alpha=warmed_up * self._step_size / CORE_STEP)
+        size = self._step_size * warmed_up * min(1.0, sqrt(FULL_STEPS / state.max_steps))
+        directions *= is_finite * size * MAX_SLOPE / self._slope.clamp(min=MAX_SLOPE) / CORE_STEP
+        for core, step in zip(self._cores, directions, strict=True):
+            core.detach().sub_(step.to(core.device))
             core.grad = None

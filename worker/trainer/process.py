@@ -259,7 +259,9 @@ class _Trainer:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
         train = training_for(request.privacy, session.data)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
-        options = {"decays": True} if request.decays else {}
+        options: dict[str, object] = {"decays": True} if request.decays else {}
+        if request.privacy is None:
+            options["class_counts"] = session.data.class_counts
 
         def from_the_slice(micro_batch: int) -> "WorkOutcome":
             self._load_slice(request)  # on every attempt: one that ran out of memory may have changed the adapter

@@ -27,6 +27,7 @@ from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
+from raflora.worker.trainer.label_shift import adjusted_logits
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.muon import muon_for_cores
@@ -101,6 +102,7 @@ def train(
     decays: bool = False,
     group: Group = SINGLE_PROCESS,
     last: TrainerCache | None = None,
+    class_counts: Sequence[int] = (),
 ) -> WorkOutcome:
     """Train the live adapter in place. Raises Diverged.
 
@@ -108,7 +110,7 @@ def train(
     micro-batches of at most that size, so the effective batch is the same on every machine. With `pruning`, train_loss
     includes the regularizer. With `decays`, the learning rate falls linearly to zero after the warmup. In a process
     group, every process calls this function and computes its part of each batch. `last` caches the Trainer for callers
-    that train many clients in sequence.
+    that train many clients in sequence. `class_counts` saves counting the labels for the logit adjustment.
     """
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
@@ -142,7 +144,9 @@ def train(
     if pruning is not None and shrunk_rank(model.rank, pruning.share) > 0:
         trainer.extra_loss = lambda: _pruning_loss(model, pruning)
     started = time.monotonic()
-    with frozen_by_plan(model, plan), muon_for_cores(trainer, model.live, plan):
+    # A run with its own decay is personalization, which should learn the site's class mix.
+    adjusted = adjusted_logits(model, examples, class_counts) if plan.freezes_head and not decays else nullcontext()
+    with frozen_by_plan(model, plan), adjusted, muon_for_cores(trainer, model.live, plan):
         result = _run(trainer, trainer.train)
     seconds = time.monotonic() - started
     check_finite(trainer.model)

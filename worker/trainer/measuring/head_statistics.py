@@ -12,6 +12,7 @@ from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import part_of
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.model.frozen_head import output_module
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -59,9 +60,7 @@ def collect_statistics(
 @contextmanager
 def _features_as_logits(model: AdaptedModel, layer: OutputLayer) -> Iterator[None]:
     """Switch LoRA off and make the output layer return its input, which the model then pools as it pools logits."""
-    head = next(name for name in model.heads if f"{layer.name}.".startswith(f"{name}."))
-    output = model.heads[head].get_submodule(layer.name.removeprefix(head).removeprefix("."))
-    hook = output.register_forward_hook(lambda _layer, inputs, _logits: inputs[0])
+    hook = output_module(model, layer).register_forward_hook(lambda _layer, inputs, _logits: inputs[0])
     adapted: list[Any] = list(model.layers.values())
     # PEFT's own switch would also replace the head with the base model's and change which parameters are trainable.
     for each in adapted:

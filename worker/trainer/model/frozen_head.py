@@ -6,7 +6,14 @@ from typing import Any
 
 from torch import nn
 
+from raflora.common.lora.head_statistics import OutputLayer
 from raflora.worker.trainer.model.adapter import LiveAdapter
+
+
+def output_module(model: LiveAdapter, layer: OutputLayer) -> nn.Module:
+    """Return the adapter's copy of the head's output layer."""
+    head = next(name for name in model.heads if f"{layer.name}.".startswith(f"{name}."))
+    return model.heads[head].get_submodule(layer.name.removeprefix(head).removeprefix("."))
 
 
 @contextmanager

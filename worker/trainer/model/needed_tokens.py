@@ -36,7 +36,7 @@ class NeededTokens:
             for name, module in _per_token_modules(layer, in_adapters=in_adapters):
                 is_shared = layer is not layers[-1] or not _READ_BY_OTHER_TOKENS.isdisjoint(name.split("."))
                 needed = partial(self._forward, module.forward, reads_first and not is_shared)
-                module.forward = needed  # type: ignore[method-assign]
+                module.forward = needed
 
     def begin(self, states: torch.Tensor, attention_mask: torch.Tensor | None) -> None:
         """Start skipping unused tokens for a batch with these states, [examples, tokens, hidden]."""
