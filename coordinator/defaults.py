@@ -40,13 +40,13 @@ _ADAMW = """\
 batch_size = 32
 """
 _MUON = """\
-batch_size = 16
+batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
 
 
 def default_sections(
-    method: Literal["raflora", "core"] = "raflora", *, masked: bool = False, narrowest_layer: int = 0
+    method: Literal["raflora", "core"] = "raflora", *, masked: bool = False, narrowest_layer: int = 0, task: str = ""
 ) -> dict[str, str]:
     """Return the TOML lines for [adapter], [aggregation] and [training], by section name.
 
@@ -61,7 +61,7 @@ def default_sections(
         aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
     else:
         ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
-        optimizer = _MUON
+        optimizer = _MUON.format(batch_size=8 if task == "causal-lm" else 16)  # each record has many labeled tokens
     return {
         "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
@@ -69,6 +69,7 @@ def default_sections(
     }
 
 
-def default_settings(narrowest_layer: int = 0) -> dict[str, dict[str, Any]]:
+def default_settings(narrowest_layer: int = 0, task: str = "") -> dict[str, dict[str, Any]]:
     """Return the parsed sections of a federation that is created without options."""
-    return {name: tomllib.loads(text) for name, text in default_sections(narrowest_layer=narrowest_layer).items()}
+    sections = default_sections(narrowest_layer=narrowest_layer, task=task)
+    return {name: tomllib.loads(text) for name, text in sections.items()}

@@ -362,7 +362,7 @@ class ExperimentConfig(Section):
                     'such as "clients.alpha"; the other settings are shared by all arms'
                 )
         if arm.preset:
-            changes = {"training": preset_settings(arm.preset)["training"]} | changes
+            changes = {"training": preset_settings(arm.preset, self.model.task)["training"]} | changes
         source, rank = f"arm {arm.name!r}", arm.rank
         if arm.pooled and not rank:
             rank = max(self._with_overrides(changes, source).clients.ranks)

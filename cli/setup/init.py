@@ -4,6 +4,7 @@ import json
 import re
 import socket
 import time
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -126,7 +127,7 @@ def init(
         with _atomic_folder(operator) as part:
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
-        narrowest = narrowest_layer_of(subject.model)
+        narrowest, task = narrowest_layer_of(subject.model), tomllib.loads(model)["model"]["task"]
         text = _SETTINGS.format(
             name=json.dumps(federation),
             state_dir=json.dumps(str(folder / _STATE)),
@@ -137,7 +138,7 @@ def init(
             model=model,
             evaluation=_CUSTOM_EVALUATION if subject.task == CUSTOM else "",
             fewest=MIN_ORGANISATIONS if updates.masked else 2,
-            **default_sections(updates.method, masked=updates.masked, narrowest_layer=narrowest),
+            **default_sections(updates.method, masked=updates.masked, narrowest_layer=narrowest, task=task),
         )
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())

@@ -124,7 +124,7 @@ def coordinator_config(
     adapter: dict[str, Any] = {"global_rank": arm.global_rank, **arm.adapter_settings}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
-        preset = preset_settings(arm.preset, narrowest_layer)
+        preset = preset_settings(arm.preset, experiment.model.task, narrowest_layer)
         adapter, aggregation = preset["adapter"], preset["aggregation"]
     adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     return CoordinatorConfig(
@@ -173,7 +173,7 @@ def settings_of(
         | ({"momentum": run.arm.momentum} if run.arm.momentum else {})
         | ({"alone": True} if run.arm.alone else {})
         | ({"pooled": True} if run.arm.pooled else {})
-        | ({"preset": preset_settings(run.arm.preset)} if run.arm.preset else {}),
+        | ({"preset": preset_settings(run.arm.preset, experiment.model.task)} if run.arm.preset else {}),
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
