@@ -17,7 +17,7 @@ from raflora.common.lora.statistics_file import (
     statistics_of,
 )
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
-from raflora.coordinator.aggregation.closed_form_head import label_impurity, step_factor, with_closed_form_head
+from raflora.coordinator.aggregation.closed_form_head import label_impurity, skew_factor, with_closed_form_head
 from raflora.coordinator.aggregation.secure_aggregation import wide_total
 from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
@@ -65,7 +65,7 @@ def publication(
 ) -> PublishHead:
     """Return the request that publishes a head. `digests` are those of the adapter and of the running sum."""
     impurities, missing = command.site_impurities + new_impurities, int(np.sum(total.counts == 0))
-    return PublishHead(command.attempt, *digests, missing, impurities, step_factor(impurities, total.counts))
+    return PublishHead(command.attempt, *digests, missing, impurities, skew_factor(impurities, total.counts))
 
 
 def solve_head(previous: Adapter, layer: OutputLayer, total: HeadStatistics, manifest: Manifest) -> Adapter:

@@ -294,7 +294,7 @@ class Manifest:
         again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
         head = head or Head()
-        rate = head.step_factor * self.learning_rate(round_number, num_rounds=num_rounds)
+        rate = head.skew_factor * self.learning_rate(round_number, num_rounds=num_rounds)
         plan = build_plan(
             self.training,
             learning_rate=rate,
@@ -302,7 +302,10 @@ class Manifest:
             freezes_lora_A=self.freezes_lora_A,
         )
         return replace(
-            plan, freezes_head=bool(head.statistics_digest), muon_step=min(self.muon_ratio * rate, MAX_MUON_STEP)
+            plan,
+            freezes_head=bool(head.statistics_digest),
+            muon_step=min(self.muon_ratio * rate, MAX_MUON_STEP),
+            skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
         )
 
     @property

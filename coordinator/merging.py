@@ -243,7 +243,7 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     if times is None or opened is None:
         return None
     learning_rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds)
-    learning_rate *= state.head.step_factor if state.head else 1.0
+    learning_rate *= state.head.skew_factor if state.head else 1.0
     # An orthogonal step of a core has a root mean square of 1 / sqrt(rank), where AdamW's is at most CORE_STEP.
     of_muon = manifest.muon_ratio / sqrt(manifest.adapter.global_rank) / CORE_STEP
     rule = ChangeRule(times, learning_rate, non_lora_scale=of_muon or float(state.freezes_head))

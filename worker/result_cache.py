@@ -21,7 +21,7 @@ _IMAGE_TASK = "image-classification"
 _NEWER_SETTINGS = frozenset({"group_column", "image_range", "image_size", "keep_frozen"})
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
-_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step"})  # like _NEWER_SETTINGS, for the work digest
+_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor"})  # likewise, for the work digest
 _MAX_FILES = 20_000  # data with more files gets no stamp
 
 

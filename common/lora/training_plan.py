@@ -19,6 +19,7 @@ class TrainingPlan:
     lora_dropout: float = 0.0
     freezes_head: bool = False  # the head is computed in closed form: modules_to_save are not trained
     muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
+    skew_factor: float = 0.0  # the factor by which label skew has lowered the two step sizes above; 0: none
 
     @property
     def training(self) -> "TrainingPlan":

@@ -15,14 +15,13 @@ already fits the sites' records and would leave the adapter no gradient to learn
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+from raflora.common.lora.head_statistics import MIN_SKEW_FACTOR, HeadStatistics, Numbers, OutputLayer
 from raflora.coordinator.aggregation.round import blas
 
 SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
 # A margin is the mean distance of the true class's logit above the mean logit.
 MAX_MARGIN = 2.5  # of the published head
 _CALIBRATED_MARGIN = 11.0  # the limit for t; real classes have heavier tails than Gaussians
-_MIN_STEP_FACTOR = 0.1
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 _SAMPLES = 4096  # simulated records on which the temperature is fitted
 _SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
@@ -54,13 +53,13 @@ def label_impurity(counts: Numbers) -> float:
     return total - float(counts @ counts) / total if total else 0.0
 
 
-def step_factor(site_impurities: float, counts: Numbers) -> float:
+def skew_factor(site_impurities: float, counts: Numbers) -> float:
     """Return the factor for all sites' learning rates, from the sum of their `label_impurity` and the overall counts.
 
     It is 1 if every site has the overall class mix. A site with one or two classes sees few contrasts, and large steps
     then distort the features more than they improve them. One factor for all sites keeps their mean unbiased.
     """
-    return min(1.0, max(_MIN_STEP_FACTOR, (site_impurities / label_impurity(counts)) ** 2))
+    return min(1.0, max(MIN_SKEW_FACTOR, (site_impurities / label_impurity(counts)) ** 2))
 
 
 def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:

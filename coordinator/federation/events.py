@@ -184,7 +184,7 @@ class HeadComputed:
     missing_classes: int
     ended_at: float
     site_impurities: float = 0.0  # this field and the next are as in Head
-    step_factor: float = 1.0
+    skew_factor: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -445,7 +445,7 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
         counted=tuple(sorted({*head.counted, *(c.client_id for c in _open(state).contributions)})),
         missing_classes=event.missing_classes,
         site_impurities=event.site_impurities,
-        step_factor=event.step_factor,
+        skew_factor=event.skew_factor,
         failure="",
     )
     return _without_round(replace(state, head=head))

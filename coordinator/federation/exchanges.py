@@ -63,7 +63,7 @@ def publish_head(state: State, request: PublishHead, now: float) -> Decision:
         request.missing_classes,
         now,
         request.site_impurities,
-        request.step_factor,
+        request.skew_factor,
     )
     return Outcome.ACCEPTED, (computed,)
 

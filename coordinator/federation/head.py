@@ -26,7 +26,7 @@ class Head:
     counted: tuple[str, ...] = ()  # the clients whose statistics are in the sum, sorted
     missing_classes: int = 0  # classes without any record in the sum
     site_impurities: float = 0.0  # the sum of the counted clients' label impurities
-    step_factor: float = 1.0  # scales the learning rate down under label skew (aggregation/closed_form_head.py)
+    skew_factor: float = 1.0  # scales the learning rate down under label skew (aggregation/closed_form_head.py)
     is_trained: bool = False  # the first exchange gave no head, so there is never another
     failure: str = ""  # why the latest exchange gave no head
     asked: Mapping[str, Asked] = field(default_factory=dict)

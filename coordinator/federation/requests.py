@@ -232,7 +232,7 @@ class PublishHead:
     statistics_digest: str
     missing_classes: int
     site_impurities: float = 0.0  # this field and the next are as in Head
-    step_factor: float = 1.0
+    skew_factor: float = 1.0
 
 
 @dataclass(frozen=True)

@@ -37,9 +37,10 @@ def batch_of(head, mask):
     return {"input_ids": ids, "attention_mask": mask, "labels": labels}
 
 
-def both_ways(model, batch):
+def both_ways(model, batch, **options):
     """Return the loss, gradients and forward FLOPs, first with all tokens and then with only the needed ones."""
-    needed = NeededTokens(model, next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList)))
+    layers = next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList))
+    needed = NeededTokens(model, layers, **options)
     needed.begin(torch.empty(3, 5, 16), batch.get("attention_mask"))
     found = []
     for _ in range(2):
@@ -77,3 +78,12 @@ def test_checkpointed_layers_give_the_same_gradients(kind, head):
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     (whole, _), (found, _) = both_ways(model, batch_of(head, RIGHT))
     torch.testing.assert_close(found, whole)
+
+
+@pytest.mark.parametrize(("kind", "head"), CASES)
+def test_adapted_layers_can_skip_tokens_too(kind, head):
+    batch = batch_of(head, RIGHT)
+    _, (_, frozen_only) = both_ways(model_of(kind, head), batch)
+    (whole, _), (found, products) = both_ways(model_of(kind, head), batch, in_adapters=True)
+    torch.testing.assert_close(found, whole, rtol=1e-4, atol=1e-5)
+    assert products < frozen_only

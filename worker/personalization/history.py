@@ -109,6 +109,8 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
         spared = now if spared in (None, now) else ""
         # A custom script gets its original plan again, because it may count in epochs.
         counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=0.0)
+        if counted.skew_factor:  # it protects the mean over sites, and would hold back a site that trains alone
+            counted = replace(counted, learning_rate=counted.learning_rate / counted.skew_factor, skew_factor=0.0)
         plans[task.round] = counted
     took = {**past.seconds, task.round: seconds} if steps else past.seconds
     changed = replace(past, newest=newest, plans=plans, seconds=took, spared=spared)

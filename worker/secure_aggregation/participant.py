@@ -31,7 +31,7 @@ from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector,
 _VECTOR = "masked-update"
 # Plan fields that members do not compare. Earlier releases lack the last two, and neither can isolate a site: a frozen
 # head is replaced by noise (vector.py), and Muon trains only core matrices that secure aggregation does not send.
-_NOT_COMPARED = ("seed", "freezes_head", "muon_step")
+_NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor")
 
 log = structlog.get_logger()
 
