@@ -46,7 +46,9 @@ def _one_thread() -> Iterator[None]:
 
 
 def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPlan:
+    muon = {"training__core_optimizer": "muon"} if "preset" in method else {}
     return run_plan(
+        **muon,
         method=method,
         seed=5,
         clients__count=3,
@@ -164,6 +166,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({**WHOLE, "max_change": 1.05}, 2, 3, ()),
         ({"method": "core"}, 3, 2, ("classifier",)),
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
+        ({"preset": "init"}, 3, 3, ("classifier",)),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.search),
         pytest.param({"method": "ffa-lora"}, 2, 2, ("classifier",), marks=pytest.mark.search),
     ],
@@ -178,7 +181,8 @@ async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
 
     clients = make_population(material.train_labels, None, plan.experiment.clients, validation=0.2, seed=plan.key.seed)
     assert sorted(client.rank for client in clients) == [2, 4, 8]
-    config = served(coordinator_config(plan, material, clients), tmp_path / "real", material.work(8))
+    config = coordinator_config(plan, material, clients, narrowest_layer=material.work(8).spec.largest_rank)
+    config = served(config, tmp_path / "real", material.work(8))
     await serve(config, tmp_path, base, clients)
 
     simulated, real = told_by(tmp_path / "simulated" / "journal.sqlite"), told_by(tmp_path / "real" / "journal.sqlite")

@@ -3,14 +3,18 @@
 import numpy as np
 import pytest
 from numpy_site import NumpyWork, material_on, run_plan
+from rich.console import Console
 
 from raflora.cli.main import main
+from raflora.cli.studies.pooled import summarize as summarize_gaps
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.simulation.data.partition import dirichlet_partition
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.run import coordinator_config, execute_run
 from raflora.simulation.experiment import Arm, ExperimentConfig
+from raflora.simulation.report.pooled import gaps_of
 from raflora.simulation.report.render import ExperimentReport, render
 from raflora.simulation.report.summary import rivals_of, summarize
 from raflora.simulation.results import Results, read_results
@@ -114,3 +118,45 @@ def test_the_report_gives_the_ratio_to_pooled_training(tmp_path):
 def test_settings_that_an_arm_would_ignore_are_rejected(arm, message):
     with pytest.raises(ConfigError, match=message):
         check_arms(experiment_with(Arm(name="arm", **arm)))
+
+
+def test_an_arm_can_have_its_own_grid_or_none():
+    arms = {"name": "shared"}, {"name": "own", "learning_rates": [0.7]}, {"name": "untuned", "learning_rates": []}
+    experiment = experiment_with(*arms, seeds=[0], tuning={"learning_rates": [0.1, 0.2], "also_untuned": False})
+    tuning = [(plan.key.arm, plan.key.learning_rate) for plan in first_plans(experiment)]
+    assert tuning == [("shared", 0.1), ("shared", 0.2), ("own", 0.7)]
+    assert [(plan.key.arm, plan.key.learning_rate) for plan in best_plans(experiment, ())] == [("untuned", 0.5)]
+
+
+def test_a_size_ratio_makes_the_clients_unequal():
+    parts = dirichlet_partition(np.arange(42_000) % 100, 3, alpha=100.0, seed=0, size_ratio=16.0)
+    assert [part.size for part in parts] == pytest.approx([2000, 8000, 32_000], rel=0.1)
+
+
+def test_the_summary_has_a_row_for_each_setting_and_role(tmp_path):
+    few = {"clients.count": 6}
+    experiment = experiment_with(
+        {"name": "central", **POOLED},
+        {"name": "plain", "method": "flexlora"},
+        {"name": "plain-few", "method": "flexlora", "set": few},
+        {"name": "alone-few", "alone": True, "set": few},
+        {"name": "no-role", "method": "fedit"},
+        seeds=[0, 1],
+    )
+    results = Results()
+    for number, plan in enumerate(first_plans(experiment)):
+        execute_run(plan, material_on(NumpyWork()), tmp_path / str(number))
+        results += read_results(tmp_path / str(number))
+
+    rows = summarize_gaps(gaps_of(experiment, results), tmp_path, tmp_path / "plots", Console())["rows"]
+
+    by_arm = {each.arm: each for each in summarize(results, experiment)}
+    assert [(row["setting"], row["arm"], row["seeds"], row["score"]) for row in rows] == [
+        ("12 sites, Dirichlet 0.5", "pooled", 2, pytest.approx(by_arm["central"].accuracy.mean, abs=1e-5)),
+        ("12 sites, Dirichlet 0.5", "FlexLoRA", 2, pytest.approx(by_arm["plain"].accuracy.mean, abs=1e-5)),
+        ("6 sites, Dirichlet 0.5", "pooled", 2, pytest.approx(by_arm["central"].accuracy.mean, abs=1e-5)),
+        ("6 sites, Dirichlet 0.5", "FlexLoRA", 2, pytest.approx(by_arm["plain-few"].accuracy.mean, abs=1e-5)),
+        ("6 sites, Dirichlet 0.5", "local-only", 2, pytest.approx(by_arm["alone-few"].own_ranks.mean, abs=1e-5)),
+    ]
+    assert len((tmp_path / "pooled.csv").read_text().splitlines()) == 1 + len(rows)
+    assert len(list((tmp_path / "plots").glob("*.png"))) == 2

@@ -1,0 +1,116 @@
+"""Local training under the default recipe: Muon for the cores, a frozen head, and adjusted logits."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
+from transformers import Trainer, TrainingArguments, default_data_collator
+
+from raflora.common.lora.adapter import CORE, Adapter, slice_adapter
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.config import ModelConfig
+from raflora.worker.trainer import muon
+from raflora.worker.trainer.custom.plan_overrides import applying_plan
+from raflora.worker.trainer.label_shift import adjusted_logits
+from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.training import train
+
+pytestmark = pytest.mark.torch
+
+PLAN = TrainingPlan(1e-3, 1, 0.0, 8, 0.0, max_grad_norm=1e-3, warmup_steps=0, seed=1, muon_step=0.05)
+FROZEN = replace(PLAN, freezes_head=True)
+TOKENS = np.random.default_rng(0).integers(1, 8, (8, 6)).tolist()
+EXAMPLES = [{"input_ids": ids, "labels": number % 2} for number, ids in enumerate(TOKENS)]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = save_distilbert(tmp_path_factory.mktemp("distilbert"))
+    return load_model(ModelConfig(path=str(folder), device="cpu", offline=True), DISTILBERT_ORDER)
+
+
+def start(model, gain=1.0):
+    """Load a slice with cores. The head's rows imply the class shares 1/4, 1/4 and 1/2."""
+    whole = random_adapter(model.spec, 6)
+    weight = gain * whole.tensors["classifier.weight"]
+    weight[2] = -(weight[0] + weight[1]) / 2
+    whole = Adapter(whole.modules, {**whole.tensors, "classifier.weight": weight})
+    own = slice_adapter(whole, 2, scaling=1.0)
+    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), core_beside=True)
+    return own
+
+
+def trained(model, plan, memory_batch=None, gain=1.0):
+    start(model, gain)
+    train(model, EXAMPLES, plan, collator=default_data_collator, memory_batch=memory_batch, report=lambda *_: None)
+    return read_adapter(model)
+
+
+def cores_of(adapter):
+    return np.stack([tensor for name, tensor in adapter.tensors.items() if name.endswith(CORE)])
+
+
+def test_newton_schulz_keeps_the_singular_vectors_and_levels_the_values():
+    left, right = (torch.linalg.qr(torch.randn(8, 8, generator=torch.Generator().manual_seed(n)))[0] for n in (1, 2))
+    matrix = left @ torch.diag(torch.logspace(0, -2, 8)) @ right
+    found, zero = muon.orthogonalized(torch.stack([1e-6 * matrix, 0 * matrix]))
+    between = left.T @ found @ right.T
+    assert 0.6 < between.diag().min() < between.diag().max() < 1.25
+    torch.testing.assert_close(between, torch.diag(between.diag()), atol=1e-3, rtol=0)
+    assert not zero.any()
+
+
+def test_a_step_has_the_planned_spectral_norm_whatever_the_micro_batch(model):
+    cores = cores_of(trained(model, FROZEN))
+    np.testing.assert_allclose(np.linalg.norm(cores, 2, axis=(1, 2)), PLAN.muon_step, rtol=0.3)
+    np.testing.assert_allclose(cores_of(trained(model, FROZEN, memory_batch=2)), cores, atol=2e-4)
+
+
+def test_a_steeper_loss_gets_a_smaller_step_although_gradients_are_clipped(model):
+    steep, steeper = (np.linalg.norm(cores_of(trained(model, FROZEN, gain=gain))) for gain in (1e5, 1e6))
+    assert steep / steeper == pytest.approx(10, rel=0.1)
+
+
+def test_a_long_round_takes_smaller_steps(model, monkeypatch):
+    usual = cores_of(trained(model, FROZEN))
+    monkeypatch.setattr(muon, "FULL_STEPS", 0.25)
+    np.testing.assert_allclose(cores_of(trained(model, FROZEN)), usual / 2, atol=1e-6)
+
+
+def test_a_frozen_head_is_returned_unchanged_and_is_trainable_again_afterward(model):
+    given = start(model)
+    for plan, is_kept in ((FROZEN, True), (PLAN, False)):
+        found = trained(model, plan)
+        assert {np.array_equal(found.tensors[name], tensor) for name, tensor in given.tensors.items()} == {is_kept}
+
+
+def test_dropout_is_off_only_below_a_frozen_head(model):
+    def is_seed_free(plan):
+        one, other = (cores_of(trained(model, replace(plan, seed=seed))) for seed in (1, 2))
+        return np.allclose(one, other, atol=2e-4)
+
+    assert (is_seed_free(FROZEN), is_seed_free(PLAN)) == (True, False)
+
+
+@pytest.mark.parametrize("class_counts", [(), (4, 4, 0)])
+def test_logits_are_shifted_toward_the_site_s_classes_during_training_only(model, class_counts):
+    start(model)
+    inputs = torch.tensor(TOKENS)
+    with adjusted_logits(model, EXAMPLES, class_counts):
+        adjusted = model.live.eval()(input_ids=inputs).logits
+    shift = (adjusted - model.live(input_ids=inputs).logits).detach().numpy()
+    np.testing.assert_allclose(shift, np.tile(np.log([1.9, 1.9, 0.1]), (8, 1)), atol=1e-3)
+
+
+def test_a_user_s_trainer_steps_the_cores_with_muon_and_the_rest_with_its_optimizer(model, tmp_path):
+    given = start(model)
+    arguments = TrainingArguments(str(tmp_path), optim="sgd", use_cpu=True, report_to="none", disable_tqdm=True)
+    trainer = Trainer(model.live, arguments, train_dataset=EXAMPLES)
+    with applying_plan(trainer, replace(PLAN, max_grad_norm=1.0, learning_rate=0.1), at_most=4):
+        trainer.train()
+    found = read_adapter(model)
+    np.testing.assert_allclose(np.linalg.norm(cores_of(found), 2, axis=(1, 2)), PLAN.muon_step, rtol=0.3)
+    assert not np.array_equal(found.tensors["classifier.bias"], given.tensors["classifier.bias"])
+    assert "training_step" not in vars(trainer)
