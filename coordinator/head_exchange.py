@@ -46,7 +46,8 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
     if command.statistics_digest:
         content = blobs.verify(command.statistics_digest).read_bytes()
         total += decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
-    adapter = solve_head(read_global_adapter(blobs, manifest, command.previous_digest), layer, total, manifest)
+    previous = read_global_adapter(blobs, manifest, command.previous_digest)
+    adapter = solve_head(previous, total, command.site_impurities + impurities, manifest)
     statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
     return publication(command, total, impurities, (blobs.put_pieces(encoded_pieces(adapter)), statistics_digest))
 
@@ -68,10 +69,12 @@ def publication(
     return PublishHead(command.attempt, *digests, missing, impurities, skew_factor(impurities, total.counts))
 
 
-def solve_head(previous: Adapter, layer: OutputLayer, total: HeadStatistics, manifest: Manifest) -> Adapter:
+def solve_head(previous: Adapter, total: HeadStatistics, site_impurities: float, manifest: Manifest) -> Adapter:
     """Return the adapter with the head that the summed statistics determine. Raises NoHead."""
+    layer = manifest.closed_form_layer
+    assert layer is not None, "the federation has no closed-form head"  # noqa: S101
     try:
-        adapter = with_closed_form_head(previous, layer, total)
+        adapter = with_closed_form_head(previous, layer, total, skew_factor(site_impurities, total.counts))
         if adapter is None:
             known = np.count_nonzero(total.counts)
             raise NoHead(

@@ -20,23 +20,27 @@ from raflora.coordinator.aggregation.round import blas
 
 SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
 # A margin is the mean distance of the true class's logit above the mean logit.
-MAX_MARGIN = 2.5  # of the published head
+MAX_MARGIN = 2.5  # of the published head, without label skew
 _CALIBRATED_MARGIN = 11.0  # the limit for t; real classes have heavier tails than Gaussians
+_MIXED = 0.7, 0.9  # the sites' label impurity over the overall one, between which the skew factor rises to 1
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 _SAMPLES = 4096  # simulated records on which the temperature is fitted
 _SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
 
 
-def with_closed_form_head(adapter: Adapter, layer: OutputLayer, statistics: HeadStatistics) -> Adapter | None:
+def with_closed_form_head(
+    adapter: Adapter, layer: OutputLayer, statistics: HeadStatistics, skew: float = 1.0
+) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the statistics do not determine one.
 
-    That is the case with fewer than two classes, or with features that do not vary. The result is deterministic.
+    That is the case with fewer than two classes, or with features that do not vary. `skew` is the `skew_factor`: the
+    less the sites will train, the more confidence the head keeps. The result is deterministic.
     """
     counts = statistics.counts
     if np.count_nonzero(counts) < 2 or counts.sum() <= np.count_nonzero(counts):
         return None
     with blas().limit(limits=1):
-        found = _discriminant(statistics)
+        found = _discriminant(statistics, max_margin=MAX_MARGIN / skew**0.5)
         if found is None:
             return None
         weight, bias = found
@@ -59,10 +63,11 @@ def skew_factor(site_impurities: float, counts: Numbers) -> float:
     It is 1 if every site has the overall class mix. A site with one or two classes sees few contrasts, and large steps
     then distort the features more than they improve them. One factor for all sites keeps their mean unbiased.
     """
-    return min(1.0, max(MIN_SKEW_FACTOR, (site_impurities / label_impurity(counts)) ** 2))
+    overall = label_impurity(counts)
+    return float(np.interp(site_impurities / overall, _MIXED, (MIN_SKEW_FACTOR, 1.0))) if overall else 1.0
 
 
-def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:
+def _discriminant(statistics: HeadStatistics, *, max_margin: float) -> tuple[Numbers, Numbers] | None:
     """Return the weight [classes, width] and the bias [classes]."""
     counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
     sizes = np.maximum(counts, 1.0)
@@ -81,7 +86,7 @@ def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers] | None:
     scale, margin = _calibrated(centroids, variances / shrunk, counts, log_shares)
     weight = scale * centroids @ whitening.T
     bias = log_shares - scale * np.sum(centroids**2, axis=1) / 2 - weight @ center
-    damping = min(1.0, MAX_MARGIN / margin)
+    damping = min(1.0, max_margin / margin)
     # Like the weights, the centered bias sums to zero under the class shares, which lets sites infer these shares.
     return damping * weight, damping * (bias - bias @ counts / total)
 

@@ -226,7 +226,7 @@ class _FederationDriver:
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
             total, impurities = summed(self._statistics(opened, layer, callbacks))
-            adapter = solve_head(self.standing.adapter, layer, total, manifest)
+            adapter = solve_head(self.standing.adapter, total, impurities, manifest)
         except (NoHead, *DIVERGENCES) as error:
             self.ask(AbortRound(opened.number, _failure_reason(error)))
             return

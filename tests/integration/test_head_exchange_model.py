@@ -14,7 +14,7 @@ from transformers import AutoModel, AutoTokenizer
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
-from raflora.coordinator.aggregation.closed_form_head import with_closed_form_head
+from raflora.coordinator.aggregation.closed_form_head import label_impurity, skew_factor, with_closed_form_head
 from raflora.worker.config import CoordinatorAddress, DataConfig, LaunchConfig, ModelConfig, WorkerConfig
 from raflora.worker.run import work
 
@@ -85,8 +85,10 @@ async def test_the_published_head_is_that_of_the_pooled_records(launch: LaunchCo
         await asyncio.gather(*map(work, sites))
         published = load((await observer.fetch())[1])
     layer = OutputLayer("classifier", 3, 16, has_bias=True)
+    counts = np.array([[11.0, 10.0, 0.0], [0.0, 11.0, 10.0]])
+    skew = skew_factor(sum(map(label_impurity, counts)), counts.sum(axis=0))
     expected = with_closed_form_head(
-        Adapter(initial_adapter(SPEC, 1, seed=0).modules, {}), layer, pooled_statistics(model, published)
+        Adapter(initial_adapter(SPEC, 1, seed=0).modules, {}), layer, pooled_statistics(model, published), skew
     )
     assert expected is not None
     for name, tensor in expected.tensors.items():

@@ -67,6 +67,12 @@ def test_separable_classes_get_a_small_margin_and_the_rare_one_is_still_found():
     assert np.mean(logits[np.arange(len(labels)), labels] - logits.mean(axis=1)) == pytest.approx(MAX_MARGIN, rel=0.1)
 
 
+def test_under_strong_label_skew_the_head_keeps_its_confidence():
+    statistics, layer = statistics_of(*sample(2000, 3.0, seed=1)), OutputLayer("head", 3, WIDTH, has_bias=True)
+    usual, skewed = (with_closed_form_head(HEADLESS, layer, statistics, skew).tensors for skew in (1.0, 0.25))
+    np.testing.assert_allclose(skewed["head.weight"], 2 * usual["head.weight"], rtol=1e-5)
+
+
 def test_a_class_without_records_gets_a_row_of_the_usual_size_but_is_not_predicted():
     features, labels = sample(500, 1.0, seed=1)
     adapter = solved(statistics_of(features, labels, classes=4))
@@ -92,8 +98,8 @@ def test_one_class_or_constant_features_determine_no_head():
     ("sites", "expected"),
     [
         ([[10, 30], [20, 60]], 1.0),
-        ([[10, 10, 0, 0], [0, 0, 10, 10]], (0.5 / 0.75) ** 2),
-        ([[10, 0], [0, 10]], 0.1),
+        ([[10, 10, 0, 0], [0, 0, 10, 10]], 0.05),
+        ([[10, 10, 0], [0, 10, 10]], 0.525),
     ],
 )
 def test_the_skew_factor_falls_as_sites_hold_fewer_classes(sites, expected):
