@@ -43,7 +43,7 @@ class DemoOptions:
 
 async def demo(
     *,
-    rounds: Annotated[PositiveInt, Parameter(help="The number of training rounds.")] = 12,
+    rounds: Annotated[PositiveInt, Parameter(help="The number of training rounds.")] = 6,
     out: Annotated[
         Path, Parameter(help="The output folder: a new one, or that of an earlier demo, which is replaced.")
     ] = Path("runs/demo"),
@@ -59,7 +59,7 @@ async def demo(
 ) -> int:
     """Run a demo federation of five sites on this machine.
 
-    The sites train at different LoRA ranks. The demo takes about two minutes on two CPU cores and downloads nothing.
+    The sites train at different LoRA ranks. The demo takes about a minute on two CPU cores and downloads nothing.
     Settings, logs, results and the trained adapter are written to --out.
     """
     missing = [name for name in _NEEDED if find_spec(name) is None]
@@ -133,7 +133,7 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
             "local-only    trained for the same number of steps on the site's data only",
             "global        the federation's adapter",
             "personalized  the global adapter, fine-tuned further on the site's data",
-            "keeps         the personalized adapter, unless another is significantly better",
+            "keeps         the personalized adapter, unless another scores clearly higher",
             "All three use the same test set, including digits that are rare at the site.",
             "If fine-tuning forgets those digits, the site keeps the global adapter.",
         )
@@ -141,7 +141,7 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
     screen.say(energies(stories))
     if len(stories) > 1:
         screen.say(*_comparison(*stories))
-        screen.say("This model is tiny. On pretrained models, the two methods tie: `raflora docs results`")
+        screen.say("This model is tiny. For pretrained models, see `raflora docs results`")
 
 
 def _comparison(ours: RunRecord, rivals: RunRecord) -> Sequence[str]:

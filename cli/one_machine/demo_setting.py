@@ -14,7 +14,8 @@ from raflora.simulation.data import digits
 
 MARKER = "made-by-raflora-demo"  # a folder is only ever cleared if it contains this file
 _DOWNLOAD = {"raflora": 'download = "whole"\ncore = true', "flexlora": 'download = "slice"'}
-_SHRINKAGE = {"raflora": 'shrinkage = "sqrt-share"', "flexlora": ""}
+_AGGREGATION = {"raflora": 'shrinkage = "sqrt-share"\nmomentum = "auto"', "flexlora": ""}
+_OPTIMIZER = {"raflora": 'learning_rate = 1e-3\ncore_optimizer = "muon"', "flexlora": "learning_rate = 4e-3"}
 DIRICHLET_ALPHA = 1.0  # Dirichlet alpha: each site sees some digits often and others rarely
 
 
@@ -147,14 +148,14 @@ seed = {setting.seed}
 
 [aggregation]
 method = {_quoted(method)}
-{_SHRINKAGE[method]}
+{_AGGREGATION[method]}
 max_change = 4.0 # updates larger than this multiple of the typical update are clipped
 
 [training]
-learning_rate = 4e-3
+{_OPTIMIZER[method]}
 final_fraction = 0.2
 local_steps = 15
-batch_size = 32
+batch_size = 16
 """
 
 

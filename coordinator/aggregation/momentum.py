@@ -57,7 +57,7 @@ class Momentum:
         columns = merged.factors.lora_B + self.beta * change.astype(np.float64)
         # Slices are prefixes, so the directions must be orthogonal and sorted by strength again.
         rotation = np.linalg.eigh(columns.T @ columns)[1][:, ::-1]
-        basis = rotation.T @ rows
+        basis = rotation.T @ rows.astype(np.float64)
         moved = canonical(completed(columns @ rotation, basis, basis, merged.energy_lost, merged.certificate))
         return replace(merged, factors=moved.factors, singular_values=moved.singular_values)
 
