@@ -124,7 +124,8 @@ class AdapterConfig(Section):
     linear layer except the head."""
     modules_to_save: tuple[str, ...] = ()
     """Modules that are fully trained in addition to LoRA, such as a new classification head. They are averaged,
-    weighted by each client's number of examples. Empty: only LoRA is trained."""
+    weighted by each client's number of examples, unless `adapter.head` freezes them.
+    Empty: only LoRA is trained."""
     global_rank: Rank
     """LoRA rank of the global adapter, and the highest rank that any client trains. If core matrices are trained, this
     is also their size."""

@@ -11,7 +11,9 @@ _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
 download = "whole"                # each site downloads the full adapter and trains only its rank slice
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
-head = "closed-form"              # compute a classification head from statistics; see `raflora docs closed-form-head`
+"""
+_HEAD = """\
+head = "closed-form"              # compute the head from the sites' statistics; see `raflora docs closed-form-head`
 """
 _MASKED_RANKS = """\
 global_rank = {rank}
@@ -62,8 +64,9 @@ def default_sections(
     else:
         ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
         optimizer = _MUON.format(batch_size=8 if task == "causal-lm" else 16)  # each record has many labeled tokens
+    head = "" if method == "core" or task in ("causal-lm", "custom") else _HEAD
     return {
-        "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + _WIRE_DTYPE,
+        "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
         "training": _TRAINING.format(rate=learning_rate) + optimizer,
     }

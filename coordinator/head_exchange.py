@@ -17,7 +17,12 @@ from raflora.common.lora.statistics_file import (
     statistics_of,
 )
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
-from raflora.coordinator.aggregation.closed_form_head import label_impurity, skew_factor, with_closed_form_head
+from raflora.coordinator.aggregation.closed_form_head import (
+    label_impurity,
+    site_impurity,
+    skew_factor,
+    with_closed_form_head,
+)
 from raflora.coordinator.aggregation.secure_aggregation import wide_total
 from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
@@ -27,6 +32,8 @@ from raflora.coordinator.merging import AdapterDiverged, check_slices
 from raflora.coordinator.secure_aggregation.merging import inputs_of
 from raflora.coordinator.slices import read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs
+
+MIN_COVERAGE = 0.5  # of the records; with less, many of the head's rows would be random
 
 
 class NoHead(RafloraError):
@@ -46,8 +53,10 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
     if command.statistics_digest:
         content = blobs.verify(command.statistics_digest).read_bytes()
         total += decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
+    if command.masked is not None:  # the sites' class mixes are unknown, and the range of a secure sum is fixed
+        impurities = label_impurity(total.counts)
     previous = read_global_adapter(blobs, manifest, command.previous_digest)
-    adapter = solve_head(previous, total, command.site_impurities + impurities, manifest)
+    adapter = solve_head(command, previous, (total, impurities), manifest)
     statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
     return publication(command, total, impurities, (blobs.put_pieces(encoded_pieces(adapter)), statistics_digest))
 
@@ -55,9 +64,9 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
 def summed(statistics: Iterator[HeadStatistics]) -> tuple[HeadStatistics, float]:
     """Return the sum of the statistics and the sum of their label impurities, holding one at a time."""
     total = next(statistics)
-    impurities = label_impurity(total.counts)
+    impurities = site_impurity(total.counts)
     for each in statistics:
-        total, impurities = total + each, impurities + label_impurity(each.counts)
+        total, impurities = total + each, impurities + site_impurity(each.counts)
     return total, impurities
 
 
@@ -69,8 +78,17 @@ def publication(
     return PublishHead(command.attempt, *digests, missing, impurities, skew_factor(impurities, total.counts))
 
 
-def solve_head(previous: Adapter, total: HeadStatistics, site_impurities: float, manifest: Manifest) -> Adapter:
-    """Return the adapter with the head that the summed statistics determine. Raises NoHead."""
+def solve_head(
+    command: SumStatistics, previous: Adapter, sums: tuple[HeadStatistics, float], manifest: Manifest
+) -> Adapter:
+    """Return the adapter with the head for the sum of all statistics and the new sites' impurities. Raises NoHead."""
+    total, site_impurities = sums[0], command.site_impurities + sums[1]
+    records = sum(each.update.num_examples for each in command.inputs)
+    if not command.statistics_digest and total.counts.sum() < MIN_COVERAGE * records:
+        raise NoHead(
+            f"the statistics cover only {total.counts.sum():.0f} of {records} records, because sites withhold classes "
+            "with fewer than policy.min_class_records records"
+        )
     layer = manifest.closed_form_layer
     assert layer is not None, "the federation has no closed-form head"  # noqa: S101
     try:
@@ -91,7 +109,7 @@ def solve_head(previous: Adapter, total: HeadStatistics, site_impurities: float,
 def _summands(
     command: SumStatistics, manifest: Manifest, layer: OutputLayer, blobs: FileBlobs
 ) -> Iterator[HeadStatistics]:
-    """Yield the new statistics in the order of the client IDs. A secure sum counts as one site's."""
+    """Yield the new statistics in the order of the client IDs."""
     if command.masked is not None:
         yield _unmasked(command.masked, manifest, layer, blobs)
         return

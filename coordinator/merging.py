@@ -246,7 +246,9 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     learning_rate *= state.head.skew_factor if state.head else 1.0
     # An orthogonal step of a core has a root mean square of 1 / sqrt(rank), where AdamW's is at most CORE_STEP.
     of_muon = manifest.muon_ratio / sqrt(manifest.adapter.global_rank) / CORE_STEP
-    rule = ChangeRule(times, learning_rate, non_lora_scale=of_muon or float(state.freezes_head))
+    rule = ChangeRule(
+        times, learning_rate, core_scale=max(1.0, of_muon), by_factors=bool(of_muon) or state.freezes_head
+    )
     if not state.history:
         return rule
     report, _ = report_from_json(state.history[-1].report_json)

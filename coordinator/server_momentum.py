@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout
 from raflora.coordinator.aggregation.momentum import Momentum, StoredAdapter, coefficient_of
 from raflora.coordinator.federation.step import Aggregate
@@ -17,8 +17,10 @@ def momentum_of(
     beta = coefficient_of(manifest.aggregation.momentum, [each.update.num_examples for each in command.inputs])
     if not beta or command.number < 2:
         return None
-    # The initial adapter is not kept after round 1, but the manifest determines it.
-    return Momentum(beta, adapter_of(command.earlier_digest) if command.earlier_digest else manifest.first_adapter())
+    if command.earlier_digest:
+        return Momentum(beta, adapter_of(command.earlier_digest))
+    # The initial adapter is not kept after round 1, but the manifest determines it. Its product is zero at any rank.
+    return Momentum(beta, slice_adapter(manifest.first_adapter(), 1, scaling=1.0))
 
 
 def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:

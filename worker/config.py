@@ -241,7 +241,7 @@ class SitePolicy(Section):
     max_local_steps: int = Field(default=100_000, ge=1)
     """Maximum number of optimizer steps in one training task."""
     max_learning_rate: float = Field(default=1.0, gt=0)
-    """Maximum learning rate that a training task may request."""
+    """Maximum learning rate that a training task may request. It does not bound Muon's step size."""
     max_task_seconds: float = Field(default=86_400.0, gt=0)
     """Time limit for each of a task's training, download and upload. A task that exceeds it is stopped and reported
     as failed. The default is one day."""

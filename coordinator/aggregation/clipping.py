@@ -13,7 +13,7 @@ and half of the clients must be broken in the same way to raise that bound. The 
 matrices, form a partition of their own. If no client is clipped, the result is bit-identical to that without clipping.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Array, Factors
+from raflora.common.lora.core_matrix import step_scale
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
@@ -37,9 +38,12 @@ class ChangeRule:
     times: float  # the clipping threshold, as a multiple of the usual change
     learning_rate: float
     pace: float = _FIRST_PACE
-    # If positive, only the factors define the usual change, and the change of the non-LoRA tensors is divided by this.
-    # A frozen head does not change, and Muon moves the cores by another amount than AdamW does.
-    non_lora_scale: float = 0.0
+    core_scale: float = 1.0  # how much further than with AdamW the cores that are trained with slices may move
+    by_factors: bool = False  # only the factors define the usual change, because the head is frozen or Muon is used
+
+    def scale_of(self, tensor: str, cores: Set[str]) -> float:
+        """Return the unit of a non-LoRA tensor's change. `cores` names the core matrices trained with slices."""
+        return step_scale(tensor, cores) * (self.core_scale if tensor in cores else 1.0)
 
 
 @dataclass(frozen=True)
@@ -133,9 +137,8 @@ def square_of(previous: Array, values: Iterable[Array]) -> Matrix:
 def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     """Return the fraction of each change to keep, and the clipping statistics for the report."""
     reference = changes
-    if rule.non_lora_scale and changes.numbers[0]:
+    if rule.by_factors and changes.numbers[0]:
         reference = replace(changes, beside=np.zeros_like(changes.beside), numbers=(changes.numbers[0], 0))
-        changes = replace(changes, beside=changes.beside / rule.non_lora_scale**2)
     steps, overall = np.asarray(changes.steps, np.float64), _distances(reference) / rule.learning_rate
     usual = np.array([_usual(rule, overall, steps, client) for client in range(len(steps))])
     kept, clipped, furthest = KeptFractions(), [], 0.0

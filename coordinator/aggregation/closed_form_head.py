@@ -57,8 +57,13 @@ def label_impurity(counts: Numbers) -> float:
     return total - float(counts @ counts) / total if total else 0.0
 
 
+def site_impurity(counts: Numbers) -> float:
+    """Return a site's `label_impurity`. A site that has every class sees every contrast, so it counts as balanced."""
+    return label_impurity(np.full(len(counts), counts.mean()) if counts.all() else counts)
+
+
 def skew_factor(site_impurities: float, counts: Numbers) -> float:
-    """Return the factor for all sites' learning rates, from the sum of their `label_impurity` and the overall counts.
+    """Return the factor for all sites' learning rates, from the sum of their `site_impurity` and the overall counts.
 
     It is 1 if every site has the overall class mix. A site with one or two classes sees few contrasts, and large steps
     then distort the features more than they improve them. One factor for all sites keeps their mean unbiased.

@@ -26,7 +26,6 @@ from raflora.common.lora.core_matrix import (
     name_of_core,
     prepare_for_core_training,
     slice_core_names,
-    step_scale,
 )
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.certificate import worst_of
@@ -223,7 +222,9 @@ def _clipped_stored(job: AggregationJob, run: MapFunction) -> tuple[KeptFraction
         squares=_summed(
             run(partial(_squares_stored, job), [m.name for m in spec.modules]), len(job.inputs), job.global_rank
         ),
-        beside=_summed(run(partial(_square_stored, job), [tensor.name for tensor in spec.tensors]), len(job.inputs)),
+        beside=_summed(
+            run(partial(_square_stored, job, job.rule), [tensor.name for tensor in spec.tensors]), len(job.inputs)
+        ),
         numbers=(sum(m.out_features + m.in_features for m in spec.modules), sum(prod(t.shape) for t in spec.tensors)),
     )
     return clip(job.rule, changes)
@@ -239,7 +240,7 @@ def _clipped(
     scalings, cores = [update.scaling for update in updates], slice_core_names(previous.modules, previous.tensors)
     squares = (squares_of(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules)
     beside = (
-        square_of(before, [u.adapter.tensors[name] for u in updates]) / step_scale(name, cores) ** 2
+        square_of(before, [u.adapter.tensors[name] for u in updates]) / rule.scale_of(name, cores) ** 2
         for name, before in tensors
     )
     changes = Changes(
@@ -344,8 +345,8 @@ def _squares_stored(job: AggregationJob, name: str) -> Matrix:
     return squares_of(started, _parts(job, name), [entry.scaling for entry in job.inputs])
 
 
-def _square_stored(job: AggregationJob, name: str) -> Matrix:
-    return square_of(_previous_tensor(job, name), _values(job, name)) / step_scale(name, job.cores) ** 2
+def _square_stored(job: AggregationJob, rule: ChangeRule, name: str) -> Matrix:
+    return square_of(_previous_tensor(job, name), _values(job, name)) / rule.scale_of(name, job.cores) ** 2
 
 
 def _previous_module(job: AggregationJob, name: str) -> Factors:

@@ -49,7 +49,9 @@ def explain_head(state: State) -> str:
     others = sum(client.client_id not in counted for client in state.enrolled_to_train)
     without = f"; {others} more {'trains' if others == 1 else 'train'} with it but sent none" if others else ""
     failed = f"; the latest exchange failed: {head.failure}" if head.failure else ""
-    return f"computed from the statistics of {sites} and frozen; {classes}{without}{failed}"
+    skew = f"; sites hold few classes each, so they train at {head.skew_factor:.2g} times the learning rate"
+    slowed = skew if head.skew_factor < 1 else ""
+    return f"computed from the statistics of {sites} and frozen; {classes}{without}{slowed}{failed}"
 
 
 def _at_the_end(state: State) -> str:

@@ -226,14 +226,14 @@ class _FederationDriver:
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
             total, impurities = summed(self._statistics(opened, layer, callbacks))
-            adapter = solve_head(self.standing.adapter, total, impurities, manifest)
+            (command,) = pending(self.standing.state)
+            assert isinstance(command, SumStatistics), "all clients have sent their statistics"  # noqa: S101
+            adapter = solve_head(command, self.standing.adapter, (total, impurities), manifest)
         except (NoHead, *DIVERGENCES) as error:
             self.ask(AbortRound(opened.number, _failure_reason(error)))
             return
         stored = digest_of(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
         self.standing = replace(self.standing, adapter=adapter)
-        (command,) = pending(self.standing.state)
-        assert isinstance(command, SumStatistics), "all clients have sent their statistics"  # noqa: S101
         self.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored)))
 
     def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[HeadStatistics]:

@@ -20,10 +20,14 @@ DIVERGED, STOPPED = "diverged", "stopped"
 def results_of(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedClient], state: State) -> Results:
     """Return a run's measurements for every published round."""
     bodies = [(record, json.loads(record.report_json)) for record in state.history]
-    key = run.key
+    key, skew = run.key, state.head.skew_factor if state.head else 1.0
+
+    def rate_of(number: int) -> float:
+        return skew * manifest.learning_rate(number)
+
     return Results(
         runs=(_run_row(run, manifest, population, state),),
-        rounds=tuple(_round_row(key, manifest, record, body) for record, body in bodies),
+        rounds=tuple(_round_row(key, rate_of(record.number), record, body) for record, body in bodies),
         partitions=tuple(row for record, body in bodies for row in _partition_rows(key, record, body)),
         accuracy=tuple(
             AccuracyRow(key=key, round=record.number, **measured)
@@ -66,14 +70,14 @@ def _initial_energy_ratio(reports: Sequence[RoundReport]) -> float:
     return 0.0 if first is None else (1.0 - first.rho) / first.rho
 
 
-def _round_row(key: RunKey, manifest: Manifest, record: RoundRecord, body: dict[str, Any]) -> RoundRow:
+def _round_row(key: RunKey, learning_rate: float, record: RoundRecord, body: dict[str, Any]) -> RoundRow:
     report, measured = RoundReport.from_json(body["report"]), body["simulation"]
     updates = [contribution.update for contribution in record.contributions]
     num_examples = sum(update.num_examples for update in updates)
     return RoundRow(
         key=key,
         round=record.number,
-        learning_rate_now=manifest.learning_rate(record.number),
+        learning_rate_now=learning_rate,
         train_loss=sum(update.metrics["train_loss"] * update.num_examples for update in updates) / num_examples,
         contributors=len(updates),
         rho=report.rho,

@@ -158,14 +158,15 @@ def test_the_folder_of_an_earlier_demo_is_replaced(tmp_path: Path) -> None:
     assert {path.name for path in setting.folder.iterdir()} == {MARKER, "base-model", "data"}
 
 
-def test_two_methods_get_the_same_settings(tmp_path: Path) -> None:
+def test_two_methods_differ_only_in_their_own_settings(tmp_path: Path) -> None:
     setting = one_site(tmp_path / "demo")
     prepare(setting)
     ours, rivals = (write_settings(setting, method) for method in ("raflora", "flexlora"))
     for path in (ours.coordinator, ours.workers["site-a"]):
         text, rival = (each.read_text(encoding="utf-8") for each in (path, rivals.folder / path.name))
         text = text.replace("raflora", "flexlora").replace('download = "whole"\ncore = true', 'download = "slice"')
-        assert text.replace('shrinkage = "sqrt-share"', "") == rival
+        text = text.replace('learning_rate = 1e-3\ncore_optimizer = "muon"', "learning_rate = 4e-3")
+        assert text.replace('shrinkage = "sqrt-share"\nmomentum = "auto"', "") == rival
 
 
 @pytest.mark.parametrize(("loaded", "agrees"), [(0.887, True), (0.887 + 1e-7, True), (0.887 + 1 / 300, False)])

@@ -10,7 +10,7 @@ from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares
 from raflora.coordinator.aggregation.closed_form_head import (
     MAX_MARGIN,
-    label_impurity,
+    site_impurity,
     skew_factor,
     with_closed_form_head,
 )
@@ -97,11 +97,12 @@ def test_one_class_or_constant_features_determine_no_head():
 @pytest.mark.parametrize(
     ("sites", "expected"),
     [
-        ([[10, 30], [20, 60]], 1.0),
+        ([[10, 30, 0], [20, 60, 0]], 1.0),
+        ([[10, 90], [90, 10]], 1.0),
         ([[10, 10, 0, 0], [0, 0, 10, 10]], 0.05),
         ([[10, 10, 0], [0, 10, 10]], 0.525),
     ],
 )
 def test_the_skew_factor_falls_as_sites_hold_fewer_classes(sites, expected):
     counts = np.array(sites, float)
-    assert skew_factor(sum(map(label_impurity, counts)), counts.sum(axis=0)) == pytest.approx(expected)
+    assert skew_factor(sum(map(site_impurity, counts)), counts.sum(axis=0)) == pytest.approx(expected)

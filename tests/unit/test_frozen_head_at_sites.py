@@ -59,7 +59,11 @@ def test_an_invalid_muon_step_is_refused(muon_step: float) -> None:
 
 def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> None:
     plan = replace(TRAINING.plan, freezes_head=True, muon_step=0.05)
-    older = {name: value for name, value in asdict(plan).items() if name not in ("seed", "freezes_head", "muon_step")}
+    older = {
+        name: value
+        for name, value in asdict(plan).items()
+        if name not in ("seed", "freezes_head", "muon_step", "skew_factor")
+    }
     expected = hashlib.sha256(json.dumps(older, sort_keys=True).encode()).hexdigest()
     assert participant(replace(TRAINING, plan=plan)).plan == expected
 

@@ -8,8 +8,21 @@ import torch
 from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
 from transformers import Trainer, TrainingArguments, default_data_collator
 
-from raflora.common.lora.adapter import CORE, Adapter, slice_adapter
+from raflora.common.lora.adapter import (
+    CORE,
+    Adapter,
+    AdapterSpec,
+    Factors,
+    ModuleShape,
+    TensorShape,
+    initial_adapter,
+    slice_adapter,
+)
+from raflora.common.lora.core_matrix import CORE_STEP, prepare_for_core_training
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.coordinator.aggregation.clipping import ChangeRule
+from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer import muon
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
@@ -29,6 +42,11 @@ EXAMPLES = [{"input_ids": ids, "labels": number % 2} for number, ids in enumerat
 def model(tmp_path_factory):
     folder = save_distilbert(tmp_path_factory.mktemp("distilbert"))
     return load_model(ModelConfig(path=str(folder), device="cpu", offline=True), DISTILBERT_ORDER)
+
+
+@pytest.fixture(autouse=True)
+def _full_steps_on_flat_losses(monkeypatch):
+    monkeypatch.setattr(muon, "MIN_SLOPE", 1e-9)  # the untrained model's loss is nearly flat
 
 
 def start(model, gain=1.0):
@@ -73,6 +91,12 @@ def test_a_steeper_loss_gets_a_smaller_step_although_gradients_are_clipped(model
     assert steep / steeper == pytest.approx(10, rel=0.1)
 
 
+def test_a_vanishing_gradient_gets_a_vanishing_step(model, monkeypatch):
+    monkeypatch.undo()
+    flat, flatter = (np.linalg.norm(cores_of(trained(model, FROZEN, gain=gain))) for gain in (1e-2, 1e-3))
+    assert flat / flatter == pytest.approx(10, rel=0.1)
+
+
 def test_a_long_round_takes_smaller_steps(model, monkeypatch):
     usual = cores_of(trained(model, FROZEN))
     monkeypatch.setattr(muon, "FULL_STEPS", 0.25)
@@ -114,3 +138,15 @@ def test_a_user_s_trainer_steps_the_cores_with_muon_and_the_rest_with_its_optimi
     np.testing.assert_allclose(np.linalg.norm(cores_of(found), 2, axis=(1, 2)), PLAN.muon_step, rtol=0.3)
     assert not np.array_equal(found.tensors["classifier.bias"], given.tensors["classifier.bias"])
     assert "training_step" not in vars(trainer)
+
+
+@pytest.mark.parametrize(("tensor", "is_clipped"), [("q.core", False), ("head", True)])
+def test_clipping_allows_muon_s_larger_steps_only_to_the_cores(tensor, is_clipped):
+    previous = initial_adapter(AdapterSpec((ModuleShape("q", 9, 9),), (TensorShape("head", (4, 4)),)), 4, seed=0)
+    started = prepare_for_core_training(previous)
+    factors = {"q": Factors(started.modules["q"].lora_A + 0.01, started.modules["q"].lora_B + 0.01)}
+    moved = {**started.tensors, tensor: started.tensors[tensor] + 0.1 * (CORE_STEP if tensor == "q.core" else 1)}
+    updates = [EffectiveUpdate(name, Adapter(factors, moved), 5) for name in ("ada", "bob")]
+    rule = ChangeRule(4.0, 0.01, core_scale=5.0, by_factors=True)
+    report = aggregate_adapters(previous, updates, MethodOptions("raflora"), rule=rule).report
+    assert bool(report.clipping.clipped) == is_clipped

@@ -3,11 +3,12 @@
 A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
 fast as the strong ones. With the orthogonalized momentum O, the gradient G and S steps in the round:
 
-    K -= muon_step  min(1, MAX_SLOPE / slope)  min(1, sqrt(FULL_STEPS / S))  O        slope = sum over cores of <G, O>
+    K -= muon_step  min(1, MAX_SLOPE / slope, slope / MIN_SLOPE)  min(1, sqrt(FULL_STEPS / S))  O
 
-The slope is the fall of the loss per unit step. It grows with the number of adapted layers and differs tenfold between
-models, so bounding it lets one setting serve all. The last factor keeps a long round from drifting further than a short
-one, since the noise of S steps grows with sqrt(S).
+The slope, the sum of <G, O> over the cores, is the fall of the loss per unit step. It grows with the number of adapted
+layers and differs tenfold between models, so bounding it lets one setting serve all. It vanishes once the records are
+fitted, and the steps then shrink too. The last factor keeps a long round from drifting further than a short one, since
+the noise of S steps grows with sqrt(S).
 
 The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
 bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
@@ -26,7 +27,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.model.core_with_slice import core_parameters
 
 MOMENTUM = 0.8  # lower than Muon's usual 0.95, because a round may have only a few steps
-MAX_SLOPE = 4.0
+MIN_SLOPE, MAX_SLOPE = 1.0, 4.0
 FULL_STEPS = 8
 _SLOPE_DECAY = 0.95  # per step; the slope is a decaying maximum, so that one easy batch does not get a large step
 _ITERATIONS = 5
@@ -95,7 +96,8 @@ class _Muon(TrainerCallback):
         self._slope = torch.maximum(_SLOPE_DECAY * self._slope, (gradients * directions).sum())
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
         size = self._step_size * warmed_up * min(1.0, sqrt(FULL_STEPS / state.max_steps))
-        directions *= is_finite * size * MAX_SLOPE / self._slope.clamp(min=MAX_SLOPE) / CORE_STEP
+        share = torch.minimum(MAX_SLOPE / self._slope.clamp(min=MAX_SLOPE), self._slope / MIN_SLOPE)
+        directions *= is_finite * size * share / CORE_STEP
         for core, step in zip(self._cores, directions, strict=True):
             core.detach().sub_(step.to(core.device))
             core.grad = None

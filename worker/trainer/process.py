@@ -350,6 +350,7 @@ class _Trainer:
                 min_records=request.min_records,
                 report=progress,
                 group=group,
+                class_counts=session.data.class_counts,
             )
 
         statistics, _ = session.evaluating.fit(

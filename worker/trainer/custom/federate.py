@@ -4,7 +4,7 @@ import gc
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sized
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from math import isfinite
 from os import PathLike
@@ -20,6 +20,7 @@ from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.custom.join import Round, join_with_privacy_check
 from raflora.worker.trainer.custom.metrics import OUTCOMES, EvaluationResult, Metrics
 from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
+from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.training import TIMING_METRICS
 
@@ -36,7 +37,8 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
 
     The model, data, loss, collator, precision and callbacks remain the trainer's. The federation's training plan sets
     the length of a round, the learning rate, batch size, weight decay, warmup and seed. No checkpoints are written
-    during training. If the trainer has an `eval_dataset`, the site also evaluates every published adapter.
+    during training. With `training.core_optimizer = "muon"`, Muon replaces the trainer's optimizer for the core
+    matrices. If the trainer has an `eval_dataset`, the site also evaluates every published adapter.
 
     If the settings contain `policy.privacy`, training uses DP-SGD: each record is processed as a separate batch, and
     its gradient is clipped. Trainer options that would break the privacy guarantee are rejected.
@@ -93,7 +95,8 @@ def _train_round(trainer: Any, round: Round, memory: MicroBatch, callback: "_Rou
     """Train one round according to its plan and return the result of `trainer.train()`."""
 
     def train(at_most: int) -> Any:
-        with applying_plan(trainer, round.plan, at_most), applying_dp_sgd(trainer, round.privacy):
+        frozen = head_frozen(round._site._live) if round.plan.freezes_head else nullcontext()
+        with frozen, applying_plan(trainer, round.plan, at_most), applying_dp_sgd(trainer, round.privacy):
             return trainer.train()
 
     def restart(at_most: int) -> Any:

@@ -425,7 +425,7 @@ class Site:
     def _begin(self, order: PendingRequest, request: Train) -> Round:
         self._load_adapter(request)
         set_dropout(self._live, request.plan.lora_dropout)
-        make_trainable(self._live, freezes_lora_A=request.plan.freezes_lora_A)
+        make_trainable(self._live, freezes_lora_A=request.plan.freezes_lora_A, freezes_head=request.plan.freezes_head)
         self._live.live.train()
         self._round = Round(self, order, request)
         return self._round

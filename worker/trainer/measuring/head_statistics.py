@@ -29,13 +29,16 @@ def collect_statistics(
     min_records: int,
     report: Report,
     group: Group = SINGLE_PROCESS,
+    class_counts: Sequence[int] = (),
 ) -> HeadStatistics:
     """Return the statistics of the base model's features, using the head that is loaded and ignoring the LoRA factors.
 
     A class with fewer than `min_records` records is withheld: it contributes to none of the sums. In a process group,
-    each process reads a part of the examples, and all get the statistics of the whole.
+    each process reads a part of the examples, and all get the statistics of the whole. `class_counts` saves a pass
+    over the examples, which may have to decode every image.
     """
-    records = Counter(label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
+    labels_of_records = (label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
+    records = class_counts or Counter(labels_of_records)
     classes, width, mine = layer.num_classes, layer.width, part_of(len(examples), group)
     sent = torch.tensor([label for label in range(classes) if records[label] >= max(1, min_records)], dtype=torch.long)
     counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))

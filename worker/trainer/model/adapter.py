@@ -241,7 +241,7 @@ def live_factors(model: LiveAdapter) -> list[tuple[nn.Parameter, nn.Parameter]]:
     return [(layer.lora_A[name].weight, layer.lora_B[name].weight) for layer in layers]
 
 
-def make_trainable(model: LiveAdapter, *, freezes_lora_A: bool = False) -> None:
+def make_trainable(model: LiveAdapter, *, freezes_lora_A: bool = False, freezes_head: bool = False) -> None:
     """Unfreeze everything that is aggregated. PEFT loads adapters frozen, and some initializations freeze a factor."""
     cores = live_cores(model.layers, model.adapter_name)
     for core in cores.values():
@@ -250,7 +250,7 @@ def make_trainable(model: LiveAdapter, *, freezes_lora_A: bool = False) -> None:
         lora_A.requires_grad_(not freezes_lora_A)
         lora_B.requires_grad_(True)
     for head in model.heads.values():
-        head.requires_grad_(True)
+        head.requires_grad_(not freezes_head)
 
 
 def _labels_of(base: Any, ordered: tuple[str, ...]) -> tuple[str, ...]:
