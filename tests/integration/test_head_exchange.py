@@ -123,7 +123,7 @@ async def test_the_head_is_frozen_for_an_older_worker_and_recomputed_for_a_late_
     assert build_overview(between, ())["head"] == between.head
 
 
-async def test_bad_statistics_are_refused_and_a_single_class_leaves_the_head_to_training(tmp_path: Path) -> None:
+async def test_bad_statistics_are_refused_and_too_few_records_leave_the_head_to_training(tmp_path: Path) -> None:
     async with serving(federation(tmp_path, rounds__min_clients=1)) as address, observing(address) as observer:
         ada = await offering(address, "ada")
         task, good = await ada.fetch_task(), statistics_of("ada", WIDE)
@@ -136,7 +136,7 @@ async def test_bad_statistics_are_refused_and_a_single_class_leaves_the_head_to_
         training, status = await ada.fetch_task(), await observer.see()
         await ada.rpc.close()
     assert (training.round, training.plan.freezes_head) == (1, False)
-    assert status.head.startswith("trained with the adapter instead of computed, because the statistics cover 1 of 3")
+    assert "instead of computed, because the statistics cover only 19 of 40 records" in status.head
 
 
 async def first_slice(config: CoordinatorConfig) -> bytes:

@@ -9,9 +9,9 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
-UNUSED = {  # the fields that a federation without a closed-form head does not write
+UNUSED = {  # the fields that a federation without a closed-form head or momentum does not write
     "head": True,
-    "rules": {"exchanges_statistics", "min_organisations"},
+    "rules": {"exchanges_statistics", "min_organisations", "has_momentum"},
     "clients": {"__all__": {"profile": {"sends_statistics", "organisation"}}},
 }
 

@@ -21,11 +21,14 @@ _MAX_OFFSET = 3.0  # a class that the head was computed without has an overall s
 
 
 @contextmanager
-def adjusted_logits(model: AdaptedModel, examples: Sequence[Example], class_counts: Sequence[int]) -> Iterator[None]:
-    """Add the site's offsets to the logits within the context. Without `class_counts`, the labels are counted."""
+def adjusted_logits(model: AdaptedModel, examples: Sequence[Example], class_counts: Sequence[int]) -> Iterator[float]:
+    """Add the site's offsets to the logits within the context. Without `class_counts`, the labels are counted.
+
+    Yields the `full_loss` for Muon, 1 / m^2 for m equally frequent classes, which matters only with very few classes.
+    """
     layer = output_layer_of(model.spec, len(model.labels))
     if layer is None:
-        yield
+        yield 0.0
         return
     output = output_module(model, layer)
     counts = np.asarray(class_counts, np.float64) if class_counts else _count(examples, layer.num_classes)
@@ -33,7 +36,7 @@ def adjusted_logits(model: AdaptedModel, examples: Sequence[Example], class_coun
     offsets = torch.from_numpy(_offsets(counts, overall)).to(model.device, torch.float32)
     hook = output.register_forward_hook(lambda _layer, _inputs, logits: logits + offsets)
     try:
-        yield
+        yield float(np.sum((counts / max(counts.sum(), 1.0)) ** 2) ** 2)
     finally:
         hook.remove()
 

@@ -10,6 +10,10 @@ layers and differs tenfold between models, so bounding it lets one setting serve
 fitted, and the steps then shrink too. The last factor keeps a long round from drifting further than a short one, since
 the noise of S steps grows with sqrt(S).
 
+With `full_loss`, MAX_SLOPE and all steps, AdamW's too, are also multiplied by min(1, loss / full_loss). A site with one
+class always gains from moving every input toward that class. With steps of a fixed size it would never yield to the
+sites that this harms, and the model would end up predicting one class.
+
 The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
 bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
 """
@@ -35,20 +39,20 @@ _COEFFICIENTS = 3.4445, -4.7750, 2.0315
 
 
 @contextmanager
-def muon_for_cores(trainer: Any, model: torch.nn.Module, plan: TrainingPlan) -> Iterator[None]:
+def muon_for_cores(trainer: Any, model: torch.nn.Module, plan: TrainingPlan, full_loss: float = 0.0) -> Iterator[None]:
     """Within the context, make the Trainer step the model's core matrices with Muon, if the plan says so."""
     cores = core_parameters(model) if plan.muon_step else []
     if not cores:
         yield
         return
-    muon, training_step = _Muon(cores, plan.muon_step), trainer.training_step
+    muon, training_step = _Muon(cores, plan.muon_step, full_loss), trainer.training_step
     replaced = vars(trainer).get("training_step")
 
     def recording_step(*given: Any, **named: Any) -> Any:
         # No callback sees the gradients before they are clipped, which would hide the slope.
         loss = training_step(*given, **named)
         scaler = trainer.accelerator.scaler
-        muon.record(1.0 if scaler is None else scaler.get_scale())
+        muon.record(loss, 1.0 if scaler is None else scaler.get_scale())
         return loss
 
     trainer.training_step = recording_step
@@ -75,19 +79,23 @@ def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:
 class _Muon(TrainerCallback):
     """A callback that steps the cores and removes their gradients, so that any optimizer of the Trainer skips them."""
 
-    def __init__(self, cores: list[torch.Tensor], step_size: float) -> None:
+    def __init__(self, cores: list[torch.Tensor], step_size: float, full_loss: float) -> None:
         self._cores = cores
         self._step_size = step_size
+        self._full_loss = full_loss
         self._velocity = cores[0].new_zeros(len(cores), *cores[0].shape)
         self._gradients = torch.zeros_like(self._velocity)
         self._slope = cores[0].new_zeros(())
+        self._loss = 0.0  # a decaying maximum, like the slope
+        self._losses: list[torch.Tensor] = []  # of this step's micro-batches
 
-    def record(self, loss_scale: float) -> None:
-        """Copy the gradients accumulated so far, as gradients of K."""
+    def record(self, loss: torch.Tensor, loss_scale: float) -> None:
+        """Keep a micro-batch's share of the loss, and the gradients accumulated so far as gradients of K."""
+        self._losses.append(loss.detach())
         found = [torch.zeros_like(core) if core.grad is None else core.grad for core in self._cores]
         self._gradients = torch.stack([each.to(self._velocity.device) for each in found]) / (loss_scale * CORE_STEP)
 
-    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
+    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:
         """Take a step with Nesterov momentum."""
         is_finite = self._gradients.isfinite().all()  # in float16, the Trainer skips a step that overflowed
         gradients = torch.where(is_finite, self._gradients, 0.0)
@@ -96,8 +104,19 @@ class _Muon(TrainerCallback):
         self._slope = torch.maximum(_SLOPE_DECAY * self._slope, (gradients * directions).sum())
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
         size = self._step_size * warmed_up * min(1.0, sqrt(FULL_STEPS / state.max_steps))
-        share = torch.minimum(MAX_SLOPE / self._slope.clamp(min=MAX_SLOPE), self._slope / MIN_SLOPE)
-        directions *= is_finite * size * share / CORE_STEP
+        unfitted = self._unfitted()
+        for group in given["optimizer"].param_groups if unfitted < 1 else ():
+            group["lr"] *= unfitted  # the scheduler sets it again after the step
+        share = torch.minimum(unfitted * MAX_SLOPE / self._slope.clamp(min=1e-20), self._slope / MIN_SLOPE).clamp(max=1)
+        directions *= is_finite * size * unfitted * share / CORE_STEP
         for core, step in zip(self._cores, directions, strict=True):
             core.detach().sub_(step.to(core.device))
             core.grad = None
+
+    def _unfitted(self) -> float:
+        """Return min(1, loss / full_loss), and forget this step's losses."""
+        losses, self._losses = self._losses, []
+        if not self._full_loss:
+            return 1.0
+        self._loss = max(_SLOPE_DECAY * self._loss, float(torch.stack(losses).sum()))
+        return min(1.0, self._loss / self._full_loss)

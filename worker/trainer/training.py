@@ -145,8 +145,8 @@ def train(
         trainer.extra_loss = lambda: _pruning_loss(model, pruning)
     started = time.monotonic()
     # A run with its own decay is personalization, which should learn the site's class mix.
-    adjusted = adjusted_logits(model, examples, class_counts) if plan.freezes_head and not decays else nullcontext()
-    with frozen_by_plan(model, plan), adjusted, muon_for_cores(trainer, model.live, plan):
+    adjusted = adjusted_logits(model, examples, class_counts) if plan.freezes_head and not decays else nullcontext(0.0)
+    with frozen_by_plan(model, plan), adjusted as full_loss, muon_for_cores(trainer, model.live, plan, full_loss):
         result = _run(trainer, trainer.train)
     seconds = time.monotonic() - started
     check_finite(trainer.model)
