@@ -117,7 +117,7 @@ soak: setup  ## a soak test with seeded faults that checks for leaks: make soak 
 	mkdir -p runs
 	$(BIN)/python -m benchmarks.load.soak --minutes $(or $(MINUTES),60) --seed $(or $(SEED),1) --figure runs/soak.png
 
-picture: setup  ## redraw the README's plot from the last demo's results
+picture: setup  ## redraw the energy plot from the last demo's results
 	$(BIN)/python -m benchmarks.collapse_picture runs/demo/results.json docs/images/energy.png
 
 rank-collapse: setup  ## BANKING77 with 40 clients, about five minutes: make rank-collapse RAFLORA_DATA=/folder/with/banking77

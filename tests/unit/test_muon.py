@@ -99,14 +99,14 @@ def test_a_vanishing_gradient_gets_a_vanishing_step(model, monkeypatch):
 
 def test_a_site_whose_only_class_is_already_predicted_hardly_moves_the_adapter(model):
     def changes(label):
-        given = start(model)
+        given = start(model, gain=1e-4)
         model.heads["classifier"].bias.data[0] = 8.0
         examples = [{**example, "labels": label} for example in EXAMPLES]
         train(model, examples, FROZEN, collator=default_data_collator, memory_batch=4, report=lambda *_: None)
         found, name = read_adapter(model), model.spec.modules[0].name
         return np.abs(cores_of(found)).max(), np.abs(found.modules[name].lora_B - given.modules[name].lora_B).max()
 
-    assert all(satisfied < harmed / 100 for satisfied, harmed in zip(changes(0), changes(1), strict=True))
+    np.testing.assert_array_less(100 * np.array(changes(0)), changes(1))
 
 
 def test_a_long_round_takes_smaller_steps(model, monkeypatch):
