@@ -1,51 +1,34 @@
-"""The README's figures equal those in the CSV files that it links to."""
+"""The figures of the pooled-training benchmark in the README and the manual equal those in its CSV file."""
 
 import csv
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
 
-from raflora.cli.main import main
-
 ROOT = Path(__file__).resolve().parent.parent
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-ARMS = {
-    "raFLoRA, default method": "raflora-core-128",
-    "raFLoRA, the paper's rule": "raflora-paper",
-    "FlexLoRA": "flexlora",
-    "FLoRA": "flora",
-    "Every site at rank 64": "all-rank-64",
-    "Every site at rank 4": "all-rank-4",
-    "Local-only training": "alone",
-}
-RESULTS = README.partition("## Results")[2].partition("\n## ")[0]
-HEADER, _, *ROWS = ([cell.strip() for cell in line.strip("|").split("|")] for line in re.findall(r"(?m)^\|.*", RESULTS))
-FILES = [re.search(r"\((docs/results/\S+\.csv)\)", cell)[1] for cell in HEADER[1:]]
+ARMS = ("pooled", "default", "default of 0.3.0", "FlexLoRA", "local-only")
 
 
-def rows_of(path, runs="3"):
-    lines = [line for line in (ROOT / path).read_text(encoding="utf-8").splitlines() if not line.startswith("#")]
-    return {row["arm"]: row for row in csv.DictReader(lines) if row["runs"] == runs}
+def measured_rows():
+    lines = (ROOT / "docs/results/pooled.csv").read_text(encoding="utf-8").splitlines()
+    settings = {}
+    for row in csv.DictReader(line for line in lines if not line.startswith("#")):
+        settings.setdefault((row["experiment"], row["setting"]), {})[row["arm"]] = row
+    return [
+        [setting, *(score_of(arms.get(arm)) for arm in ARMS), f"{float(arms['default']['over_pooled']):.2f}"]
+        for (_, setting), arms in settings.items()
+    ]
 
 
-@pytest.mark.parametrize("path", FILES)
-def test_each_column_of_the_results_table_equals_its_csv(path):
-    measured = rows_of(path)
-    expected = {name: "{own_ranks} ± {own_ranks_sd}".format(**measured[arm]) for name, arm in ARMS.items()}
-    assert {row[0]: row[1 + FILES.index(path)] for row in ROWS} == expected
+def score_of(row):
+    if row is None:
+        return "not run"
+    return f"{float(row['score']):.3f}" if row["metric"] == "loss" else f"{100 * float(row['score']):.1f}"
 
 
-def test_the_gap_to_pooled_training_equals_its_csv():
-    measured = rows_of("docs/results/pooled-texts.csv", runs="1")
-    arms = ("default", "pooled", "default-3-sites", "pooled-3-sites")
-    assert re.findall(r"([\d.]+) %", RESULTS) == [measured[arm]["own_ranks"] for arm in arms]
-
-
-def test_the_learning_rates_are_those_of_the_runs_and_of_init(tmp_path):
-    found = re.search(r"That is (\S+) for the\s+default method, whereas `raflora init` writes (\S+)\. ", RESULTS)
-    tuned, written = map(float, found.groups())
-    assert {float(rows_of(path)["raflora-core-128"]["learning_rate"]) for path in FILES} == {tuned}
-    assert main(["init", str(tmp_path / "fed")]) == 0
-    assert tomllib.loads((tmp_path / "fed/federation.toml").read_text())["training"]["learning_rate"] == written
+@pytest.mark.parametrize("page", ["README.md", "docs/explanation/results.md"])
+def test_the_table_has_every_setting_of_the_csv_file_with_its_figures(page):
+    table = re.search(r"(?m)^\| Model, data and metric .*\n(\|.*\n)+", (ROOT / page).read_text(encoding="utf-8"))[0]
+    _, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
+    assert [row[1:] for row in rows] == measured_rows()
