@@ -146,7 +146,7 @@ class AdapterConfig(Section):
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
-    without such a head. `raflora init` writes `closed-form`."""
+    without such a head. `raflora init` writes `closed-form`, except with `--method core`."""
     spec: Path | None = None
     """Path to the file written by `raflora spec`, which fixes the adapted layers and their shapes. Unset: the first
     worker to join determines them."""
@@ -282,7 +282,8 @@ class MethodConfig(Section):
 
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
-    `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init` writes `auto`."""
+    `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init` writes `auto`, except
+    with `--secure-aggregation` or `--method core`."""
 
     @property
     def options(self) -> MethodOptions:
