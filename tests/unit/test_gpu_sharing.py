@@ -1,9 +1,12 @@
 """GPU time-sharing: which claim goes next, and the queue that the workers share."""
 
+import fcntl
+import json
+from dataclasses import asdict
 from pathlib import Path
 
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, Claim, Queue, Ticket, next_claim
+from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, SILENT_SECONDS, Claim, Queue, Ticket, next_claim
 from raflora.worker.gpu_sharing.scheduler import DeviceRequest, DeviceScheduler
 
 
@@ -61,6 +64,28 @@ def test_a_worker_that_stops_waiting_leaves_the_queue(tmp_path: Path) -> None:
     Ticket(queue, claim("ada", since=1)).give_back()
     assert queue.waiting() == []
     assert Ticket(queue, claim("bob", since=2)).is_called(now=3)
+
+
+def test_a_stopped_waiter_is_passed_over_and_keeps_its_place(tmp_path: Path) -> None:
+    queue, late = Queue(tmp_path / "gpu"), 2 + SILENT_SECONDS
+    ada, bob, cyd = (Ticket(queue, claim(name, since)) for since, name in enumerate(("ada", "bob", "cyd"), 1))
+    assert not bob.is_called(now=SILENT_SECONDS)
+    assert bob.is_called(now=late)
+    assert not ada.is_called(now=late + 1)  # it runs again, and the device is in use
+    bob.give_back()
+    assert not cyd.is_called(now=late + 2)
+    assert ada.is_called(now=late + 2)
+    ada.give_back()
+    cyd.give_back()
+
+
+def test_a_waiter_of_an_earlier_release_is_not_taken_for_stopped(tmp_path: Path) -> None:
+    with (tmp_path / "waiting-old").open("w") as entry:
+        fcntl.flock(entry, fcntl.LOCK_EX)
+        print(json.dumps(asdict(claim("ada", since=1))), file=entry, flush=True)
+        bob = Ticket(Queue(tmp_path), claim("bob", since=2))
+        assert not bob.is_called(now=1000)
+        bob.give_back()
 
 
 async def test_a_released_device_is_free_until_another_worker_acquires_it(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 The operating system releases the locks of a process that dies, which removes it from the queue and frees the device.
 The trainer inherits the lock, so if only the agent is killed, the device becomes free once the trainer has also exited.
+A stopped process (Ctrl-Z, `docker pause`) keeps its locks, so a waiting worker also writes the time of its latest poll
+into its file, and is passed over while that time is stale.
 """
 
 import fcntl
@@ -15,6 +17,7 @@ from pathlib import Path
 
 UNKNOWN_SECONDS = 600.0  # assumed duration of a task without an earlier measurement
 LONGEST_OVERTAKEN_SECONDS = 3600.0  # no worker is passed over for longer, regardless of other deadlines
+SILENT_SECONDS = 10.0  # a waiting worker that has not polled for longer is passed over, but keeps its place
 _HOLDER = "holder"
 _WAITING = "waiting-"
 _NEW = ".new-"  # prefix of a file that is not in the queue yet, so it is not mistaken for that of a dead worker
@@ -63,10 +66,10 @@ class Queue:
         """Return the claim that holds the device, if any."""
         return _claim_in(self.folder / _HOLDER)
 
-    def waiting(self) -> list[Claim]:
-        """Return the waiting claims, oldest first."""
+    def waiting(self, now: float | None = None) -> list[Claim]:
+        """Return the waiting claims, oldest first. With `now`, leave out the workers that have stopped polling."""
         with suppress(FileNotFoundError):
-            found = [_claim_in(path) for path in self.folder.iterdir() if path.name.startswith(_WAITING)]
+            found = [_claim_in(path, now) for path in self.folder.iterdir() if path.name.startswith(_WAITING)]
             return sorted((claim for claim in found if claim is not None), key=lambda claim: claim.since)
         return []
 
@@ -84,7 +87,7 @@ class Ticket:
         self._path = Path(new)
         try:
             fcntl.flock(self._entry_descriptor, fcntl.LOCK_EX)
-            _write(self._entry_descriptor, claim)
+            _write(self._entry_descriptor, claim, polled_at=claim.since)
             self._path = self._path.rename(queue.folder / (_WAITING + self._path.name.removeprefix(_NEW)))
         except OSError:  # a full disk, or a file system without locks
             self._leave_queue()
@@ -92,7 +95,9 @@ class Ticket:
 
     def is_called(self, now: float) -> bool:
         """Lock the device if this worker is next, and return whether that succeeded. Raises OSError."""
-        if next_claim(self._queue.waiting() or [self._claim], now) != self._claim:
+        if self._entry_descriptor >= 0:
+            _write(self._entry_descriptor, self._claim, polled_at=now)
+        if next_claim(self._queue.waiting(now) or [self._claim], now) != self._claim:
             return False
         device = os.open(self._queue.folder / _HOLDER, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -100,7 +105,7 @@ class Ticket:
         except BlockingIOError:
             os.close(device)
             return False
-        _write(device, replace(self._claim, since=now))
+        _write(device, replace(self._claim, since=now), polled_at=now)
         self._device = device
         self._leave_queue()
         return True
@@ -125,20 +130,24 @@ class Ticket:
             self._entry_descriptor = -1
 
 
-def _write(file: int, claim: Claim) -> None:
-    content = json.dumps(asdict(claim)).encode() + b"\n"
+def _write(file: int, claim: Claim, *, polled_at: float) -> None:
+    # The time has its own line, because workers of earlier releases read the first line and reject unknown keys.
+    content = f"{json.dumps(asdict(claim))}\n{polled_at:020.3f}\n".encode()
     os.pwrite(file, content, 0)
     os.ftruncate(file, len(content))
 
 
-def _claim_in(path: Path) -> Claim | None:
+def _claim_in(path: Path, now: float | None = None) -> Claim | None:
     """Read the claim in a file whose writer is alive. A dead writer's file is removed from the queue."""
     with suppress(FileNotFoundError, PermissionError), path.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             with suppress(ValueError, TypeError):
-                return Claim(**json.loads(file.read(_MOST_BYTES).partition(b"\n")[0]))
+                claim, _, polled_at = file.read(_MOST_BYTES).partition(b"\n")
+                # Workers of earlier releases write no time, and are never passed over.
+                if now is None or not polled_at or now - float(polled_at) <= SILENT_SECONDS:
+                    return Claim(**json.loads(claim))
             return None
         if path.name != _HOLDER:
             path.unlink(missing_ok=True)

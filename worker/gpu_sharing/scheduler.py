@@ -65,7 +65,7 @@ class DeviceScheduler:
         if self._tickets:
             return not self._are_wanted()
         queues = [device.queue for device in self._devices or ()]
-        return not any(queue.holder() or queue.waiting() for queue in queues)
+        return not any(queue.holder() or queue.waiting(monotonic()) for queue in queues)
 
     @asynccontextmanager
     async def acquire(
@@ -146,7 +146,7 @@ class DeviceScheduler:
         self.give_back()
 
     def _are_wanted(self) -> bool:
-        return bool(self._tickets) and any(device.queue.waiting() for device in self._devices or ())
+        return bool(self._tickets) and any(device.queue.waiting(monotonic()) for device in self._devices or ())
 
 
 def _name_of(config: WorkerConfig) -> str:
