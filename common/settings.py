@@ -264,6 +264,27 @@ def hub_address(environ: Mapping[str, str] | None = None) -> str:
     return address if address.startswith(("http://", "https://")) else "https://huggingface.co"
 
 
+@dataclass(frozen=True)
+class StoreEnvironment:
+    """The AWS variables that affect presigned uploads."""
+
+    uses_web_identity: bool  # the credentials come from a role that is assumed with a token file, as on EKS
+    has_sts_endpoint: bool
+    region: str
+    encrypts_by_header: bool
+
+
+def store_environment() -> StoreEnvironment:
+    """Read the AWS variables. Static keys take precedence over a web identity, as they do in obstore."""
+    found = {name for name, value in os.environ.items() if value}
+    return StoreEnvironment(
+        uses_web_identity={"AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"} <= found and "AWS_ACCESS_KEY_ID" not in found,
+        has_sts_endpoint="AWS_ENDPOINT_URL_STS" in found,
+        region=os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1",
+        encrypts_by_header="AWS_SERVER_SIDE_ENCRYPTION" in found,
+    )
+
+
 def failpoints_plan(environ: Mapping[str, str] | None = None) -> str:
     """Return the failpoint plan set by a test (see raflora.common.system.failpoints), or an empty string."""
     environment = os.environ if environ is None else environ

@@ -21,7 +21,8 @@ from uuid import uuid4
 import structlog
 
 from raflora.common.errors import ConfigError, CorruptStore, StoreAway
-from raflora.coordinator.stores.signing import Signer
+from raflora.common.settings import store_environment
+from raflora.coordinator.stores.signing import NO_ROLE, Signer, WebIdentity
 
 if TYPE_CHECKING:
     from obstore import GetOptions
@@ -36,6 +37,8 @@ _RETRIES = 2  # retries within obstore; callers also retry
 _OBJECT = re.compile(r"(?P<digest>[0-9a-f]{64})/[0-9a-f]{32}/\d{5}-(?P<count>\d{5})")
 _CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})")  # the second form appears when a bulk delete partly fails
 _REFUSED = re.compile("Denied|Signature|AccessKey|Token")  # obstore raises no permission error for list and delete
+# Amazon's redirect to another region has no Location header, and obstore then drops its error code.
+_WRONG_REGION = re.compile("redirect without LOCATION|PermanentRedirect|AuthorizationHeaderMalformed|IllegalLocation")
 _UNREACHABLE = (
     "cannot be reached or is too slow: check the store, the network, AWS_ENDPOINT_URL (without TLS, also set "
     "AWS_ALLOW_HTTP=true) and AWS_ACCESS_KEY_ID (if unset, the instance role's credentials are used)"
@@ -76,7 +79,14 @@ class Bucket:
         # Credentials, region and endpoint come from the environment, which obstore reads itself.
         seconds, retries = (REQUEST_SECONDS, _RETRIES) if self._is_patient else (SLOW_SECONDS, 0)
         bounds = {"timeout": f"{seconds:g}s", "connect_timeout": f"{_CONNECT_SECONDS:g}s"}
-        return S3Store(name, prefix=prefix, config=bounds, retry_config={"max_retries": retries})  # type: ignore[arg-type]
+        environment = store_environment()
+        return S3Store(
+            name,
+            prefix=prefix,
+            config=bounds,  # type: ignore[arg-type]
+            retry_config={"max_retries": retries},
+            credential_provider=WebIdentity(environment) if environment.uses_web_identity else None,
+        )
 
     @cached_property
     def signer(self) -> Signer:
@@ -225,6 +235,12 @@ def _describe_error(error: Exception) -> str:
     code = _code_in(error)
     if code == "NoSuchBucket":
         return "does not exist: create the bucket"
+    if _WRONG_REGION.search(str(error)):
+        return "is in another region: set AWS_REGION to the bucket's region and restart the coordinator"
+    if code == "RequestTimeTooSkewed":
+        return f"refuses the coordinator ({code}): this machine's clock differs from the store's; synchronize it (NTP)"
+    if NO_ROLE in str(error):
+        return f"cannot be used, because {NO_ROLE}: check AWS_WEB_IDENTITY_TOKEN_FILE and the role's trust policy"
     if isinstance(error, PermissionDeniedError | UnauthenticatedError) or _REFUSED.search(code):
         # Without permission to list all buckets, a missing bucket is also reported as access denied.
         keys = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which are read at startup"

@@ -29,6 +29,9 @@ class Delivery:
     def read(self, offset: int) -> bytes:
         """Return the piece that contains `offset`, from that offset on. Empty if the piece has not arrived."""
         name, start = self.names[offset // self.piece_bytes], offset % self.piece_bytes
+        # Ceph answers a request for a missing key with 403 if the policy restricts listing to a prefix.
+        if not self._bucket.exists(name):
+            return b""
         content = self._bucket.read(name, most_bytes=self.piece_bytes)
         if content and not start:
             self._read.add(name)
