@@ -1,7 +1,8 @@
 """Every call that an earlier release accepted on its public API is still accepted.
 
 tests/stored/signatures.txt holds the released signatures of `raflora.__all__` and of its members. Never edit a line
-there; add one for a new name or a new optional parameter.
+there; add one for a new name or a new optional parameter. internal_signatures.txt holds those of other names, as
+MODULE:NAME.
 """
 
 import ast
@@ -18,6 +19,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
 
 RECORDED = (Path(__file__).parents[1] / "stored/signatures.txt").read_text().splitlines()
+INTERNAL = (Path(__file__).parents[1] / "stored/internal_signatures.txt").read_text().splitlines()
 
 
 def test_every_public_name_is_recorded() -> None:
@@ -25,10 +27,11 @@ def test_every_public_name_is_recorded() -> None:
 
 
 @pytest.mark.torch
-@pytest.mark.parametrize("line", RECORDED)
+@pytest.mark.parametrize("line", RECORDED + INTERNAL)
 def test_a_released_signature_is_still_accepted(line: str) -> None:
     name, has_parameters, rest = line.partition("(")
-    found = attrgetter(name)(raflora)
+    module, _, name = name.rpartition(":")
+    found = attrgetter(name)(import_module(module or "raflora"))
     if not has_parameters:
         return
     [function] = ast.parse(f"def released({rest}: ...").body

@@ -69,7 +69,7 @@ class LiveAdapter:
         return {name: copies[self.adapter_name] for name, copies in found.items() if self.adapter_name in copies}
 
 
-@dataclass(kw_only=True)
+@dataclass(init=False)
 class AdaptedModel(LiveAdapter):
     """A base model loaded by raFLoRA, with its adapter."""
 
@@ -78,6 +78,26 @@ class AdaptedModel(LiveAdapter):
     labels: tuple[str, ...]
     base_model_digest: str
     modules_to_save: tuple[str, ...]
+
+    def __init__(  # noqa: PLR0917 - the released order, which inherited fields would change
+        self,
+        live: PeftModel,
+        task: TaskType,
+        folder: Path,
+        labels: tuple[str, ...],
+        device: torch.device,
+        base_model_digest: str,
+        spec: AdapterSpec,
+        modules_to_save: tuple[str, ...],
+        rank: int,
+        adapter_name: str,
+        lora_dropout: float = 0.0,
+        remainder: list[Removable] | None = None,
+    ) -> None:
+        super().__init__(live=live, device=device, spec=spec, rank=rank, adapter_name=adapter_name)
+        self.lora_dropout, self.remainder = lora_dropout, [] if remainder is None else remainder
+        self.task, self.folder, self.labels = task, folder, labels
+        self.base_model_digest, self.modules_to_save = base_model_digest, modules_to_save
 
     @property
     def base(self) -> Any:
