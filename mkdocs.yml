@@ -73,6 +73,7 @@ nav:
           - Data and models: how-to/data-and-models.md
           - Language models: how-to/language-models.md
           - how-to/ranks.md
+          - Supported devices: how-to/devices.md
           - GPU memory and QLoRA: how-to/gpu-memory.md
           - Multi-GPU training: how-to/multi-gpu.md
           - GPU time-sharing: how-to/gpu-sharing.md

@@ -20,6 +20,7 @@ _TOPICS = {
     "data-and-models#peft-loraconfig-equivalents": "dora lora-alpha loraconfig rslora",
     "data-and-models#named-entity-recognition-ner": "named-entity-recognition ner token-classification",
     "data-and-models#test-split-and-validation-split": "holdout test-split validation-split",
+    "devices": "cuda jetson mps rocm self-test wsl xpu",
     "differential-privacy": "dp dp-sgd dpsgd epsilon privacy privacy-budget",
     "evaluation#best-checkpoint-and-early-stopping": "best-adapter checkpoint checkpoints early-stopping",
     "failover": "high-availability leader-election standby",

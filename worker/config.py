@@ -23,7 +23,7 @@ LAYER_NAME = r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$"  # no regular expressions: m
 Probability = Annotated[float, Field(gt=0, lt=1)]
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 LayerName = Annotated[str, Field(pattern=LAYER_NAME)]
-Device = Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:[1-9]?[0-9])?)$")]
+Device = Annotated[str, Field(pattern=r"^(auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?)$")]
 KNOWN_TASKS = (
     *("sequence-classification", "image-classification", "feature-classification"),
     *("causal-lm", "token-classification", "custom"),
@@ -86,7 +86,8 @@ class ModelConfig(Section):
     """Hub commit that pins the version of the base model. Unset: the repository's default branch."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
     """Precision of the frozen base weights in memory. `auto`: the checkpoint's dtype, or bfloat16 for the unquantized
-    layers of a quantized model, but float32 on a CPU that only emulates bfloat16."""
+    layers of a quantized model, but float32 on a CPU that only emulates bfloat16, and float16 on a GPU that does.
+    On a GPU, `auto` avoids float16 under a privacy budget, and if the model overflows in it."""
     quantization: Literal["none", "8bit", "4bit"] = "none"
     """Quantize the frozen base weights with bitsandbytes to save memory: `4bit` is QLoRA (NF4), `8bit` is LLM.int8.
     Requires `pip install "raflora[quantized]"`."""
@@ -97,8 +98,8 @@ class ModelConfig(Section):
     """Cache activations of the frozen layers: run the layers below the first adapted layer once per record and keep
     their outputs in memory. Training is several times faster if only the last layers are adapted."""
     device: Device = "auto"
-    """Training device: `cpu`, `cuda`, or a specific GPU such as `cuda:1`. `auto`: a GPU if one is available,
-    otherwise the CPU."""
+    """Training device: `cpu`, `cuda`, or a specific GPU such as `cuda:1`. `mps` (Apple) and `xpu` (Intel) are
+    untested. `auto`: a GPU if one is available, otherwise the CPU."""
     offline: bool = False
     """Offline mode: load the base model and the data without network access."""
 

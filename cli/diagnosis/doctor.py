@@ -35,6 +35,7 @@ from raflora.cli.diagnosis.network import (
     check_store,
     is_human_identity,
 )
+from raflora.cli.diagnosis.self_test import run_self_test
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of
@@ -59,6 +60,13 @@ async def doctor(
     ] = None,
     role: Annotated[Role | None, Parameter(help="The role of the settings. Default: detected from the file.")] = None,
     set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
+    self_test: Annotated[
+        bool,
+        Parameter(negative="", help="Instead, train tiny models on this machine's device and compare with the CPU."),
+    ] = False,
+    device: Annotated[
+        str | None, Parameter(help="The device for --self-test. Default: model.device of --config, or auto.")
+    ] = None,
     format: Format = "table",
     connection: Connection = Connection(),
 ) -> int:
@@ -67,9 +75,21 @@ async def doctor(
     Checks versions, settings, address, DNS, TCP, TLS, identity, clock, disk, model, data and GPU, without changing
     anything. With --config, it checks that worker or coordinator on this machine. Otherwise, it checks the connection
     to the coordinator given by the flags. Failed checks include advice, and make the exit code 1.
+
+    --self-test needs no coordinator and downloads nothing. Paste its report into a bug report about a GPU.
     """
+    if self_test:
+        if device is None and (config is not None or set_):
+            device = site_settings_of(config, set_).model.device
+        return _report(await asyncio.to_thread(lambda: list(run_self_test(device or "auto"))), format)
+    if device is not None:
+        raise ConfigError("--device belongs to --self-test; otherwise use --set model.device=DEVICE")
     files = files_of([config]) if config is not None and config.is_dir() else (config,)
     checks = [check for file in files async for check in _checks(file, role, set_, connection)]
+    return _report(checks, format)
+
+
+def _report(checks: list[Check], format: Format) -> int:
     if format == "json":
         print(json.dumps(as_json(checks), indent=2))
     else:

@@ -5,6 +5,7 @@ Nothing is changed. The disk check writes a temporary file to test durability, a
 
 import json
 import os
+import re
 import shutil
 import sqlite3
 import stat
@@ -23,8 +24,10 @@ from raflora.common.version import software_version
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, not_found_hint
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
+from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes
 
@@ -39,7 +42,10 @@ _NETWORK_FILE_SYSTEMS = frozenset(
 _READ_COLUMNS = ("text_column", "tokens_column", "prompt_column", "messages_column", "image_column", "feature_column")
 _MOST_JSON_BYTES = 16 << 20  # a .json file must be read completely to get its first record
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
-_TORCH = "import torch; c = torch.cuda; print(torch.__version__, c.is_available(), c.device_count())"
+_OTHER_GPUS = (
+    "Apple GPUs need PyPI's torch on macOS, and Intel GPUs need: "
+    "pip install --force-reinstall torch==2.13.0 --index-url https://download.pytorch.org/whl/xpu"
+)
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
@@ -271,27 +277,73 @@ def _columns(name: str, path: Path, config: DataConfig) -> Check:
     return ok(name, f"{path}: {human_bytes(size)}, columns {', '.join(columns)}")
 
 
-def check_device(config: ModelConfig, python: str = sys.executable) -> Check:
-    """Check in a subprocess that torch finds the device, and compare with the GPUs that the driver lists."""
+def check_device(config: ModelConfig, python: str = sys.executable, root: Path = Path("/")) -> Check:
+    """Check in a subprocess that torch computes on the device, and otherwise name the build that would.
+
+    `root` is the folder that holds etc/ and dev/.
+    """
     if config.device == "cpu":
         return ok("device", "cpu, as configured")
-    listed = _output_of(["nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader"])
-    output = _output_of([python, "-c", _TORCH]).split()
-    if len(output) != 3:
+    kind, _, number = config.device.partition(":")
+    gpus = "; ".join(_nvidia_smi("name,memory.total"))
+    lines, status = _run([python, "-P", "-m", "raflora.worker.trainer.device_check", config.device])
+    if not lines or len(lines[0].split()) != 3:
         return failed("device", "torch cannot be imported", f"run {python} -c 'import torch' to see the error")
-    torch, is_available, count = output[0], output[1] == "True", int(output[2])
-    gpus = "; ".join(listed.splitlines())
-    if is_available:
-        wanted = int(config.device.partition(":")[2] or 0) if config.device.startswith("cuda") else 0
-        if wanted >= count:
+    torch, _, count = lines[0].split()
+    system = _gpu_system(int(number or 0), root)
+    if int(count):
+        if int(number or 0) >= int(count):
             return failed("device", f"{config.device}: torch finds {count} GPU(s): {gpus}", "set model.device")
-        return ok("device", f"torch {torch} finds {count} GPU(s){f': {gpus}' if gpus else ''}")
-    if gpus:
-        advice = "install the build of torch for this GPU's driver (https://pytorch.org/get-started)"
-        return failed("device", f"the driver lists {gpus}, but torch {torch} finds no GPU", advice)
-    if config.device.startswith("cuda"):
+        found = f"torch {torch} finds {count} GPU(s){f': {gpus}' if gpus else ''}"
+        return _computation(found, lines[1:], status, system)
+    if kind in UNTESTED_KINDS:
+        return failed("device", f"{config.device} is set, but torch {torch} finds no such GPU", _OTHER_GPUS)
+    if gpus or system.l4t or system.is_amd:
+        listed = (
+            f"the driver lists {gpus}" if gpus else f"this machine has {'a Jetson' if system.l4t else 'an AMD'} GPU"
+        )
+        # Many desktops have an integrated AMD GPU that nobody means to train on.
+        complain = warning if system.is_amd and kind == "auto" else failed
+        return complain("device", f"{listed}, but torch {torch} finds no GPU", install_advice(system))
+    if kind == "cuda":
         return failed("device", f"{config.device} is set, but there is no GPU", 'set model.device = "auto" or "cpu"')
     return warning("device", f"no GPU (torch {torch}): training runs on the CPU", "fine for small models")
+
+
+def _computation(found: str, lines: list[str], status: int, system: GpuSystem) -> Check:
+    """Judge the lines in which `device_check` names the GPU's type and the error of its computation."""
+    kind, *errors = lines or [""]
+    if status or errors:
+        why = errors[0] if errors else f"the process ended with status {status}"
+        advice = _OTHER_GPUS if kind in UNTESTED_KINDS else install_advice(system)
+        if is_out_of_memory(RuntimeError(why)):
+            advice = "stop the other processes that use the GPU's memory"
+        return failed("device", f"{found}, but cannot compute there: {why}", advice)
+    if kind in UNTESTED_KINDS:
+        return warning("device", f"{found}; {kind} is untested", "run `raflora doctor --self-test`")
+    return ok("device", f"{found}; a test computation is correct")
+
+
+def _gpu_system(index: int, root: Path) -> GpuSystem:
+    """Return what the system knows about a GPU. Old drivers reject a query that includes the compute capability."""
+    capabilities = re.findall(r"^(\d+)\.(\d+)$", "\n".join(_nvidia_smi("compute_cap")), re.MULTILINE)
+    capability = capabilities[index] if index < len(capabilities) else None
+    driver = re.match(r"\d+(?=\.)", "".join(_nvidia_smi("driver_version")))
+    try:
+        l4t = l4t_release((root / "etc/nv_tegra_release").read_text(encoding="ascii", errors="replace"))
+    except OSError:
+        l4t = 0
+    return GpuSystem(
+        capability=(int(capability[0]), int(capability[1])) if capability else None,
+        driver=int(driver[0]) if driver else 0,
+        l4t=l4t,
+        is_amd=not driver and (root / "dev/kfd").exists(),
+    )
+
+
+def _nvidia_smi(fields: str) -> list[str]:
+    lines, status = _run(["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"])
+    return [] if status else lines
 
 
 def check_group(config: WorkerConfig) -> Check:
@@ -311,13 +363,13 @@ def check_group(config: WorkerConfig) -> Check:
     return ok("launch", f"{found}; the launch itself is tested only when the worker starts")
 
 
-def _output_of(command: list[str]) -> str:
-    """Return a program's standard output, or "" if the program is missing or fails."""
+def _run(command: list[str]) -> tuple[list[str], int]:
+    """Return a program's output lines and exit status. A program that is missing or hangs has no lines and status 1."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return done.stdout.strip() if done.returncode == 0 else ""
+        return [], 1
+    return done.stdout.strip().splitlines(), done.returncode
 
 
 def check_private(

@@ -40,7 +40,8 @@ from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 
 MIN_STEPS = 3  # including two warm-up steps
 DEFAULT_MEMORY_SHARE = 0.9  # used if the coordinator does not report its own value
-_QUANTIZATIONS: tuple[Quantization, ...] = ("none", "8bit", "4bit")
+# 4 bits come first, because 8-bit layers keep their inputs even with gradient checkpointing, and are slower.
+_QUANTIZATIONS: tuple[Quantization, ...] = ("none", "4bit", "8bit")
 _DP_QUANTIZATIONS: tuple[Quantization, ...] = ("none", "4bit")  # DP-SGD rejects 8-bit weights
 
 Choice = TypeVar("Choice")

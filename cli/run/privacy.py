@@ -1,7 +1,7 @@
 """`raflora privacy`: reports what a site has sent, the epsilon it has spent, and what epsilon does not cover."""
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -15,10 +15,15 @@ from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.formatting import human_bytes
+from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.privacy.report import PrivacyReport, report_on
 
 _SHOWN = 20  # number of most recent rounds in the table
+_EIGHT_BITS = (
+    "rounds trained with 8-bit weights, which these settings select: on a GPU their true epsilon can be larger than "
+    "recorded, and the worker rejects these settings"
+)
 
 
 def privacy(
@@ -42,13 +47,23 @@ def privacy(
         report = report_on(state, None)
     else:
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
-        settings = with_policy_file(site_settings_of(config, set_))
+        settings, caveats = _with_policy(site_settings_of(config, set_))
         state = existing_folder("state_dir", settings.state_dir, config)
         report = report_on(state, settings.policy.privacy)
+        report = replace(report, not_covered=(*report.not_covered, *caveats))
     if format == "json":
         print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))
     else:
         print_screen(_screen(report, state.absolute()))
+
+
+def _with_policy(settings: WorkerConfig) -> tuple[WorkerConfig, tuple[str, ...]]:
+    """Return the settings with their effective policy, and a caveat if they select 8-bit weights under DP-SGD."""
+    try:
+        return with_policy_file(settings), ()
+    except ConfigError:
+        # The 8-bit check is the only one that is skipped for an evaluator, so any other error is raised again.
+        return with_policy_file(settings.model_copy(update={"evaluator": True})), (_EIGHT_BITS,)
 
 
 def _screen(report: PrivacyReport, folder: Path) -> RenderableType:

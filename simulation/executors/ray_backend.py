@@ -14,9 +14,10 @@ from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.run_processes import SILENCE_SECONDS
-from raflora.simulation.executors.trainer import Hello, Load, Trainer, TrainerRequest
+from raflora.simulation.executors.trainer import Hello, Load, Trainer, TrainerRequest, WhichDevice, automatic_device
 
 REACH_SECONDS = 10.0  # connection timeout for the cluster's address; Ray itself would retry for minutes
+GPU_CHECK_SECONDS = 120.0  # importing torch with a cold disk cache is slow
 
 
 class RayBackend:
@@ -68,7 +69,7 @@ class RayBackend:
         needs = {"num_cpus": 0, "num_gpus": 1} if device.kind == "GPU" else {"num_cpus": 1}
         affinity = NodeAffinitySchedulingStrategy(device.address, soft=False)
         actor = self._ray.remote(Trainer).options(scheduling_strategy=affinity, **needs).remote(self._place)
-        return RayTrainer(self._ray, actor)
+        return RayTrainer(self._ray, actor, needs_gpu=device.kind == "GPU")
 
     def close(self) -> None:
         """Disconnect from the cluster."""
@@ -78,16 +79,19 @@ class RayBackend:
 class RayTrainer:
     """A RemoteTrainer in a Ray actor."""
 
-    def __init__(self, ray: Any, actor: Any) -> None:
+    def __init__(self, ray: Any, actor: Any, *, needs_gpu: bool = False) -> None:
         self._ray = ray
         self._actor = actor
+        self._needs_gpu = needs_gpu
 
     def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
         """Send a request and return the response. Raises TrainerLost if the actor dies or times out."""
         from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayError  # noqa: PLC0415
 
+        if isinstance(order, Hello) and self._needs_gpu and self.ask(WhichDevice()) == "cpu":
+            raise TrainerLost("Ray counts a GPU there that torch cannot use; run `raflora doctor --self-test` there")
         # Waiting for a device or encoding records may take longer, and Ray reports no progress meanwhile.
-        limit = None if isinstance(order, Hello | Load) else SILENCE_SECONDS
+        limit = None if isinstance(order, Hello | WhichDevice | Load) else SILENCE_SECONDS
         try:
             return self._ray.get(self._actor.carry_out.remote(order), timeout=limit)
         except GetTimeoutError:
@@ -105,8 +109,23 @@ class RayTrainer:
 
 
 def has_gpu(ray: Any) -> bool:
-    """Return whether any node of the cluster has a GPU."""
-    return bool(ray.cluster_resources().get("GPU", 0.0) >= 1.0)
+    """Return whether any node of the cluster has a GPU that torch can use. Ray also counts other GPUs."""
+    from ray.exceptions import RayError  # noqa: PLC0415
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: PLC0415
+
+    check = ray.remote(num_cpus=0, num_gpus=1)(automatic_device)
+    answers = [
+        check.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)).remote()
+        for node in ray.nodes()
+        if node["Alive"] and node["Resources"].get("GPU", 0.0) >= 1.0
+    ]
+    try:
+        return any(ray.get(answer, timeout=GPU_CHECK_SECONDS) != "cpu" for answer in answers)
+    except RayError:  # the GPU is busy or the node is broken; its trainer checks again and reports why
+        return True
+    finally:
+        for answer in answers:
+            ray.cancel(answer)
 
 
 def connect_to_ray(address: str) -> Any:

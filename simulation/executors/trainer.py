@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.remainder import Remainder
+from raflora.common.settings import disable_native_jit
 from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.config import BaseModelConfig
@@ -37,6 +38,11 @@ class TrainerRequestFailed(RafloraError):
 @dataclass(frozen=True)
 class Hello:
     """A liveness check. The response is the trainer's version of raflora."""
+
+
+@dataclass(frozen=True)
+class WhichDevice:
+    """A request for the type of device that "auto" selects in the trainer's process, such as "cuda" or "cpu"."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +108,16 @@ class MapFunction:
 
 # The response to a LocalTask is a LocalUpdate, and to a StatisticsTask a HeadStatistics.
 TrainerRequest: TypeAlias = (
-    Hello | Load | StoreFiles | PutBase | LocalTask | StatisticsTask | Evaluate | ScoreExamples | MapFunction
+    Hello
+    | WhichDevice
+    | Load
+    | StoreFiles
+    | PutBase
+    | LocalTask
+    | StatisticsTask
+    | Evaluate
+    | ScoreExamples
+    | MapFunction
 )
 
 
@@ -118,6 +133,14 @@ class Loaded:
     contents: InputDigests
     spec: AdapterSpec
     base_model_digest: str
+
+
+def automatic_device() -> str:
+    """Return the type of device that "auto" selects in this process."""
+    disable_native_jit()
+    from raflora.worker.trainer.accelerator import automatic_kind  # noqa: PLC0415 - imports torch
+
+    return automatic_kind()
 
 
 class Trainer:
@@ -142,10 +165,12 @@ class Trainer:
             sys.stderr.flush()
             return TrainerRequestFailed(describe_error(error))
 
-    def _answer(self, order: TrainerRequest) -> Any:
+    def _answer(self, order: TrainerRequest) -> Any:  # noqa: C901 - one case for each request
         match order:
             case Hello():
                 return software_version()
+            case WhichDevice():
+                return automatic_device()
             case Load():
                 return self._load(order)
             case StoreFiles():

@@ -247,6 +247,29 @@ def test_the_device_is_checked_in_a_subprocess(tmp_path: Path) -> None:
     assert check_device(ModelConfig(path="m", device="cuda"), none).verdict is Verdict.FAILED
 
 
+@pytest.mark.parametrize("ending", ["echo CUDA error: no kernel image is available", "kill -SEGV $$"])
+def test_a_gpu_that_cannot_compute_gets_the_install_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    answers = (
+        'case "$1" in *compute_cap) echo 6.1;; *driver_version) echo 580.65.06;; *) echo GTX 1080, 8192 MiB;; esac'
+    )
+    Path(python_that_says(tmp_path, answers)).rename(tmp_path / "nvidia-smi")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    found = check_device(
+        ModelConfig(path="m"), python_that_says(tmp_path, f"echo 2.13.0+cu130 True 1; echo cuda; {ending}")
+    )
+    assert (found.verdict, "GTX 1080" in found.found) == (Verdict.FAILED, True)
+    assert found.advice.endswith("--index-url https://download.pytorch.org/whl/cu126")
+
+
+def test_a_jetson_with_an_old_jetpack_is_named(tmp_path: Path) -> None:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/nv_tegra_release").write_text("# R36 (release), REVISION: 4.3, BOARD: generic, EABI: aarch64\n")
+    found = check_device(ModelConfig(path="m"), python_that_says(tmp_path, "echo 2.13.0+cu130 False 0"), tmp_path)
+    assert (found.verdict, "JetPack 7.2" in found.advice) == (Verdict.FAILED, True)
+
+
 def test_multi_gpu_launch_settings_are_checked(tmp_path: Path) -> None:
     site = WorkerConfig(model=ModelConfig(path="m", dtype="float32"), data=DataConfig(train="t"))
 

@@ -77,6 +77,18 @@ def test_the_8_bit_setting_is_rejected_only_for_training_with_dp_sgd(bert: Path,
         with_policy_file(WorkerConfig.model_validate(allowed))
 
 
+def test_the_privacy_report_is_printed_with_a_caveat(
+    bert: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for quantization in ("8bit", "4bit"):
+        site = {**private_site(tmp_path, bert, quantization=quantization), "state_dir": str(tmp_path)}
+        write_site(tmp_path / "worker.toml", site)
+        assert main(["privacy", "--config", str(tmp_path / "worker.toml"), "--format", "json"]) == 0
+        report = json.loads(capsys.readouterr().out)
+        assert report["budget"] > 0
+        assert any("8-bit weights" in caveat for caveat in report["not_covered"]) == (quantization == "8bit")
+
+
 def test_doctor_rejects_an_8_bit_checkpoint(bert: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     in_8_bits(bert).save_pretrained(tmp_path / "eight")
     with socket.socket() as unanswered:

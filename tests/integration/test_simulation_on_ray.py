@@ -24,10 +24,11 @@ from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors import ray_backend
-from raflora.simulation.executors.pool import TrainerLost
+from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
+from raflora.worker.profiling.measurement import has_gpu_device
 
 pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(600)]
 
@@ -89,6 +90,22 @@ def test_a_cluster_gives_the_same_bytes_as_one_machine_even_if_a_node_dies(
     assert main([*arguments, "--out", str(tmp_path / "torn"), "--ray", whole.address]) == 0
     assert (published(tmp_path / "torn"), tables(tmp_path / "torn")) == expected
     assert "; other trainers take over" in capsys.readouterr().out
+
+
+@pytest.mark.search
+@pytest.mark.skipif(has_gpu_device(), reason="torch must find no GPU")
+def test_a_gpu_that_torch_cannot_use_leaves_no_core_idle(cluster: tuple[Any, Any], tmp_path: Path) -> None:
+    node = cluster[0].add_node(num_cpus=1, num_gpus=1, node_ip_address="127.0.0.1", object_store_memory=100_000_000)
+    fleet = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
+    trainer = fleet.start(Device(node.node_id, 0, "GPU", "counted"))
+    try:
+        assert {device.kind for device in fleet.devices()} == {"core"}
+        with pytest.raises(TrainerLost, match="torch cannot use"):
+            trainer.ask(Hello())
+    finally:
+        trainer.end()
+        fleet.close()
+        cluster[0].remove_node(node)
 
 
 class Endless(PutBase):

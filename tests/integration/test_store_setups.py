@@ -1,4 +1,4 @@
-"""Direct uploads and error messages with a web identity, encryption by header, Ceph, a wrong region or a wrong clock."""
+"""Direct uploads and errors with a web identity, encryption by header, Ceph, a wrong region or a wrong clock."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path

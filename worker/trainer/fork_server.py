@@ -22,9 +22,10 @@ def main() -> None:
     share_cores()
     disable_native_jit()
     refuse_hub_code()
-    import torch  # noqa: PLC0415 # reads the environment variables set above
+    # This imports torch, which reads the environment variables set above.
+    from raflora.worker.trainer.accelerator import automatic_kind  # noqa: PLC0415
 
-    if torch.cuda.is_available():
+    if automatic_kind() != "cpu":
         sys.exit("this machine has a GPU, so each trainer starts without the fork server")
     import numpy as np  # noqa: PLC0415
 

@@ -23,6 +23,8 @@ _OUT_OF_MEMORY_TEXTS = (
     "CUBLAS_STATUS_ALLOC_FAILED",
     "CUBLAS_STATUS_NOT_INITIALIZED",  # cuBLAS could not allocate its workspace
     "CUDNN_STATUS_ALLOC_FAILED",
+    "NVML_SUCCESS == r",  # on Jetsons and MIG slices, torch's allocator fails while it writes its own message
+    "Invalid buffer size",  # a tensor larger than an Apple GPU allows
 )
 
 log = structlog.get_logger()
@@ -108,8 +110,13 @@ def free_memory() -> None:
     """Release unreferenced memory. Call this outside any except block, whose exception keeps frames alive."""
     gc.collect()
     torch = sys.modules.get("torch")
-    if torch is not None and torch.cuda.is_initialized():
-        torch.cuda.empty_cache()
+    if torch is None:
+        return
+    for backend in (torch.cuda, torch.xpu):
+        if backend.is_initialized():
+            backend.empty_cache()
+    if torch.backends.mps.is_available():
+        torch.mps.empty_cache()
 
 
 def _out_of_memory_message(doing: str, device: str) -> str:
@@ -122,7 +129,7 @@ def _out_of_memory_message(doing: str, device: str) -> str:
 
 def _memory_of(device: str) -> str:
     torch = sys.modules.get("torch")
-    if torch is None or device == "cpu" or not torch.cuda.is_available():
+    if torch is None or not device.startswith(("auto", "cuda")) or not torch.cuda.is_available():
         return ""
     try:
         free, total = torch.cuda.mem_get_info(None if device == "auto" else device)

@@ -190,12 +190,19 @@ class _Trainer:
         from raflora.worker.trainer.tasks.preprocessing import preprocessing_digests  # noqa: PLC0415
 
         config, asked = launched.process_settings(config, self._group)
+        is_private = config.policy.privacy is not None and not config.evaluator
         model = load_within_memory(
-            lambda: load_model(config.model, request.order, launched.sharding_of(asked, self._group)),
+            lambda: load_model(
+                config.model,
+                request.order,
+                launched.sharding_of(asked, self._group),
+                is_private=is_private,
+                digest_cache=_digest_cache(config),
+            ),
             lora_rank=request.order.lora_rank,
             device=config.model.device,
         )
-        if config.policy.privacy is not None and not config.evaluator:
+        if is_private:
             check_quantization(model.live)  # before the agent records a training in the privacy ledger
         launched.log_ignored_options(asked, model, self._group)
         preparation, data = prepare_data(config, model, request.order.seed)
@@ -365,10 +372,12 @@ class _Trainer:
 
     def _load_slice(self, request: Train | Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""
+        from raflora.worker.trainer.accelerator import limit_memory  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import write_adapter  # noqa: PLC0415
 
         session = self._session_for(request)
         model = session.model
+        limit_memory(model.device)
         own, remainder = read_slice(request, model.spec), read_remainder(request, model.spec)
         trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
         write_adapter(model, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core)
@@ -378,6 +387,16 @@ class _Trainer:
         if self._session is None:
             raise InvalidRequest(f"trainer: {type(request).__name__} before Load")
         return self._session
+
+
+def _digest_cache(config: WorkerConfig) -> Path | None:
+    """Return the file that remembers the base model's digest, if the worker may have to load the model in each turn."""
+    from raflora.worker.trainer.model.base_model import device_of  # noqa: PLC0415
+
+    takes_turns = config.turns.wait == "always" or (
+        config.turns.wait == "gpu" and device_of(config.model).type == "cuda"
+    )
+    return config.state_dir / "base-model-digest.json" if takes_turns else None
 
 
 def _reason_of(error: Exception) -> str:

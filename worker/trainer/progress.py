@@ -53,17 +53,21 @@ class Progress:
 
 def memory_bytes(device: "torch.device") -> int:
     """Return the GPU's total memory, or the host's if the device is a CPU."""
-    if device.type == "cuda":
+    if device.type != "cpu":
         import torch  # noqa: PLC0415
 
-        return int(torch.cuda.get_device_properties(device).total_memory)
+        if device.type == "mps":
+            return int(torch.mps.recommended_max_memory())
+        return int(torch.get_device_module(device).get_device_properties(device).total_memory)
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def reserved_bytes(device: "torch.device | None") -> int:
     """Return the GPU memory that torch has reserved, or 0 if the device is not a GPU."""
-    if device is None or device.type != "cuda":
+    if device is None or device.type == "cpu":
         return 0
     import torch  # noqa: PLC0415
 
-    return int(torch.cuda.memory_reserved(device))
+    if device.type == "mps":
+        return int(torch.mps.driver_allocated_memory())
+    return int(torch.get_device_module(device).memory_reserved(device))

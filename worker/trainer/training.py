@@ -25,6 +25,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.label_shift import adjusted_logits
@@ -147,7 +148,7 @@ def train(
     # A run with its own decay is personalization, which should learn the site's class mix.
     adjusted = adjusted_logits(model, examples, class_counts) if plan.freezes_head and not decays else nullcontext(0.0)
     with frozen_by_plan(model, plan), adjusted as full_loss, muon_for_cores(trainer, model.live, plan, full_loss):
-        result = _run(trainer, trainer.train)
+        result = _run(trainer, tensor_cores(model.device)(trainer.train))
     seconds = time.monotonic() - started
     check_finite(trainer.model)
     if last and isinstance(trainer, ExactTrainer):
@@ -232,9 +233,10 @@ class _ProgressCallback(TrainerCallback):
         if loss is None:
             return
         if not math.isfinite(loss):
+            overflow = '; or the model overflows in float16: set model.dtype = "float32"' if args.fp16 else ""
             raise Diverged(
                 f"the training loss is {loss} at step {state.global_step} of {state.max_steps}; "
-                f"the learning rate was {args.learning_rate:g}, a smaller one may help"
+                f"the learning rate was {args.learning_rate:g}, a smaller one may help{overflow}"
             )
         self._loss = loss
         self._report(state.global_step, state.max_steps, loss)

@@ -6,8 +6,11 @@ system, never from the plan's seed, which the coordinator knows. Rounds are ther
 """
 
 import os
+from collections import deque
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -20,6 +23,38 @@ from raflora.worker.trainer.modes import computing_dtype
 from raflora.worker.trainer_protocol import Privacy
 
 RandomBytes = Callable[[int], bytes]
+Samples = np.ndarray[Any, np.dtype[np.float64]]
+
+BLOCK_SAMPLES = 1 << 18
+MAX_BLOCKS_AHEAD = 256  # 512 MiB
+_NOISE_THREADS = 4
+
+
+class NormalStream:
+    """Standard normal samples that threads draw ahead, while the GPU computes. No sample is returned twice."""
+
+    def __init__(self, random_bytes: RandomBytes) -> None:
+        self._random_bytes = random_bytes
+        self._threads = ThreadPoolExecutor(_NOISE_THREADS, "noise")  # they end when the stream is collected
+        self._blocks: deque[Future[Samples]] = deque()
+        self._rest: Samples = np.empty(0)
+
+    def draw_ahead(self, count: int) -> None:
+        """Start drawing the next `count` samples, as far as the memory limit allows."""
+        while len(self._blocks) < min(MAX_BLOCKS_AHEAD, -((len(self._rest) - count) // BLOCK_SAMPLES)):
+            self._blocks.append(self._threads.submit(normal, BLOCK_SAMPLES, self._random_bytes))
+
+    def take(self, count: int) -> Samples:
+        """Return the next `count` samples."""
+        taken, filled = np.empty(count), 0
+        while filled < count:
+            if not len(self._rest):
+                self.draw_ahead(count - filled)
+                self._rest = self._blocks.popleft().result()
+            part, self._rest = self._rest[: count - filled], self._rest[count - filled :]
+            taken[filled : filled + len(part)] = part
+            filled += len(part)
+        return taken
 
 
 @dataclass(frozen=True)
@@ -36,10 +71,25 @@ class Mechanism:
 
     def put_gradients(self, sums: Mapping[torch.Tensor, torch.Tensor]) -> None:
         """Set each parameter's gradient to the noised sum of clipped gradients, over the expected batch size."""
+        on_gpu = remaining = sum(total.numel() for total in sums.values() if total.device.type != "cpu")
         for parameter, total in sums.items():
-            noise = torch.from_numpy(normal(total.numel(), self.random_bytes)).view(total.shape)
-            noised = total.double().cpu() + self.privacy.noise * self.privacy.clip * noise
-            parameter.grad = (noised / (self.privacy.sampling_rate * self.num_examples)).to(parameter)
+            if total.device.type == "cpu":  # no core is idle, so threads would gain nothing
+                drawn = normal(total.numel(), self.random_bytes)
+            else:
+                self._stream.draw_ahead(remaining)
+                drawn, remaining = self._stream.take(total.numel()), remaining - total.numel()
+            where = total.device if total.device.type == "cuda" else "cpu"  # other GPUs may lack float64
+            noise = torch.from_numpy(drawn).view(total.shape).to(where)
+            noised = total.to(where).double() + self.privacy.noise * self.privacy.clip * noise
+            parameter.grad = (
+                (noised / (self.privacy.sampling_rate * self.num_examples)).to(parameter.dtype).to(parameter)
+            )
+        if on_gpu:
+            self._stream.draw_ahead(on_gpu)  # for the next step
+
+    @cached_property
+    def _stream(self) -> NormalStream:
+        return NormalStream(self.random_bytes)
 
 
 def clip_factors(norms: torch.Tensor, clip: float) -> torch.Tensor:

@@ -26,7 +26,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import (
     example_gradients,
 )
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
-from raflora.worker.trainer.tasks.data import Example, LocalData
+from raflora.worker.trainer.tasks.data import Example, LazyExamples, LocalData
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy
@@ -109,6 +109,8 @@ def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _St
     losses, count = 0.0, 0
     for step in range(1, privacy.steps + 1):
         chosen = mechanism.draw()
+        if isinstance(examples, LazyExamples) and parameters[0].device.type != "cpu":
+            examples.expect(chosen.tolist())
         sums = {parameter: torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters}
         loss = 0.0
         for part in work.parts_of(chosen):

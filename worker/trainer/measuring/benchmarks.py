@@ -176,13 +176,14 @@ def _knows(manager: Any, tasks: Sequence[str]) -> bool:
 
 def _device_of(benchmark: Benchmark) -> str:
     """Resolve and validate the device. lm-eval silently falls back to another device if it gets an unknown one."""
-    import torch  # noqa: PLC0415
+    from raflora.worker.trainer.accelerator import automatic_kind, num_devices  # noqa: PLC0415
 
+    kind = automatic_kind()
     if benchmark.device == "auto":
-        return "cuda" if torch.cuda.is_available() else "cpu"
-    known = ["cpu", "cuda", *(f"cuda:{number}" for number in range(torch.cuda.device_count()))]
-    if benchmark.device not in known or (benchmark.device == "cuda" and not torch.cuda.is_available()):
-        raise ConfigError(f"--device {benchmark.device}: torch sees {torch.cuda.device_count()} GPU(s) here")
+        return kind
+    count = 0 if kind == "cpu" else num_devices(kind)
+    if benchmark.device not in ("cpu", kind, *(f"{kind}:{number}" for number in range(count))):
+        raise ConfigError(f"--device {benchmark.device}: torch sees {count} GPU(s) here")
     return benchmark.device
 
 

@@ -55,7 +55,7 @@ class StepCost:
 
 def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
     """Load the base model as for training, without any data. Raises ModelError."""
-    model = load_model(config.model, order)
+    model = load_model(config.model, order, is_private=config.policy.privacy is not None)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
     bench = DryRunSetup(model, preparation.collator, longest_example(model, config.data.max_length), clip)
@@ -146,17 +146,21 @@ class _PeakMemory:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         free_memory()
-        if device.type == "cuda":
-            torch.cuda.synchronize(device)
-            torch.cuda.reset_peak_memory_stats(device)
+        if device.type == "mps":
+            torch.mps.synchronize()
+        elif device.type != "cpu":
+            torch.get_device_module(device).synchronize(device)
+            torch.get_device_module(device).reset_peak_memory_stats(device)
         else:
             _release_freed_memory()
             _reset_peak()
 
     def peak_bytes(self) -> int:
         """Return the peak so far."""
-        if self._device.type == "cuda":
-            return int(torch.cuda.max_memory_reserved(self._device))
+        if self._device.type == "mps":  # records no peak, but keeps freed memory until its cache is emptied
+            return int(torch.mps.driver_allocated_memory())
+        if self._device.type != "cpu":
+            return int(torch.get_device_module(self._device).max_memory_reserved(self._device))
         return _resident_peak_bytes()
 
 

@@ -3,6 +3,7 @@
 `base_model` loads the base model, `targets` selects the layers, and `peft_format` defines PEFT's key names.
 """
 
+import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import structlog
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from torch import nn
@@ -20,10 +22,12 @@ from raflora.common.lora.core_matrix import core_spec, with_zero_cores
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.accelerator import avoid_quadratic_attention, limit_memory, warn_about_device
 from raflora.worker.trainer.distributed.fsdp import Sharding, check_shardable, shard_base
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
+    emulates_bfloat16,
     is_quantized,
     load_base,
     resolve_folder,
@@ -31,15 +35,20 @@ from raflora.worker.trainer.model.base_model import (
 )
 from raflora.worker.trainer.model.core import live_cores, put_core
 from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, trained_cores
+from raflora.worker.trainer.model.digest_cache import remembered_digest
+from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
 from raflora.worker.trainer.modes import computing_dtype
+from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.task import ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
 
 _NAME = "one"  # the adapter's name in PEFT
 _SHOWN = 5  # names in an error message
+
+log = structlog.get_logger()
 
 
 @dataclass(kw_only=True)
@@ -110,17 +119,45 @@ class AdaptedModel(LiveAdapter):
         return computing_dtype(self.live)
 
 
-def load_model(config: ModelConfig, order: ModelOrder, division: Sharding | None = None) -> AdaptedModel:
+def load_model(
+    config: ModelConfig,
+    order: ModelOrder,
+    division: Sharding | None = None,
+    *,
+    is_private: bool = False,
+    digest_cache: Path | None = None,
+) -> AdaptedModel:
     """Load the base model and add LoRA layers of `order.lora_rank`. With `division`, shard the frozen weights.
 
-    Raises ModelError or InvalidRequest.
+    `is_private` says that the model will be trained with DP-SGD. `digest_cache` is a file that remembers the digest of
+    the weights. Raises ModelError or InvalidRequest.
     """
-    task = task_named(order.task)
+    task_named(order.task)  # rejects an unknown task before anything is downloaded
     folder = resolve_folder(config)
-    digest = digest_of_weights(folder)
+    digest = remembered_digest(folder, digest_cache, time.time()) if digest_cache else digest_of_weights(folder)
     device = device_of(config)
-    if device.type == "cuda":
+    warn_about_device(config.device, device)
+    if device.type != "cpu":
         set_current_gpu(device)
+        limit_memory(device)
+        avoid_quadratic_attention()
+    model = _adapted(with_gpu_dtype(config, folder, device, is_private=is_private), order, division, folder, digest)
+    # A sharded model computes only together with the other processes.
+    if device.type == "cpu" or model.dtype != torch.float16 or division or not overflows(model.live, device):
+        return model
+    if config.dtype != "auto":
+        raise ModelError(f'{config.path}: this model overflows in float16; set model.dtype = "auto" or "float32"')
+    wider = "float32" if emulates_bfloat16(device) else "bfloat16"
+    log.warning("this model overflows in float16", computes_in=wider)
+    del model
+    free_memory()
+    return _adapted(config.model_copy(update={"dtype": wider}), order, division, folder, digest)
+
+
+def _adapted(
+    config: ModelConfig, order: ModelOrder, division: Sharding | None, folder: Path, digest: str
+) -> AdaptedModel:
+    task, device = task_named(order.task), device_of(config)
     base = load_base(folder, config, order)
     if division is not None:
         check_shardable(base, division.group)

@@ -21,7 +21,9 @@ from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntry
 from transformers import AutoConfig, BitsAndBytesConfig
 
 from raflora.worker.config import ModelConfig, not_found_hint
+from raflora.worker.hardware import OLDER_GPU_ADVICE
 from raflora.worker.peft_format import CONFIG_FILE
+from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
 from raflora.worker.trainer.model.targets import is_linear, is_under, layers_of_the_base
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
@@ -51,24 +53,26 @@ def device_of(config: ModelConfig) -> torch.device:
     """Return the configured device; "auto" selects a GPU if available. Raises ModelError if the device is missing."""
     wanted = config.device
     if wanted == "auto":
-        wanted = "cuda" if torch.cuda.is_available() else "cpu"
+        wanted = automatic_kind()
     device = torch.device(wanted)
-    if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
+    if device.type != "cpu" and (device.index or 0) >= (count := num_devices(device.type)):
         raise ModelError(
-            f"model.device {wanted!r}: torch sees {torch.cuda.device_count()} GPU(s) here; use 'auto' or 'cpu', or "
-            "install a torch build that detects the GPU"
+            f"model.device {wanted!r}: torch sees {count} GPU(s) here; use 'auto' or 'cpu', or "
+            "install a torch build that detects the GPU (`raflora doctor --self-test` names it)"
         )
-    if device.type == "cuda" and device.index is None:
+    if device.type != "cpu" and device.index is None:
         # Include the index, because devices are compared to check that quantized weights are on the training device.
-        return torch.device("cuda", torch.cuda.current_device())
+        index = 0 if device.type == "mps" else torch.get_device_module(device).current_device()
+        return torch.device(device.type, index)
     return device
 
 
 def set_current_gpu(gpu: torch.device) -> None:
-    """Make `gpu` the current CUDA device. Raises ModelError if torch cannot compute on it."""
+    """Make `gpu` the current device. Raises ModelError if torch cannot compute on it."""
     try:
         # Triton, which computes a language model's loss, runs on the current GPU regardless of where its tensors are.
-        torch.cuda.set_device(gpu)
+        if gpu.type != "mps":  # of which there is only one
+            torch.get_device_module(gpu).set_device(gpu)
         torch.ones(1, device=gpu).sum().item()  # a torch build without kernels for this GPU fails only here
     except RuntimeError as error:
         if is_out_of_memory(error):
@@ -76,13 +80,14 @@ def set_current_gpu(gpu: torch.device) -> None:
         message = str(error).partition("\n")[0]
         raise ModelError(
             f"model.device: torch {torch.__version__} cannot compute on {gpu}: {message}; install the build of torch "
-            "for this GPU and its driver (https://pytorch.org/get-started), or check what else uses it (nvidia-smi)"
+            "for this GPU and its driver (https://pytorch.org/get-started), or check what else uses it (nvidia-smi); "
+            f"{OLDER_GPU_ADVICE}"
         ) from None
 
 
 def half_precision_of(device: torch.device) -> str:
     """Return the 16-bit dtype to compute in, or float32 on a CPU that supports none."""
-    return "bfloat16" if not emulates_bfloat16(device) else "float16" if device.type == "cuda" else "float32"
+    return "bfloat16" if not emulates_bfloat16(device) else "float32" if device.type == "cpu" else "float16"
 
 
 def emulates_bfloat16(device: torch.device) -> bool:
@@ -92,6 +97,10 @@ def emulates_bfloat16(device: torch.device) -> bool:
     """
     if device.type == "cuda":
         return not torch.cuda.is_bf16_supported(including_emulation=False)
+    if device.type == "xpu":
+        return not getattr(torch.xpu.get_device_properties(device), "has_bfloat16_conversions", True)
+    if device.type == "mps":
+        return not torch.backends.mps.is_macos_or_newer(14, 0)
     has_kernels = getattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", None)
     return device.type == "cpu" and not (has_kernels and has_kernels())
 
@@ -126,7 +135,7 @@ def resolve_folder(config: ModelConfig) -> Path:
 def digest_of_weights(folder: Path) -> str:
     """Return the SHA-256 over (name, SHA-256) of the weight files in name order, which identifies the base model."""
     total = hashlib.sha256()
-    for path in sorted(_weight_files(folder), key=lambda p: p.name):
+    for path in sorted(weight_files(folder), key=lambda p: p.name):
         single = hashlib.sha256()
         with path.open("rb") as file:
             while block := file.read(_READ_BYTES):
@@ -135,7 +144,7 @@ def digest_of_weights(folder: Path) -> str:
     return total.hexdigest()
 
 
-def _weight_files(folder: Path) -> list[Path]:
+def weight_files(folder: Path) -> list[Path]:
     """Return the weight files that transformers reads: a single file, or the shards listed in the index."""
     if (folder / _WEIGHTS).is_file():
         return [folder / _WEIGHTS]
@@ -241,7 +250,17 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
             setattr(layer, _REPACKING, False)
         if hasattr(layer, _STATISTICS):
             layer.register_forward_pre_hook(_force_eval_mode)
+    _replace_emulated_compute_dtype(base, config)
     return base.float() if _is_too_slow(base, config) else base
+
+
+def _replace_emulated_compute_dtype(base: Any, config: ModelConfig) -> None:
+    """On a GPU that emulates bfloat16, override the 16-bit dtype in a 4-bit checkpoint's own settings."""
+    device = device_of(config)
+    if device.type != "cpu" and is_quantized(base) and emulates_bfloat16(device):
+        for layer in base.modules():
+            if getattr(layer, "compute_dtype", None) in (torch.bfloat16, torch.float16):
+                layer.compute_dtype = base.dtype
 
 
 def _is_too_slow(base: Any, config: ModelConfig) -> bool:

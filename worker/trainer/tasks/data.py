@@ -3,8 +3,11 @@
 This module sends nothing. File parsing is in worker/readers. Every error names the file, row and column.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
@@ -22,6 +25,8 @@ from raflora.worker.trainer.tasks.images.class_folders import holds_classes, ima
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
+MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
+_PREFETCH_THREADS = 4
 _HUB_BATCH_ROWS = 1024
 _READ_BESIDE = {
     "answer_column": ("choices_column",),
@@ -91,6 +96,15 @@ class LazyExamples(Sequence[Example]):
         self._prepare = prepare
         self._free_bytes = keep_bytes
         self._cache: dict[int, Example] = {}
+        self._expected: deque[int] = deque()
+        self._prefetched: dict[int, Future[Example]] = {}
+
+    def expect(self, order: Iterable[int]) -> None:
+        """Announce the order of the next accesses, so that threads prepare those examples ahead of their use."""
+        for pending in self._prefetched.values():
+            pending.cancel()
+        self._expected, self._prefetched = deque(order), {}
+        self._prefetch()
 
     def __len__(self) -> int:
         """Return the number of records."""
@@ -107,12 +121,24 @@ class LazyExamples(Sequence[Example]):
         number = range(len(self))[index]  # resolves negative indices and raises IndexError
         if number in self._cache:
             return self._cache[number]
-        example = self._prepare(self._rows[number])
+        pending = self._prefetched.pop(number, None)
+        self._prefetch()
+        example = self._prepare(self._rows[number]) if pending is None else pending.result()
         size = sum(getattr(value, "nbytes", 0) for value in example.values())
         if size <= self._free_bytes:
             self._free_bytes -= size
             self._cache[number] = example
         return example
+
+    def _prefetch(self) -> None:
+        while self._expected and len(self._prefetched) < MAX_PREFETCHED:
+            number = self._expected.popleft()
+            if number not in self._cache and number not in self._prefetched:
+                self._prefetched[number] = self._threads.submit(self._prepare, self._rows[number])
+
+    @cached_property
+    def _threads(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(_PREFETCH_THREADS, "prefetch")
 
 
 def load_data(config: DataConfig, preparation: ExamplePreparer, *, seed: int, offline: bool) -> LocalData:

@@ -14,6 +14,8 @@ from accelerate.state import AcceleratorState, PartialState
 from torch import nn
 from transformers import Trainer, TrainingArguments, set_seed
 
+from raflora.worker.trainer.tasks.data import LazyExamples
+
 
 class OneDevice:
     """A mixin that restricts training to the site's device. By default, the Trainer uses every visible GPU."""
@@ -33,7 +35,7 @@ class OneDevice:
         self.distributed_state = PartialState(cpu=True)
         # Set this before the Accelerator is created, which keeps the device that it finds here and moves models to it.
         self.distributed_state.device = self.chosen
-        self._n_gpu = int(self.chosen.type == "cuda")  # at most one, so that the model is not replicated
+        self._n_gpu = int(self.chosen.type != "cpu")  # at most one, so that the model is not replicated
         return self.chosen
 
 
@@ -77,6 +79,32 @@ class TrainedPart(nn.Module):
         return self
 
 
+class _AnnouncingSampler:
+    """A sampler that tells the examples its order, so that images are decoded while the GPU computes."""
+
+    def __init__(self, sampler: Any, examples: LazyExamples) -> None:
+        self._sampler, self._examples = sampler, examples
+
+    def __iter__(self) -> Iterator[int]:
+        order = list(self._sampler)
+        self._examples.expect(order)
+        yield from order
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)  # such as set_epoch
+
+
+def with_prefetching(loader: Any) -> Any:
+    """Make a data loader of LazyExamples prepare them in threads, in the same order as before, and return it."""
+    batches = loader.batch_sampler
+    if isinstance(loader.dataset, LazyExamples) and hasattr(batches, "sampler"):
+        batches.sampler = _AnnouncingSampler(batches.sampler, loader.dataset)
+    return loader
+
+
 class ExactTrainer(Trainer):
     """A Trainer with exact gradient accumulation: all examples have equal weight, even in a short micro-batch.
 
@@ -109,6 +137,17 @@ class ExactTrainer(Trainer):
         if num_items_in_batch is not None:
             loss = loss * (self.counted(inputs) / num_items_in_batch)
         return (loss, outputs) if return_outputs else loss
+
+    def get_train_dataloader(self) -> Any:
+        """Return the training batches, which are prefetched if a GPU computes."""
+        return self._for_device(super().get_train_dataloader())
+
+    def get_eval_dataloader(self, eval_dataset: Any = None) -> Any:
+        """Return the evaluation batches, which are prefetched if a GPU computes."""
+        return self._for_device(super().get_eval_dataloader(eval_dataset))
+
+    def _for_device(self, loader: Any) -> Any:
+        return loader if self.args.device.type == "cpu" else with_prefetching(loader)
 
     def counted(self, inputs: Any) -> int:
         """Return the number of labels that a micro-batch's loss is averaged over."""

@@ -20,6 +20,7 @@ from trl.data_utils import pack_dataset
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, answer_fingerprints, row_fingerprints, text_fingerprint
@@ -40,6 +41,7 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
     LanguageTrainer,
     as_dataset,
     choose_kernels,
+    disable_triton,
     fused_head,
     losses_of_examples,
 )
@@ -237,7 +239,13 @@ def _check_model(model: Any, config: DataConfig) -> None:
             "that layer to save memory; leave it out, or train it fully with modules_to_save"
         )
     with evaluation_mode(model):
-        _check_head(model)
+        try:
+            _check_head(model)
+        except Exception as error:  # Triton's compiler, its driver and an unsupported GPU raise unrelated types
+            if is_out_of_memory(error) or model.device.type == "cpu" or not disable_triton():
+                raise
+            _check_head(model)
+            log.warning("Triton fails on this GPU, so the loss is computed without it", why=type(error).__name__)
         if config.packing:
             _check_packing(model)
 

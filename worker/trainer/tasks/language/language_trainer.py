@@ -163,7 +163,13 @@ def choose_kernels() -> None:
     """
     headers = Path(sysconfig.get_path("include"), "Python.h")
     if not (shutil.which("gcc") or shutil.which("clang")) or not headers.is_file():
-        chunked_logprob._TRITON_AVAILABLE = False
+        disable_triton()
+
+
+def disable_triton() -> bool:
+    """Make trl compute the head with plain torch, and return whether it was set to use Triton."""
+    was_enabled, chunked_logprob._TRITON_AVAILABLE = chunked_logprob._TRITON_AVAILABLE, False
+    return bool(was_enabled)
 
 
 def as_dataset(examples: Sequence[Any]) -> Dataset:

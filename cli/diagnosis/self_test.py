@@ -1,0 +1,66 @@
+"""`raflora doctor --self-test`: runs the self-test in a subprocess, so that a crash or a hang is also reported."""
+
+import json
+import platform
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from importlib.metadata import PackageNotFoundError, version
+
+from raflora.cli.diagnosis.checks import Check, Verdict, failed, ok, warning
+from raflora.cli.diagnosis.machine import check_device, check_versions
+from raflora.common.settings import environment_without_launcher
+from raflora.common.validation import validate
+from raflora.worker.config import ModelConfig
+
+SELF_TEST_SECONDS = 170.0
+_LIBRARIES = ("accelerate", "trl", "bitsandbytes", "triton")
+_REPORT = "avoid this setting on this machine, and paste this report into a bug report"
+
+
+def run_self_test(device: str) -> Iterator[Check]:
+    """Yield the versions, the device check and one check for each training path. Raises ConfigError."""
+    ends_at = time.monotonic() + SELF_TEST_SECONDS
+    config = validate(ModelConfig, {"path": "self-test", "device": device}, "--device")
+    checks = [*check_versions("worker"), ok("system", ", ".join((platform.platform(), *map(_version_of, _LIBRARIES))))]
+    yield from checks
+    if any(check.verdict is Verdict.FAILED for check in checks):
+        return
+    yield (found := check_device(config))
+    if found.verdict is Verdict.FAILED:
+        return
+    if _version_of("bitsandbytes").startswith("no "):
+        yield warning("quantization", "not tested: bitsandbytes is not installed", 'pip install "raflora[quantized]"')
+    command = [sys.executable, "-P", "-m", "raflora.worker.trainer.self_test", device]
+    environment = environment_without_launcher(HF_HUB_OFFLINE="1")
+    try:
+        done = subprocess.run(
+            command, capture_output=True, env=environment, timeout=ends_at - time.monotonic(), check=False
+        )
+        last_words = "".join(done.stderr.decode(errors="replace").strip().splitlines()[-1:])
+        output, trouble = done.stdout, f"ended with status {done.returncode}: {last_words}" if done.returncode else ""
+    except subprocess.TimeoutExpired as error:
+        output, trouble = error.stdout or b"", f"did not finish within {SELF_TEST_SECONDS:.0f} s"
+    yield from checks_in(output, trouble)
+
+
+def checks_in(output: bytes, trouble: str) -> Iterator[Check]:
+    """Yield the results in the subprocess's output. `trouble` says why it ended early, and is empty if it did not."""
+    running = "self-test"
+    for line in output.splitlines():
+        if not line.startswith(b'{"name"'):  # printed by a library
+            continue
+        said = json.loads(line)
+        running = "self-test" if "found" in said else said["name"]
+        if "found" in said:
+            yield ok(said["name"], said["found"]) if said["is_ok"] else failed(said["name"], said["found"], _REPORT)
+    if trouble:
+        yield failed(running, f"the process {trouble}", _REPORT)
+
+
+def _version_of(package: str) -> str:
+    try:
+        return f"{package} {version(package)}"
+    except PackageNotFoundError:
+        return f"no {package}"

@@ -1,0 +1,151 @@
+"""Decisions about GPUs, and the parts of GPU training that also run on a CPU."""
+
+import os
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from structlog.testing import capture_logs
+from tiny_models import LLAMA_ORDER, tiny_llama
+
+from raflora.worker.config import ModelConfig
+from raflora.worker.hardware import (
+    GpuSystem,
+    automatic_dtype,
+    available_bytes_in,
+    has_flash_attention,
+    install_advice,
+    shared_memory_limit,
+)
+from raflora.worker.profiling import measurement
+from raflora.worker.trainer.accelerator import num_devices, warn_about_device
+from raflora.worker.trainer.dp.dp_sgd import BLOCK_SAMPLES, NormalStream
+from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.model.base_model import device_of, digest_of_weights
+from raflora.worker.trainer.model.digest_cache import remembered_digest
+from raflora.worker.trainer.model.precision import overflows
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
+from raflora.worker.trainer.tasks.data import LazyExamples
+from raflora.worker.trainer.tasks.task import ModelError
+from raflora.worker.trainer.tasks.trainers import ExactTrainer, with_prefetching
+
+pytestmark = pytest.mark.torch
+
+GIB = 1 << 30
+
+
+@pytest.mark.parametrize(
+    ("system", "start", "end"),
+    [
+        (GpuSystem((6, 1), 580), "pip", "cu126"),
+        (GpuSystem((7, 0), 470), "upgrade the NVIDIA driver to 525", "cu126"),
+        (GpuSystem((7, 5), 580), "pip", "cu130"),
+        (GpuSystem((8, 6), 535), "pip", "cu126"),
+        (GpuSystem((12, 0), 570), "upgrade the NVIDIA driver to 580", "cu130"),
+        (GpuSystem((3, 7), 470), "no build", '"cpu"'),
+        (GpuSystem(l4t=36), "this Jetson", "not supported"),
+        (GpuSystem(l4t=38), "pip", "cu130"),
+        (GpuSystem(is_amd=True), "install the ROCm build", "--index-url"),
+    ],
+)
+def test_the_advice_names_the_build_for_the_gpu_and_its_driver(system: GpuSystem, start: str, end: str) -> None:
+    advice = install_advice(system)
+    assert advice.startswith(start)
+    assert advice.endswith(end)
+
+
+def test_a_gpu_avoids_emulated_bfloat16_and_private_float16() -> None:
+    assert automatic_dtype("bfloat16", has_bfloat16=True, is_private=True) == "bfloat16"
+    assert automatic_dtype("bfloat16", has_bfloat16=False, is_private=False) == "float16"
+    assert automatic_dtype("bfloat16", has_bfloat16=False, is_private=True) == "float32"
+    assert automatic_dtype("float16", has_bfloat16=True, is_private=True) == "float32"
+    assert automatic_dtype("float32", has_bfloat16=False, is_private=False) == "float32"
+
+
+def test_flash_attention_needs_ampere_and_half_precision() -> None:
+    assert has_flash_attention((8, 0), is_half_precision=True)
+    assert not has_flash_attention((8, 0), is_half_precision=False)
+    assert not has_flash_attention((7, 5), is_half_precision=True)
+
+
+def test_an_integrated_gpu_leaves_memory_to_the_host() -> None:
+    available = available_bytes_in("MemTotal: 8388608 kB\nMemFree: 1 kB\nMemAvailable:    5242880 kB\n")
+    assert shared_memory_limit(available_bytes=available, reserved_bytes=GIB) == 4.5 * GIB
+    assert shared_memory_limit(available_bytes=GIB, reserved_bytes=0) == GIB / 2
+
+
+def test_the_allocator_failure_of_a_jetson_is_out_of_memory() -> None:
+    assert is_out_of_memory(RuntimeError('NVML_SUCCESS == r INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp":995'))
+
+
+@pytest.mark.parametrize("device", ["mps", "xpu", "xpu:1"])
+def test_an_apple_or_intel_gpu_can_be_chosen_and_must_exist(device: str) -> None:
+    if num_devices(device.partition(":")[0]):
+        pytest.skip("this machine has one")
+    with pytest.raises(ModelError, match="torch sees 0 GPU"):
+        device_of(ModelConfig(path="m", device=device))
+
+
+def test_a_gpu_that_is_unusable_or_untested_gets_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(measurement, "_GPU_DEVICES", (str(tmp_path),))
+    with capture_logs() as log:
+        for wanted, device in (("cpu", "cpu"), ("auto", "cuda"), ("auto", "cpu"), ("auto", "mps")):
+            warn_about_device(wanted, torch.device(device))
+    unusable, untested = log
+    assert "whl/cu126" in unusable["advice"]
+    assert untested["device"] == "mps"
+
+
+def test_an_output_that_is_not_finite_is_an_overflow(tmp_path: Path) -> None:
+    model = load_model(ModelConfig(path=str(tiny_llama(tmp_path)), device="cpu"), LLAMA_ORDER)
+    assert not overflows(model.live, model.device)
+    model.base.model.layers[0].mlp.down_proj.weight[0, 0] = torch.inf
+    assert overflows(model.live, model.device)
+
+
+def test_a_digest_is_remembered_until_the_weights_change(tmp_path: Path) -> None:
+    weights, cache, later = tmp_path / "model.safetensors", tmp_path / "digest.json", time.time() + 3600
+    weights.write_bytes(b"first")
+    first = remembered_digest(tmp_path, cache, now=weights.stat().st_ctime)
+    assert not cache.exists(), "the file is too new"
+    assert remembered_digest(tmp_path, cache, later) == first == digest_of_weights(tmp_path)
+    cache.write_text(cache.read_text().replace(first, "remembered"))
+    assert remembered_digest(tmp_path, cache, later) == "remembered"
+    (tmp_path / "new").write_bytes(b"other")
+    os.utime(tmp_path / "new", ns=(0, weights.stat().st_mtime_ns))
+    (tmp_path / "new").replace(weights)
+    assert remembered_digest(tmp_path, cache, later) == digest_of_weights(tmp_path) != first
+
+
+def test_noise_that_is_drawn_ahead_is_normal_and_never_repeats() -> None:
+    stream = NormalStream(os.urandom)
+    stream.draw_ahead(BLOCK_SAMPLES)
+    drawn = np.concatenate([stream.take(count) for count in (3, BLOCK_SAMPLES, 0, 2 * BLOCK_SAMPLES + 1, 5)])
+    assert len(np.unique(drawn)) >= len(drawn) - 1 == 3 * BLOCK_SAMPLES + 8
+    assert (drawn.mean(), drawn.std()) == pytest.approx((0, 1), abs=0.01)
+
+
+def test_prefetching_gives_the_same_batches_and_prepares_them_in_threads() -> None:
+    threads: list[str] = []
+
+    def prepare(row: Any) -> dict[str, Any]:
+        threads.append(threading.current_thread().name.partition("_")[0])
+        return {"labels": torch.tensor(row)}
+
+    def two_epochs(wrap: Any) -> list[list[int]]:
+        rows: Any = range(100)
+        examples = LazyExamples(rows, check=lambda _: None, prepare=prepare, keep_bytes=0)
+        settings = {"chosen": torch.device("cpu"), "use_cpu": True, "remove_unused_columns": False, "report_to": "none"}
+        arguments = ExactTrainer.arguments_class(**settings, dataloader_pin_memory=False)  # type: ignore[arg-type]
+        loader = wrap(
+            ExactTrainer(model=torch.nn.Linear(1, 1), args=arguments, train_dataset=examples).get_train_dataloader()
+        )
+        return [batch["labels"].tolist() for _ in range(2) for batch in loader]
+
+    assert two_epochs(with_prefetching) == two_epochs(lambda loader: loader)
+    assert Counter(threads) == {"prefetch": 200, "MainThread": 200}

@@ -1,0 +1,110 @@
+"""The choice of a GPU, and the settings of torch that depend on it. Nothing here changes how a CPU computes.
+
+`raflora.worker.hardware` makes the decisions; this module collects their inputs and applies them.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import structlog
+import torch
+
+from raflora.worker.hardware import (
+    DRIVER_RESERVE_BYTES,
+    OLDER_GPU_ADVICE,
+    UNTESTED_KINDS,
+    available_bytes_in,
+    has_flash_attention,
+    shared_memory_limit,
+)
+from raflora.worker.profiling.measurement import has_gpu_device
+
+MEMINFO = Path("/proc/meminfo")
+WSL_GPU = Path("/dev/dxg")
+
+log = structlog.get_logger()
+
+
+def automatic_kind() -> str:
+    """Return the device type that "auto" stands for: cuda, mps, xpu or cpu."""
+    if torch.cuda.is_available():
+        return "cuda"
+    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    return found.type if found is not None and found.type in UNTESTED_KINDS else "cpu"
+
+
+def num_devices(kind: str) -> int:
+    """Return the number of devices of this type that torch can use."""
+    module = torch.get_device_module(kind)
+    return int(module.device_count()) if module.is_available() else 0
+
+
+def warn_about_device(wanted: str, device: torch.device) -> None:
+    """Warn of an untested type of GPU, and of a GPU that "auto" cannot use."""
+    if device.type in UNTESTED_KINDS:
+        log.warning("this type of GPU is untested", device=str(device), check="raflora doctor --self-test")
+    elif wanted == "auto" and device.type == "cpu" and has_gpu_device():
+        log.warning(
+            "this machine has a GPU that torch cannot use, so training runs on the CPU",
+            torch=str(torch.__version__),
+            advice=f"`raflora doctor --self-test` names the build to install; {OLDER_GPU_ADVICE}",
+        )
+
+
+def limit_memory(device: torch.device) -> None:
+    """Make torch raise an out-of-memory error on GPUs whose driver would not.
+
+    An integrated GPU (Jetson, DGX Spark) allocates host memory until the kernel kills the process, and WSL2 spills to
+    host memory, which is slow. The limit follows the memory that is free now, so call this before each piece of work.
+    """
+    if device.type != "cuda":
+        return
+    gpu, reserved = torch.cuda.get_device_properties(device), torch.cuda.memory_reserved(device)
+    if getattr(gpu, "is_integrated", False) and (available := available_bytes_in(MEMINFO.read_text("ascii"))):
+        limit = shared_memory_limit(available_bytes=available, reserved_bytes=reserved)
+    elif WSL_GPU.exists():
+        limit = reserved + max(0, torch.cuda.mem_get_info(device)[0] - DRIVER_RESERVE_BYTES)
+    else:
+        return
+    torch.cuda.set_per_process_memory_fraction(min(1.0, limit / gpu.total_memory), device)
+
+
+@contextmanager
+def tensor_cores(device: torch.device) -> Iterator[None]:
+    """Let a CUDA device multiply float32 matrices in TF32 within the context.
+
+    It is not set for the whole process, because DP-SGD's norms and the checks at loading need full precision.
+    """
+    if device.type != "cuda":
+        yield
+        return
+    before = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision("high")
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(before)
+
+
+@cache
+def avoid_quadratic_attention() -> None:
+    """Make transformers repeat grouped keys and values on CUDA devices where flash attention cannot run.
+
+    There, only the kernel that stores all tokens x tokens scores accepts grouped heads. transformers' own decision is
+    wrapped, because models look for the name "sdpa" and would treat a newly registered attention differently.
+    """
+    from transformers.integrations import sdpa_attention  # noqa: PLC0415 - slow, and not needed to choose a device
+
+    uses_groups = sdpa_attention.use_gqa_in_sdpa
+
+    def with_flash_only(attention_mask: Any, key: torch.Tensor, *others: Any, **named: Any) -> bool:
+        if key.device.type == "cuda":
+            capability = torch.cuda.get_device_capability(key.device)
+            if not has_flash_attention(capability, is_half_precision=key.dtype != torch.float32):
+                return False
+        return uses_groups(attention_mask, key, *others, **named)
+
+    sdpa_attention.use_gqa_in_sdpa = with_flash_only  # type: ignore[assignment]

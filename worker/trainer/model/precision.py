@@ -1,0 +1,77 @@
+"""The dtype in which a GPU computes, and the check that a model does not overflow in float16."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import structlog
+import torch
+from safetensors import SafetensorError, safe_open
+
+from raflora.worker.config import ModelConfig
+from raflora.worker.hardware import automatic_dtype
+from raflora.worker.trainer.model.base_model import emulates_bfloat16, weight_files
+from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
+from raflora.worker.trainer.tasks.task import longest_input, num_embeddings
+
+_DTYPES = {"BF16": "bfloat16", "F16": "float16", "F32": "float32"}  # by their codes in safetensors
+_TRIED_TOKENS = 16
+
+log = structlog.get_logger()
+
+
+def with_gpu_dtype(config: ModelConfig, folder: Path, device: torch.device, *, is_private: bool) -> ModelConfig:
+    """Return the settings with "auto" replaced by a dtype that suits this GPU. On a CPU, they are unchanged."""
+    if device.type == "cpu":
+        return config
+    has_bfloat16 = not emulates_bfloat16(device)
+    if config.dtype != "auto":
+        if config.dtype == "bfloat16" and not has_bfloat16:
+            log.warning("this GPU only emulates bfloat16, which is many times slower", set='model.dtype = "auto"')
+        return config
+    stored = _stored_dtype(folder) if config.quantization == "none" else "bfloat16"
+    return config.model_copy(
+        update={"dtype": automatic_dtype(stored, has_bfloat16=has_bfloat16, is_private=is_private)}
+    )
+
+
+def overflows(live: Any, device: torch.device) -> bool:
+    """Return whether the model's output for a test input is not finite, as Gemma 3's is in float16."""
+    try:
+        with evaluation_mode(live):
+            inputs = {name: value.to(device) for name, value in _test_input(live.get_base_model()).items()}
+            return bool(inputs) and not bool(live(**inputs).logits.isfinite().all())
+    except (AttributeError, TypeError, ValueError, IndexError, RuntimeError) as error:
+        if is_out_of_memory(error):
+            raise
+        # The model may need another input than this guess. Training then reports an overflow.
+        log.warning("float16 could not be checked for overflow", why=str(error).partition("\n")[0])
+        return False
+
+
+def _stored_dtype(folder: Path) -> str:
+    """Return the dtype that transformers takes for "auto": that of config.json, or else of the first float tensor."""
+    try:
+        settings = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+        if named := settings.get("dtype") or settings.get("torch_dtype"):
+            return str(named) if named in _DTYPES.values() else "auto"
+        with safe_open(min(weight_files(folder)), "pt") as weights:
+            codes = [weights.get_slice(name).get_dtype() for name in weights.keys()]  # noqa: SIM118 - not a dict
+    except (OSError, ValueError, AttributeError, SafetensorError):
+        return "auto"  # loading the model reports the problem
+    return next((_DTYPES[code] for code in codes if code in _DTYPES), "auto")
+
+
+def _test_input(base: Any) -> dict[str, torch.Tensor]:
+    """Return a batch of one example, or nothing for a model that takes neither tokens nor images."""
+    config = base.config
+    if base.main_input_name == "input_ids":
+        tokens = torch.arange(1, min(_TRIED_TOKENS, longest_input(base)) + 1)
+        tokens[0] = getattr(config.get_text_config(), "bos_token_id", None) or 1  # it has the largest activations
+        return {"input_ids": tokens[None] % num_embeddings(base)}
+    if base.main_input_name == "pixel_values":
+        size = getattr(config, "image_size", 224)
+        shape = (1, getattr(config, "num_channels", 3), *((size, size) if isinstance(size, int) else size))
+        return {"pixel_values": torch.randn(shape, generator=torch.Generator().manual_seed(0))}
+    return {}

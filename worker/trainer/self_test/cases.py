@@ -1,0 +1,169 @@
+"""The self-test's cases. Each trains with the worker's own code, and is compared with a reference on the CPU.
+
+The reference is a plain backward pass in float32, without the Trainer, micro-batches, quantization or checkpointing.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.trainer.dp.training import train_with_dp_sgd
+from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
+from raflora.worker.trainer.model.base_model import emulates_bfloat16
+from raflora.worker.trainer.out_of_memory import MicroBatch
+from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, write_start
+from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.training import train
+from raflora.worker.trainer_protocol import ModelOrder, Privacy
+
+_STEPS = 6  # float16 may skip its first steps while it finds a loss scale
+_CLIP = 0.01  # below the norm of every example's gradient
+_NEVER_CLIPPED = 1e9  # not 0, because the Trainer undoes float16's loss scale when it clips
+_FITTING_EXAMPLES = 2
+_IMPOSSIBLE_BYTES = 1 << 50
+_LOSS_TOLERANCE = 0.01
+_FLOAT32_TOLERANCE, _ROUNDED_TOLERANCE = 0.02, 0.1  # relative error of a gradient; float32 may use TF32
+_NOISE_TOLERANCE = 0.1  # more than six standard errors of the measured deviation
+
+
+@dataclass(frozen=True)
+class Case:
+    """One path through the training code."""
+
+    name: str
+    settings: Mapping[str, Any] = field(default_factory=dict)  # of [model]
+    order: ModelOrder = LANGUAGE
+    has_core: bool = False
+    noise: float | None = None  # DP-SGD's noise multiplier; None: no DP-SGD
+    runs_out_of_memory: bool = False
+
+
+@dataclass(frozen=True)
+class CaseResult:
+    """The verdict on a case, with its measurements."""
+
+    name: str
+    is_ok: bool
+    found: str
+
+
+@dataclass
+class _Measured:
+    losses: dict[int, float] = field(default_factory=dict)  # by step, from 1
+    gradients: dict[str, torch.Tensor] = field(default_factory=dict)  # of the first step
+    micro_batch: int = BATCH_SIZE
+
+
+def cases_for(device: torch.device) -> list[Case]:
+    """Return the cases that this device and the installed libraries support."""
+    is_gpu = device.type != "cpu"
+    halves = ["bfloat16"] * (not is_gpu or not emulates_bfloat16(device)) + ["float16"] * is_gpu
+    bits = ("4bit", "8bit") if find_spec("bitsandbytes") else ()
+    return [
+        Case("float32"),
+        Case("classifier", order=CLASSIFIER),
+        *(Case(dtype, {"dtype": dtype}) for dtype in halves),
+        *(Case(quantization, {"quantization": quantization}) for quantization in bits),
+        Case("core matrix", has_core=True),
+        Case("checkpointing", {"gradient_checkpointing": True}),
+        Case("DP language model", noise=0.0),
+        Case("DP classifier", order=CLASSIFIER, noise=0.0),
+        Case("DP noise", noise=1.0),
+        Case("out of memory", runs_out_of_memory=True),
+    ]
+
+
+def run_case(case: Case, folder: Path, device: str) -> CaseResult:
+    """Run a case on the models that `save_models` wrote to `folder`. An error is a failed case."""
+    try:
+        expected = _reference(case, *_loaded(case, folder, {"device": "cpu"}))
+        model, collator = _loaded(case, folder, {"device": device, **case.settings})
+        return _compare(case, _trained(case, model, collator), expected, model)
+    except Exception as error:
+        return CaseResult(case.name, False, f"{type(error).__name__}: {error}".strip().partition("\n")[0])
+
+
+def _loaded(case: Case, folder: Path, settings: Mapping[str, Any]) -> tuple[AdaptedModel, Collator]:
+    config = ModelConfig(path=str(folder / case.order.task), offline=True, **settings)
+    model = load_model(config, case.order, is_private=case.noise is not None)
+    collator = model.task.prepare(model.folder, model.base, model.labels, DataConfig()).collator
+    write_start(model, has_core=case.has_core)
+    return model, collator
+
+
+def _reference(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
+    """Return the loss and gradients of the batch. For DP-SGD, they are means over clipped single examples."""
+    trained = {name: parameter for name, parameter in model.live.named_parameters() if parameter.requires_grad}
+    examples, is_private = batch_for(case.order), case.noise is not None
+    batches = [[example] for example in examples] if is_private else [examples]
+    found = _Measured({1: 0.0}, {name: torch.zeros_like(parameter) for name, parameter in trained.items()})
+    for batch in batches:
+        loss = model.live(**collator(batch)).loss
+        gradients = torch.autograd.grad(loss, list(trained.values()))
+        norm = float(torch.cat([gradient.flatten() for gradient in gradients]).norm())
+        for name, gradient in zip(trained, gradients, strict=True):
+            found.gradients[name] += gradient * (min(1.0, _CLIP / norm) if is_private else 1.0) / len(batches)
+        found.losses[1] += float(loss.detach()) / len(batches)
+    return found
+
+
+def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
+    """Train on the batch for some steps, and record the gradients that the optimizer receives first."""
+    found, examples = _Measured(), batch_for(case.order)
+    plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
+
+    def record_gradients(*_: Any) -> None:
+        gradients = {name: p.grad.cpu().clone() for name, p in model.live.named_parameters() if p.grad is not None}
+        if not found.gradients and all(gradient.isfinite().all() for gradient in gradients.values()):
+            found.gradients = gradients
+
+    def report(step: int, _total_steps: int, train_loss: float) -> None:
+        found.losses.setdefault(step, train_loss)
+
+    def exhaust_memory(_layer: Any, inputs: tuple[torch.Tensor, ...]) -> None:
+        if case.runs_out_of_memory and len(inputs[0]) > _FITTING_EXAMPLES:
+            torch.empty(_IMPOSSIBLE_BYTES, dtype=torch.uint8, device=model.device)
+
+    def work(micro_batch: int) -> None:
+        how: dict[str, Any] = {"collator": collator, "memory_batch": micro_batch, "report": report}
+        if case.noise is None:
+            train(model, examples, plan, **how)
+        else:
+            privacy = Privacy(noise=case.noise, clip=_CLIP, sampling_rate=1.0, steps=_STEPS)
+            train_with_dp_sgd(model, examples, plan, privacy=privacy, **how)
+
+    model.base.get_input_embeddings().register_forward_pre_hook(exhaust_memory)
+    with register_optimizer_step_pre_hook(record_gradients):
+        _, found.micro_batch = MicroBatch().fit(work, batch_size=BATCH_SIZE, doing=case.name, device=str(model.device))
+    return found
+
+
+def _compare(case: Case, found: _Measured, expected: _Measured, model: AdaptedModel) -> CaseResult:
+    if found.gradients.keys() != expected.gradients.keys():
+        counts = f"{len(found.gradients)} parameters got finite gradients, but {len(expected.gradients)} should"
+        return CaseResult(case.name, False, counts)
+    errors = {name: found.gradients[name] - gradient for name, gradient in expected.gradients.items()}
+    first, last, reference = found.losses[1], found.losses[_STEPS], expected.losses[1]
+    is_ok = abs(first - reference) <= _LOSS_TOLERANCE * reference
+    said = f"{model.device}, {str(model.dtype).removeprefix('torch.')}: loss {first:.4f} (CPU {reference:.4f})"
+    if case.noise:
+        deviation = float(torch.cat([error.flatten() for error in errors.values()]).std()) * BATCH_SIZE / _CLIP
+        is_ok = is_ok and abs(deviation / case.noise - 1) <= _NOISE_TOLERANCE
+        return CaseResult(case.name, is_ok, f"{said}, noise multiplier {deviation:.2f} (requested {case.noise:.2f})")
+    # The worst tensor decides, because an error in a small gradient would vanish in the norm over all of them.
+    worst = float(torch.stack([error.norm() / expected.gradients[name].norm() for name, error in errors.items()]).max())
+    is_exact = model.dtype == torch.float32 and "quantization" not in case.settings
+    allowed = _FLOAT32_TOLERANCE if is_exact else _ROUNDED_TOLERANCE
+    is_ok = is_ok and worst <= allowed and last < first
+    said += f" to {last:.4f}, gradient error {worst:.2%} (limit {allowed:.0%})"
+    if case.runs_out_of_memory:
+        is_ok = is_ok and found.micro_batch == _FITTING_EXAMPLES
+        said += f", micro-batch {BATCH_SIZE} to {found.micro_batch}"
+    return CaseResult(case.name, is_ok, said)
