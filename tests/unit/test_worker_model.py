@@ -297,7 +297,7 @@ def test_a_device_that_is_not_there_is_named(vit: Path) -> None:
         load_model(ModelConfig(path=str(vit), device="cuda:99"), VIT_ORDER)
 
 
-@pytest.mark.parametrize("device", ["cuda:x", "cuda:01", "CUDA", "gpu", "mps", ""])
+@pytest.mark.parametrize("device", ["cuda:x", "cuda:01", "CUDA", "gpu", "mps:1", ""])
 def test_an_unsupported_device_is_rejected_in_the_settings(device: str) -> None:
     with pytest.raises(ValidationError, match="device"):
         ModelConfig(path="m", device=device)

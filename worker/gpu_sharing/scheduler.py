@@ -136,7 +136,8 @@ class DeviceScheduler:
         await asyncio.sleep(JOIN_SECONDS)
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            if self._are_wanted() and not self._working.locked():
+            # A stopped waiter counts here, since nothing is interrupted and it may resume at any time.
+            if any(device.queue.waiting() for device in self._devices or ()) and not self._working.locked():
                 async with self._working:
                     await self._release(free)
                 return

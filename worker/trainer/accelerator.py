@@ -37,9 +37,8 @@ def automatic_kind() -> str:
 
 
 def num_devices(kind: str) -> int:
-    """Return the number of devices of this type that torch can use."""
-    module = torch.get_device_module(kind)
-    return int(module.device_count()) if module.is_available() else 0
+    """Return the number of devices of this type that torch counts."""
+    return int(torch.get_device_module(kind).device_count())
 
 
 def warn_about_device(wanted: str, device: torch.device) -> None:
@@ -107,4 +106,4 @@ def avoid_quadratic_attention() -> None:
                 return False
         return uses_groups(attention_mask, key, *others, **named)
 
-    sdpa_attention.use_gqa_in_sdpa = with_flash_only  # type: ignore[assignment]
+    sdpa_attention.use_gqa_in_sdpa = with_flash_only

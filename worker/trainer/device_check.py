@@ -19,7 +19,8 @@ def main() -> None:
     from raflora.worker.trainer.accelerator import automatic_kind, num_devices  # noqa: PLC0415
 
     device = torch.device(automatic_kind() if sys.argv[1] == "auto" else sys.argv[1])
-    count = 0 if device.type == "cpu" else num_devices(device.type)
+    # With a driver that is too old, torch counts the GPUs but finds none available.
+    count = num_devices(device.type) if device.type != "cpu" and torch.get_device_module(device).is_available() else 0
     print(torch.__version__, count > 0, count, flush=True)
     if (device.index or 0) >= count:
         return
