@@ -1,0 +1,1 @@
+"""Evaluation metrics and data reports, computed from counts that add up across sites."""

@@ -1,0 +1,176 @@
+"""Class counts from predictions and labels, within a site's disclosure limits. All functions are pure.
+
+Fixed bins cannot rank the scores of a very confident or a nearly constant model. Each histogram therefore has its own
+bin edges on the log-odds scale: narrow among the highest scores, which decide PR-AUC, and wider below.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import replace
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from raflora.common.reports.counts import (
+    CALIBRATION_BINS,
+    CONFIDENCE_UNITS,
+    Bin,
+    ClassCounts,
+    CountLimits,
+    encode_counts,
+    small_classes,
+)
+
+_STEPS_PER_LOG_ODDS = 1 << 20  # about the precision of float32 logits
+_LOWEST, _HIGHEST = -750.0, 40.0  # the log-odds given to 0 and 1; no other float64 probability reaches them
+_FINEST = 0.02  # a bin holds at most this fraction of the records above it, and a quarter of that of all records
+_COARSEST = 16.0
+_BYTES_PER_CLASS = 20  # about the size of one class's histograms, times the coarseness
+
+Probabilities = NDArray[np.float64]  # [records, classes]
+Integers = NDArray[np.int64]
+
+
+def softmax(logits: ArrayLike) -> Probabilities:
+    """Return class probabilities in float64, in which confident predictions stay distinct."""
+    values = np.asarray(logits, dtype=np.float64)
+    powers = np.exp(values - values.max(axis=-1, keepdims=True))
+    probabilities: Probabilities = powers / powers.sum(axis=-1, keepdims=True)
+    return probabilities
+
+
+def count_predictions(probabilities: ArrayLike, labels: ArrayLike, limits: CountLimits = CountLimits()) -> ClassCounts:
+    """Count a classifier's predictions. The predicted class is the most probable one.
+
+    `probabilities` is [records, classes] and `labels` holds each record's class index. If even the coarsest histograms
+    exceed `limits.max_bytes`, the result has only the confusion matrix. Raises ValueError for invalid input.
+    """
+    scores, true = _checked(probabilities, labels)
+    num_classes = scores.shape[1]
+    minimum = max(limits.min_class_records, limits.min_cell_size)
+    hidden = small_classes(np.bincount(true, minlength=num_classes).tolist(), minimum)
+    if hidden:
+        is_kept = ~np.isin(true, list(hidden))
+        scores, true = scores[is_kept], true[is_kept]
+    exact = Counter(zip(true.tolist(), scores.argmax(axis=1).tolist(), strict=True))
+    confusion = _round_small_cells(exact, limits.min_cell_size)
+    bare = ClassCounts(num_classes, confusion, is_reduced=bool(hidden) or confusion != exact)
+    if not len(true):
+        return bare
+    scored = replace(bare, calibration=_calibration(scores, true, limits.min_cell_size), num_scored=len(true))
+    coarseness = max(_FINEST, num_classes * _BYTES_PER_CLASS / max(1, limits.max_bytes))
+    while coarseness <= _COARSEST:
+        counts = _with_histograms(scored, scores, true, coarseness, limits.min_cell_size)
+        excess = len(encode_counts(counts)) / max(1, limits.max_bytes)
+        if excess <= 1:
+            return counts
+        coarseness *= 1.15 * excess
+    return bare
+
+
+def count_entities(
+    texts: Iterable[tuple[Mapping[Hashable, int], Mapping[Hashable, int]]],
+    num_types: int,
+    limits: CountLimits = CountLimits(),
+    words: tuple[ArrayLike, ArrayLike] | None = None,
+) -> ClassCounts:
+    """Count entities. Each text is a pair of true and predicted entities, as type indices keyed by their boundaries.
+
+    An entity with wrong boundaries counts as one missed and one spurious entity. Specificity, the curves and the
+    calibration error need negative examples, so they are measured on `words`: the probabilities [words, types + 1] and
+    each word's true type, where the last index means no entity.
+    """
+    cells = Counter(
+        (true.get(span, num_types), predicted.get(span, num_types))
+        for true, predicted in texts
+        for span in true.keys() | predicted.keys()
+    )
+    support = [0] * (num_types + 1)
+    for (true_type, _), count in cells.items():
+        support[true_type] += count
+    # The total number of entities is not reported elsewhere, so no further type has to be withheld.
+    minimum = max(limits.min_class_records, limits.min_cell_size)
+    kept = {cell: count for cell, count in cells.items() if cell[0] == num_types or support[cell[0]] >= minimum}
+    confusion = _round_small_cells(kept, limits.min_cell_size)
+    counts = ClassCounts(num_types, confusion, of_entities=True, is_reduced=confusion != cells)
+    if words is None:
+        return counts
+    scores, true = _checked(*words)
+    is_kept = ~np.isin(true, [index for index in range(num_types) if support[index] < minimum])
+    room = limits.max_bytes - len(encode_counts(counts))
+    scored = count_predictions(scores[is_kept], true[is_kept], CountLimits(1, limits.min_cell_size, room))
+    false_words = Counter[int]()
+    for (true_type, predicted), count in scored.confusion.items():
+        if scored.num_scored and predicted not in (true_type, num_types):
+            false_words[predicted] += count
+    return replace(
+        counts,
+        positives={index: bins for index, bins in scored.positives.items() if index < num_types},
+        negatives={index: bins for index, bins in scored.negatives.items() if index < num_types},
+        calibration=scored.calibration,
+        num_scored=scored.num_scored,
+        false_words=dict(false_words),
+    )
+
+
+def _checked(probabilities: ArrayLike, labels: ArrayLike) -> tuple[Probabilities, Integers]:
+    scores, true = np.asarray(probabilities, dtype=np.float64), np.asarray(labels)
+    if scores.ndim != 2 or scores.shape[1] < 2 or true.shape != scores.shape[:1]:
+        raise ValueError(
+            f"probabilities of shape {scores.shape} and labels of shape {true.shape}; expected [records, classes] "
+            "with at least two classes, and [records]"
+        )
+    if not ((scores >= 0) & (scores <= 1)).all():
+        raise ValueError("probabilities must lie between 0 and 1; apply softmax to logits")
+    if not np.isin(true, np.arange(scores.shape[1])).all():
+        raise ValueError(f"labels must be class indices from 0 to {scores.shape[1] - 1}")
+    return scores, true.astype(np.int64)
+
+
+def _round_small_cells(cells: Mapping[tuple[int, int], int], minimum: int) -> dict[tuple[int, int], int]:
+    """Round each cell below the minimum to the nearer of 0 and the minimum."""
+    return {cell: max(count, minimum) for cell, count in cells.items() if 2 * count >= minimum}
+
+
+def _calibration(scores: Probabilities, true: Integers, minimum: int) -> tuple[int, ...]:
+    """Return ClassCounts.calibration. A bin with fewer than `minimum` records is added to the fullest one."""
+    confidence, is_right = scores.max(axis=1), scores.argmax(axis=1) == true
+    places = np.minimum((confidence * CALIBRATION_BINS).astype(np.int64), CALIBRATION_BINS - 1)
+    sizes = np.bincount(places, minlength=CALIBRATION_BINS)
+    places = np.where(sizes[places] < minimum, sizes.argmax(), places)
+    gaps = np.bincount(places, weights=confidence - is_right, minlength=CALIBRATION_BINS)
+    return tuple(round(gap * CONFIDENCE_UNITS) for gap in gaps.tolist())
+
+
+def _with_histograms(
+    counts: ClassCounts, scores: Probabilities, true: Integers, coarseness: float, minimum: int
+) -> ClassCounts:
+    positives, negatives = dict[int, tuple[Bin, ...]](), dict[int, tuple[Bin, ...]]()
+    for index in range(counts.num_classes):
+        with np.errstate(divide="ignore"):
+            log_odds = np.log(scores[:, index]) - np.log1p(-scores[:, index])
+        keys = np.rint((log_odds.clip(_LOWEST, _HIGHEST) - _LOWEST) * _STEPS_PER_LOG_ODDS).astype(np.int64)
+        for side, chosen in ((positives, keys[true == index]), (negatives, keys[true != index])):
+            if len(chosen):
+                side[index] = _histogram(chosen, coarseness, minimum)
+    return replace(counts, positives=positives, negatives=negatives)
+
+
+def _histogram(keys: Integers, coarseness: float, minimum: int) -> tuple[Bin, ...]:
+    """Bin the scores from the highest down. Equal scores always share a bin."""
+    distinct, repeats = np.unique(-keys, return_counts=True)
+    values, above = (-distinct).tolist(), [0, *np.cumsum(repeats).tolist()]
+    bins, start, total = list[Bin](), 0, len(keys)
+    while start < len(values):
+        size = coarseness * min(above[start], total / 4)
+        end = max(bisect_right(above, above[start] + size) - 1, bisect_left(above, above[start] + minimum))
+        if end >= len(values) or total - above[end] < minimum:
+            end = len(values)
+        low, high = values[end - 1], values[start]
+        if minimum > 1 and high > low:  # exact edges would be the scores of single records
+            grid = 1 << ((high - low).bit_length() - 1)
+            low, high = low // grid * grid, -(-high // grid) * grid
+        bins.append((low, high, above[end] - above[start]))
+        start = end
+    return tuple(sorted(bins))

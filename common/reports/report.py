@@ -1,0 +1,195 @@
+"""Metrics with 95 % intervals from class counts, beside those of the majority-class baseline.
+
+A metric that cannot be measured is absent, never 0 or 1. Macro averages cover the classes that have examples. The
+field names are those of raflora.v1.MetricsReport. This module uses only the standard library.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import fsum, hypot, sqrt
+
+from raflora.common.reports.counts import CONFIDENCE_UNITS, ClassCounts
+from raflora.common.reports.curves import Point, curves_of
+
+MAX_CURVES = 8  # classes whose curves a report keeps: those with the lowest PR-AUC
+MAX_CELLS = 4096  # cells of the confusion matrix that a report keeps: the largest
+_Z = 1.959963984540054  # the 97.5 % quantile of the standard normal distribution
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A metric and, if it has one, its 95 % interval."""
+
+    value: float
+    low: float | None = None
+    high: float | None = None
+
+
+@dataclass(frozen=True)
+class ClassMetrics:
+    """The results of one class against the rest."""
+
+    support: int  # examples of this class
+    predicted: int  # predictions of this class
+    metrics: Mapping[str, Estimate] = field(default_factory=dict)  # sensitivity, specificity, precision, f1, ...
+    roc: tuple[Point, ...] = ()  # as in Curves
+    pr: tuple[Point, ...] = ()
+
+
+@dataclass(frozen=True)
+class MetricsReport:
+    """The metrics of a set of predictions."""
+
+    num_examples: int  # records, or true entities
+    metrics: Mapping[str, Estimate]
+    baseline: Mapping[str, float]  # of always predicting `majority_class`; for entities, of predicting none
+    classes: tuple[ClassMetrics, ...]
+    confusion: tuple[tuple[int, int, int], ...]  # true class, predicted class, count
+    majority_class: int
+    positive_class: int | None  # of two classes, the rarer one, to which the overall AUROC and PR-AUC refer
+    of_entities: bool
+    is_reduced: bool
+
+
+def report_of(counts: ClassCounts) -> MetricsReport:
+    """Compute all metrics from the counts of one site or from their sum."""
+    support, predicted = Counter[int](), Counter[int]()
+    for (true, guess), count in counts.confusion.items():
+        support[true] += count
+        predicted[guess] += count
+    indices, total = range(counts.num_classes), counts.total
+    classes = [_class_metrics(counts, index, support[index], predicted[index], total) for index in indices]
+    positive = int(support[1] <= support[0]) if counts.num_classes == 2 and not counts.of_entities else None
+    if counts.of_entities:
+        metrics = _entity_metrics(counts, classes)
+        baseline = {"macro_f1": 0.0, "f1": 0.0, "recall": 0.0, "auroc": 0.5}
+    else:
+        metrics, baseline = _classifier_metrics(counts, classes, positive), _baseline(classes, positive)
+    ranked = sorted((one.metrics["pr_auc"].value, index) for index, one in enumerate(classes) if one.pr)
+    drawn = {index for _, index in ranked[:MAX_CURVES]} if positive is None else {positive}
+    largest = sorted(counts.confusion.items(), key=lambda cell: (-cell[1], cell[0]))[:MAX_CELLS]
+    return MetricsReport(
+        num_examples=sum(one.support for one in classes),
+        metrics=metrics,
+        baseline={name: baseline[name] for name in metrics if name in baseline},
+        classes=tuple(one if index in drawn else replace(one, roc=(), pr=()) for index, one in enumerate(classes)),
+        confusion=tuple(sorted((*cell, count) for cell, count in largest)),
+        majority_class=max(indices, key=lambda index: support[index]),
+        positive_class=positive,
+        of_entities=counts.of_entities,
+        is_reduced=counts.is_reduced,
+    )
+
+
+def wilson(successes: float, trials: float) -> Estimate:
+    """Return a proportion with its Wilson score interval, which stays valid for few trials and at 0 and 1."""
+    share, widening = successes / trials, _Z * _Z / trials
+    center = (share + widening / 2) / (1 + widening)
+    half = _Z * sqrt(max(0.0, share * (1 - share)) / trials + widening / (4 * trials)) / (1 + widening)
+    return Estimate(share, min(share, max(0.0, center - half)), max(share, min(1.0, center + half)))
+
+
+def _class_metrics(counts: ClassCounts, index: int, support: int, predicted: int, total: int) -> ClassMetrics:
+    if not support:
+        return ClassMetrics(0, predicted)
+    right, others = counts.confusion.get((index, index), 0), total - support
+    metrics = {"sensitivity": wilson(right, support), "f1": _f1(right, support + predicted)}
+    if predicted:
+        metrics["precision"] = wilson(right, predicted)
+    if others and not counts.of_entities:
+        metrics["specificity"] = wilson(others - (predicted - right), others)
+    positives, negatives = counts.positives.get(index), counts.negatives.get(index)
+    if not positives or not negatives:
+        return ClassMetrics(support, predicted, metrics)
+    curves = curves_of(positives, negatives)
+    num_positive, num_negative = (sum(count for _, _, count in side) for side in (positives, negatives))
+    if counts.of_entities:
+        metrics["specificity"] = wilson(max(0, num_negative - counts.false_words.get(index, 0)), num_negative)
+    metrics["auroc"] = _auroc(curves.auroc, num_positive, num_negative)
+    metrics["pr_auc"] = replace(wilson(curves.pr_auc * num_positive, num_positive), value=curves.pr_auc)
+    return ClassMetrics(support, predicted, metrics, curves.roc, curves.pr)
+
+
+def _f1(right: int, support_and_predicted: int) -> Estimate:
+    """Return F1 with the Wilson interval of the Jaccard index J, transformed by F1 = 2 J / (1 + J)."""
+    jaccard = wilson(right, support_and_predicted - right)
+    low, high = (2 * bound / (1 + bound) for bound in _bounds(jaccard))
+    return Estimate(2 * right / support_and_predicted, low, high)
+
+
+def _auroc(area: float, num_positive: int, num_negative: int) -> Estimate:
+    """Return a Wilson interval for the number of trials that has the variance of Hanley and McNeil (1982)."""
+    inflation = 1 + (num_positive - 1) * (1 - area) / (2 - area) + (num_negative - 1) * area / (1 + area)
+    trials = num_positive * num_negative / inflation
+    return replace(wilson(area * trials, trials), value=area)
+
+
+def _bounds(estimate: Estimate) -> tuple[float, float]:
+    assert estimate.low is not None and estimate.high is not None, "expected an interval"  # noqa: S101, PT018
+    return estimate.low, estimate.high
+
+
+def _macro(classes: Sequence[ClassMetrics], name: str) -> Estimate | None:
+    """Average a metric over the classes that have it. Their intervals are combined as if independent (MOVER)."""
+    found = [one.metrics[name] for one in classes if name in one.metrics]
+    if not found:
+        return None
+    mean = fsum(one.value for one in found) / len(found)
+    below, above = (hypot(*(_bounds(one)[side] - one.value for one in found)) / len(found) for side in (0, 1))
+    return Estimate(mean, max(0.0, mean - below), min(1.0, mean + above))
+
+
+def _classifier_metrics(
+    counts: ClassCounts, classes: Sequence[ClassMetrics], positive: int | None
+) -> dict[str, Estimate]:
+    if not counts.confusion:
+        return {}
+    right = sum(count for (true, guess), count in counts.confusion.items() if true == guess)
+    found: dict[str, Estimate | None] = {"accuracy": wilson(right, counts.total)}
+    if sum(one.support > 0 for one in classes) > 1:  # on one class, a constant answer would get full marks
+        ranked = classes if positive is None else [classes[positive]]
+        found |= {"balanced_accuracy": _macro(classes, "sensitivity"), "macro_f1": _macro(classes, "f1")}
+        found |= {"auroc": _macro(ranked, "auroc"), "pr_auc": _macro(ranked, "pr_auc")}
+    found["calibration_error"] = _calibration_error(counts)
+    return {name: estimate for name, estimate in found.items() if estimate is not None}
+
+
+def _entity_metrics(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> dict[str, Estimate]:
+    macro_f1 = _macro(classes, "f1")
+    if macro_f1 is None:
+        return {}
+    right = sum(count for (true, guess), count in counts.confusion.items() if true == guess)
+    support, predicted = sum(one.support for one in classes), sum(one.predicted for one in classes)
+    found = {
+        "macro_f1": macro_f1,
+        "f1": _f1(right, support + predicted),
+        "recall": wilson(right, support),
+        "precision": wilson(right, predicted) if predicted else None,
+        "auroc": _macro(classes, "auroc"),
+        "pr_auc": _macro(classes, "pr_auc"),
+        "calibration_error": _calibration_error(counts),
+    }
+    return {name: estimate for name, estimate in found.items() if estimate is not None}
+
+
+def _calibration_error(counts: ClassCounts) -> Estimate | None:
+    """Return the expected calibration error of the predicted class."""
+    if not counts.num_scored:
+        return None
+    return Estimate(sum(map(abs, counts.calibration)) / CONFIDENCE_UNITS / counts.num_scored)
+
+
+def _baseline(classes: Sequence[ClassMetrics], positive: int | None) -> dict[str, float]:
+    """Return the metrics of a model that gives every record the same scores and predicts the majority class."""
+    supports = [one.support for one in classes if one.support]
+    if not supports:
+        return {}
+    total, share = sum(supports), max(supports) / sum(supports)
+    return {
+        "accuracy": share,
+        "balanced_accuracy": 1 / len(supports),
+        "macro_f1": 2 * share / (1 + share) / len(supports),
+        "auroc": 0.5,
+        "pr_auc": 1 / len(supports) if positive is None else classes[positive].support / total,
+    }
