@@ -357,10 +357,11 @@ class EvaluationConfig(Section):
     """Maximum number of test examples that each site evaluates. 0: all of them."""
     metric: str = Field(default="", pattern=r"^([a-z][a-z0-9_]{0,62})?$")
     """Metric that selects the best checkpoint and drives early stopping. Empty: `accuracy`, `exact_match`, `f1` or
-    `eval_loss`, depending on the task and the evaluation method."""
+    `eval_loss`, depending on the task and the evaluation method. Classifiers also have `balanced_accuracy`, `macro_f1`,
+    `auroc`, `pr_auc` and `calibration_error`; `eval_loss` replaces them until a site sends class counts."""
     goal: Literal["auto", "maximize", "minimize"] = "auto"
-    """Whether to maximize or minimize the metric. `auto` minimizes a metric whose name ends in `loss` and maximizes
-    any other."""
+    """Whether to maximize or minimize the metric. `auto` minimizes a metric whose name ends in `loss`, and
+    `calibration_error`, and maximizes any other."""
     source: Literal["federated", "central"] = "federated"
     """Which evaluation selects the best checkpoint. `federated`: the training clients' results on their own data,
     weighted by the number of examples. `central`: the results of the evaluators (workers that only evaluate)."""
@@ -380,7 +381,7 @@ class EvaluationConfig(Section):
     def is_larger_better(self, task: str) -> bool:
         """Return whether higher values of the metric are better."""
         if self.goal == "auto":
-            return not self.metric_of(task).endswith("loss")
+            return not self.metric_of(task).endswith("loss") and self.metric != "calibration_error"
         return self.goal == "maximize"
 
 

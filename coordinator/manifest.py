@@ -28,7 +28,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
-from raflora.common.telemetry.metric_names import LOSS
+from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import (
@@ -365,6 +365,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
             min_delta=evaluation.min_delta,
             patience=evaluation.patience,
             tie_metric=LOSS if metric != LOSS else "",
+            fallback_metric=LOSS if metric in POOLED and source.model.task != "custom" else "",
         ),
     )
 

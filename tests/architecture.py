@@ -69,9 +69,11 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
 TRAINER_SIDE = "worker/trainer/"
 
 PURE = "coordinator/federation/*"
-# The state machine shares the wire's typed errors, the formatting of sizes, and the rules of secure aggregation.
+# The state machine shares the wire's typed errors, the formatting of sizes, the rules of secure aggregation, and the
+# arithmetic of class counts.
 PURE_MAY_USE = frozenset(
     {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
+    | {f"raflora.common.reports.{name}" for name in ("counts", "curves", "data_summary", "report")}
 )
 # Standard library modules that a pure function must not use.
 IMPURE = frozenset(

@@ -6,6 +6,7 @@ The agent communicates with the coordinator and with the trainer process. It nev
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 
 import structlog
@@ -46,6 +47,7 @@ from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.guard import egress, policy, validation
+from raflora.worker.guard.report_offer import offered_reports, summary_to_send
 from raflora.worker.guard.statistics_offer import OFFERED, offered_layer
 from raflora.worker.lease import LeaseLost
 from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, TaskKind, printable
@@ -212,8 +214,10 @@ class Agent:
         layer = await asyncio.to_thread(offered_layer, config, welcome, spec)
         max_rank = min(config.rank_in(welcome.model.global_rank), spec.largest_rank)
         profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None)
-        enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading)
-        await record_egress(self._context, _join_entry(enrolment))
+        offer = await asyncio.to_thread(offered_reports, config, welcome)
+        data = summary_to_send(offer, config.policy, loaded.summary)
+        enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data)
+        await record_egress(self._context, _join_entry(enrolment, offer.marks))
         place = await self._context.contact.insist(lambda: self._context.client.join(enrolment))
         await self._refuse_unless(lambda: validation.check_join_result(place))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
@@ -231,6 +235,7 @@ class Agent:
             trains_core=welcome.trains_core,
             core_beside=welcome.core_beside,
             statistics_layer=layer,
+            class_counts=offer.counts,
         )
         size_bytes = terms.layout(place.lora_rank).size_bytes
         more = {"computes_with": f"all {terms.global_rank} ranks"} if welcome.gives_whole_adapter else {}
@@ -387,11 +392,12 @@ def _profile_of(settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends
     )
 
 
-def _join_entry(enrolment: JoinDetails) -> egress.EgressEntry:
+def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
     profile, spec = enrolment.profile, enrolment.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
     more += OFFERED if profile.sends_statistics else ""
+    more += offers
     more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
     if (measured := profile.measured) is not None:
@@ -406,4 +412,5 @@ def _join_entry(enrolment: JoinDetails) -> egress.EgressEntry:
         lora_rank=profile.max_rank,
         num_examples=profile.num_examples,
         words=f"device {profile.device}, {profile.memory_bytes} bytes of memory{more}",
+        report={} if enrolment.data is None else asdict(enrolment.data),
     )

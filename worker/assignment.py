@@ -18,6 +18,7 @@ from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
 from raflora.worker.guard import egress, validation
+from raflora.worker.guard.counts_release import counting_for, release_of
 from raflora.worker.guard.policy import check_masked_task, check_size, check_task, steps_of
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
@@ -251,9 +252,10 @@ class Assignment:
         return replace(request, privacy=privacy), mark
 
     async def _evaluate(self) -> Evaluation:
-        task = self._task
+        task, policy = self._task, self._context.config.policy
         slice_path, remainder = await self._fetch()
         request = Evaluate(
+            counting=counting_for(self._terms.class_counts, policy, task.max_count_bytes),
             slice_path=str(slice_path.absolute()),
             lora_rank=task.lora_rank,
             scaling=task.scaling,
@@ -270,11 +272,12 @@ class Assignment:
         metrics = _finite(evaluated.metrics)
         self._context.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
         self._context.meter.done(task)
-        policy = self._context.config.policy
         metrics, num_examples = reported_metrics(policy, metrics), reported_examples(policy, evaluated.num_examples)
-        await self._record_egress("evaluation", Blob(task.adapter.digest, 0), num_examples, metrics)
+        counts = await asyncio.to_thread(release_of, self._terms.class_counts, request.counting, evaluated.counts)
+        blob, words = Blob(task.adapter.digest, len(counts.content)), counts.status and f"class counts: {counts.status}"
+        await self._record_egress("evaluation", blob, num_examples, metrics, words, report=counts.logged)
         log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in metrics.items()})
-        return Evaluation(task, num_examples, metrics)
+        return Evaluation(task, num_examples, metrics, counts.content, counts.status)
 
     def _remainder_bytes(self) -> int:
         """Return the size of the task's remainder. Raises AdapterMismatch if it does not match this federation."""
@@ -319,6 +322,7 @@ class Assignment:
         words: str = "",
         *,
         training: str = "",
+        report: Mapping[str, object] | None = None,
     ) -> None:
         departure = egress.EgressEntry(
             kind=kind,
@@ -333,6 +337,7 @@ class Assignment:
             metrics=metrics,
             words=words,
             training=training,
+            report=report or {},
         )
         await record_egress(self._context, departure)
 

@@ -265,9 +265,21 @@ class SitePolicy(Section):
     """Whether to send head statistics to a federation with a closed-form head. They reveal the number of records and
     the mean features of each class. A site with `privacy` never sends them. Unset: true, unless this worker has
     already joined without offering them, for example under an earlier release."""
+    may_send_class_counts: bool | None = None
+    """Whether to send counts per class: a confusion matrix and score histograms with each evaluation, and the records
+    per class in the data summary. They are never sent with `privacy` or under secure aggregation. Unset: true, unless
+    `may_send_metrics` or `may_send_head_statistics` is false or this worker has already joined without offering
+    them."""
+    may_send_data_summary: bool | None = None
+    """Whether to send the data summary that `raflora data` shows. A site with `privacy` never sends it. Unset: true,
+    unless `may_send_metrics` is false or this worker has already joined without sending it."""
+    min_cell_size: int = Field(default=1, ge=1)
+    """Minimum number of records behind any count in the class counts and the data summary. Smaller cells of the
+    confusion matrix are rounded to 0 or to this value, smaller score bins are merged, and other small counts are
+    withheld. Above 1, the federation's metrics are approximate."""
     min_class_records: int = Field(default=MIN_CLASS_RECORDS, ge=1)
-    """Minimum number of records of a class in head statistics. Smaller classes are left out, except from a secure
-    aggregation sum."""
+    """Minimum number of records of a class in head statistics, class counts and the data summary. Smaller classes are
+    left out, except from a secure aggregation sum."""
     require_offline: bool = False
     """Refuse to start unless `model.offline` is true."""
     privacy: PrivacyPolicy | None = None

@@ -9,6 +9,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
 from raflora.common.lora.head_statistics import OutputLayer
+from raflora.common.reports.counts import CountsStatus
 from raflora.common.telemetry.trackers import Trackers
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
@@ -38,6 +39,7 @@ class JoinTerms:
     trains_core: bool = False  # train core matrices of the global rank instead of LoRA factors
     core_beside: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
     statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
+    class_counts: CountsStatus | None = None  # as in ReportOffer
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

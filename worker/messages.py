@@ -9,6 +9,7 @@ from enum import Enum
 
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.data_summary import DataSummary
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
@@ -75,6 +76,7 @@ class HandshakeResult:
     min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
     software_version: str = ""  # the coordinator's
     wants_statistics: bool = False  # the head is computed from the sites' head statistics
+    wants_reports: bool = False  # the coordinator accepts a data summary and class counts
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "software_version", printable(self.software_version))
@@ -142,6 +144,7 @@ class JoinDetails:
     base_model_digest: str
     spec: AdapterSpec
     reading: Mapping[str, str] = field(default_factory=dict)  # digests of preprocessing behavior (tokenizer etc.)
+    data: DataSummary | None = None
 
 
 @dataclass(frozen=True)
@@ -209,6 +212,7 @@ class Task:
     masked: MaskedTask | None = None  # None: no secure aggregation
     max_change: float = 0.0  # clipping threshold for a masked update, as a multiple of the typical change; 0: none
     deadline_seconds: float = 0.0  # measured from the assignment; 0: no deadline
+    max_count_bytes: int = 0  # the size limit of an evaluation's class counts; 0: none are wanted
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))
@@ -266,3 +270,5 @@ class Evaluation:
     task: Task
     num_examples: int
     metrics: Mapping[str, float]
+    class_counts: bytes = b""
+    counts_status: str = ""  # a CountsStatus; empty: the federation does not ask for counts

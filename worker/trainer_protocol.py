@@ -10,6 +10,8 @@ from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.counts import CountLimits
+from raflora.common.reports.data_summary import DataSummary, summary_from
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
@@ -108,6 +110,7 @@ class Evaluate:
     round: int = 0  # for display only
     by_record: bool = False  # request Evaluated.outcomes, regardless of the plan's method
     trains_core: bool = False  # as in Train
+    counting: CountLimits | None = None  # request Evaluated.counts within these limits
 
 
 @dataclass(frozen=True)
@@ -130,6 +133,14 @@ class DryRun:
     steps: int  # the first few are warm-up
     lora_dropout: float = 0.0
     frozen_ranks: int = 0  # ranks above lora_rank that take part in the computation but are not trained
+
+
+@dataclass(frozen=True)
+class Preview:
+    """Request: summarize the data without loading the model's weights."""
+
+    config_json: str  # as in Load
+    order: ModelOrder
 
 
 @dataclass(frozen=True)
@@ -160,6 +171,14 @@ class Loaded:
     reading: Mapping[str, str] = field(default_factory=dict)  # digests of preprocessing behavior (tokenizer etc.)
     base_model: str = ""  # the source of the base model, as reported by a custom training script
     class_counts: tuple[int, ...] = ()  # training records by class index, for personalization; they stay at the site
+    summary: DataSummary | None = None  # before the site policy is applied
+
+
+@dataclass(frozen=True)
+class Previewed:
+    """Answer to Preview."""
+
+    summary: DataSummary
 
 
 @dataclass(frozen=True)
@@ -192,6 +211,7 @@ class Evaluated:
     metrics: Mapping[str, float] = field(default_factory=dict)
     outcomes: tuple[float, ...] = ()  # per-record scores from 0 to 1; they never leave the site
     num_classes: int | None = None  # distinct classes among these records; None: the task has no classes
+    counts: str = ""  # the encoded class counts in Base64, if they were requested and the task has classes
 
 
 @dataclass(frozen=True)
@@ -220,8 +240,8 @@ class Failed:
     fatal: bool = False
 
 
-Request: TypeAlias = Load | Train | Evaluate | Collect | DryRun | Stop | End
-Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Failed
+Request: TypeAlias = Load | Train | Evaluate | Collect | DryRun | Preview | Stop | End
+Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
 
 def to_line(message: Request | Answer) -> bytes:
@@ -265,6 +285,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
             return Load(order=_order(content.pop("order")), **content)
         case "DryRun":
             return DryRun(order=_order(content.pop("order")), **content)
+        case "Preview":
+            return Preview(order=_order(content.pop("order")), **content)
         case "Train":
             plan, remainder, privacy = TrainingPlan(**content.pop("plan")), _remainder(content), _privacy(content)
             examples = tuple(content.pop("examples", ()))
@@ -283,7 +305,9 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
 
 
 def _evaluate(content: dict[str, Any]) -> Evaluate:
-    return Evaluate(plan=EvaluationPlan(**content.pop("plan")), remainder=_remainder(content), **content)
+    plan, limits = EvaluationPlan(**content.pop("plan")), content.pop("counting", None)
+    counting = None if limits is None else CountLimits(**limits)
+    return Evaluate(plan=plan, remainder=_remainder(content), counting=counting, **content)
 
 
 def _remainder(content: dict[str, Any]) -> RemainderFile | None:
@@ -307,7 +331,10 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             modules = tuple((name, out, into) for name, out, into in content.pop("modules"))
             tensors = tuple((name, tuple(shape)) for name, shape in content.pop("tensors"))
             class_counts = tuple(content.pop("class_counts", ()))
-            return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, **content)
+            summary = None if (fields := content.pop("summary", None)) is None else summary_from(fields)
+            return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
+        case "Previewed":
+            return Previewed(summary_from(content["summary"]))
         case "ProgressMade":
             return ProgressMade(**content)
         case "Trained":

@@ -1,18 +1,21 @@
 """Generation of a worker's settings file from a join token and a data file, after the user confirms a summary."""
 
 import json
+import shutil
 import signal
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from textwrap import fill
 
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
 from raflora.cli.joining.columns import DetectedColumns, detect_columns
+from raflora.cli.joining.preview import consent_settings, data_lines, upload_lines
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import welcome_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
@@ -27,7 +30,6 @@ from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import policy, validation
 from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.guard.statistics_offer import reason_to_withhold
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.profiling.measurement import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
@@ -38,6 +40,7 @@ from raflora.worker.supervision.custom_script import check_script
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
 _SAMPLE_ROWS = 1000  # records that are read to detect the columns
 _SHOWN = 3
+_INDENT = 12  # the width of the summary's headings
 _SHOWN_CHARACTERS = 60
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer
 _ANSWER_SECONDS = 60.0
@@ -92,20 +95,14 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft))
     base = joining.model or _hub_model_id(welcome)
     print(*_summary_lines(token, welcome, base, joining.data), *_examples(rows, found), sep="\n")
-    print(
-        f"uploads     {_describe_upload(welcome)}",
-        *(f"            {line}" for line in _describe_statistics(welcome, effective)),
-        "            losses, accuracies and record counts; never your records",
-        sep="\n",
-    )
-    _confirm(joining)
     columns = [f"data.{key}={_toml_string(column)}" for key, column in found.columns.items()]
     own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
-    # The settings record the answer, so that the site sends head statistics only if the summary announced them.
-    sends = welcome.wants_statistics and not reason_to_withhold(effective)
-    consent = [f"policy.may_send_head_statistics={str(sends).lower()}"] if welcome.wants_statistics else []
+    consent = consent_settings(effective, welcome)
     settings = [*initial, *own_rank, f"model.path={_toml_string(base)}", *columns, *set_, *consent]
-    settings_of(WorkerConfig, None, overrides=settings)  # validate before writing
+    chosen = settings_of(WorkerConfig, None, overrides=settings)  # validate before writing
+    _print_section("counts", await data_lines(chosen, welcome))
+    _print_section("uploads", upload_lines(effective, welcome))
+    _confirm(joining)
     write_durably(file, _as_toml(settings).encode())
     print(f"settings    {file}; next time, run: raflora worker --config {file}")
     if not rank:
@@ -187,30 +184,12 @@ def _summary_lines(token: JoinToken, welcome: HandshakeResult, base: str, data: 
     yield f"your data   {data}"
 
 
-def _describe_upload(welcome: HandshakeResult) -> str:
-    """Describe what the coordinator receives from this site's training."""
-    what, fewest = "LoRA factors", welcome.min_organisations
-    if welcome.trains_core or welcome.has_core_beside:
-        what = "a small core matrix per layer" if welcome.trains_core else f"{what} and a small core matrix per layer"
-    if not fewest:
-        return f"{what}, which the coordinator can read"
-    return f"{what}, with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"
-
-
-def _describe_statistics(welcome: HandshakeResult, config: WorkerConfig) -> Iterator[str]:
-    """Describe the head statistics that this site sends, if the federation asks for any."""
-    if not welcome.wants_statistics:
-        return
-    if reason := reason_to_withhold(config):
-        yield f"no head statistics from this site, because {reason}"
-        return
-    yield "once, head statistics: they reveal how many records you have of each class, each class's mean"
-    yield "features, and how the features vary together (to decline: --set policy.may_send_head_statistics=false);"
-    if welcome.min_organisations:
-        yield f"the coordinator sees them only summed over at least {welcome.min_organisations} organizations"
-    else:
-        fewest = config.policy.min_class_records
-        yield f"the coordinator can read them; classes with fewer than {fewest} records are left out"
+def _print_section(heading: str, lines: Iterable[str]) -> None:
+    """Print lines beside a heading. A long line continues with a deeper indent on a terminal."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    for place, line in enumerate(lines):
+        indent = ("" if place else heading).ljust(_INDENT)
+        print(fill(line, max(width, 3 * _INDENT), initial_indent=indent, subsequent_indent=" " * (_INDENT + 2)))
 
 
 def _examples(rows: Sequence[Row], found: DetectedColumns) -> Iterator[str]:

@@ -9,12 +9,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 
+from raflora.cli.reports.curves_svg import svg_of
+from raflora.cli.reports.metrics_text import MetricsText, baseline_verdict, text_of
 from raflora.cli.results.loading import ModelLocation, loading_lines
 from raflora.cli.results.origin import Level, Origin
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
 
 CARD_FILE = "README.md"
+CURVE_FILES = ("curves-federated.svg", "curves-central.svg")
 _MARKDOWN = re.compile(r"([\\`*_{}\[\]()<>#!|~$&@:]|(?<=www)\.)", re.IGNORECASE)
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?", re.ASCII)
 _PIPELINES = {
@@ -58,6 +61,11 @@ def card_of(origin: Origin, edition: ExportDetails) -> str:
         "and the training data, and add it as `license:` to the metadata at the top of this file.",
     ]
     return "\n".join(sections) + "\n"
+
+
+def figures_of(origin: Origin) -> dict[str, str]:
+    """Return the images that the card shows, by file name."""
+    return {file: svg_of(text.charts) for file, text, _ in _reports(origin) if text.charts}
 
 
 def escaped(text: str) -> str:
@@ -152,6 +160,26 @@ def _evaluation(origin: Origin) -> Iterator[str]:
         value = value_of({best.metric: best.value}, best.metric)
         yield f"The best result so far is from {which}: {escaped(best.metric)} {value} ({escaped(best.source)})."
         yield ""
+    for file, text, verdict in _reports(origin):
+        yield from (f"### {text.title}", "", *((f"**Warning:** {verdict}", "") if verdict else ()))
+        for sentence in (*text.summary, *text.notes):
+            yield from (escaped(sentence), "")
+        for table in filter(None, (text.overall, text.classes, text.confusion)):
+            yield from (f"{table.title}:", "", *_head(*map(escaped, table.columns)))
+            yield from (*(_row(*map(_cell, row)) for row in table.rows), "")
+        yield from (f"![ROC and precision-recall curves]({file})", "") if text.charts else ()
+        yield from (text.glossary, "") if text.glossary else ()
+
+
+def _reports(origin: Origin) -> Iterator[tuple[str, MetricsText, str]]:
+    """Yield the file of each report's curves, its text, and a warning if it is no better than the baseline."""
+    for report in origin.metrics_reports():
+        yield CURVE_FILES[report.central], text_of(report, max_classes=_MAX_LISTED), baseline_verdict(report)
+
+
+def _cell(text: str) -> str:
+    """Escape a table cell, but keep the brackets of an interval readable."""
+    return text if re.fullmatch(r"[0-9. %]+\([0-9.-]+\)", text) else escaped(text)
 
 
 def _metrics_table(rows: Mapping[str, Mapping[str, float]]) -> Iterator[str]:

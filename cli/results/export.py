@@ -21,7 +21,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
-from raflora.cli.results.card import CARD_FILE, ExportDetails, card_of
+from raflora.cli.results.card import CARD_FILE, CURVE_FILES, ExportDetails, card_of, figures_of
 from raflora.cli.results.download import fetch_adapter, read_adapter
 from raflora.cli.results.hub import check_can_push, push
 from raflora.cli.results.loading import (
@@ -69,7 +69,7 @@ _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  
 # Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
 # would prefer a leftover single weights file to new shards.
 _EXPORT_FILE_PATTERNS = (
-    *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE),
+    *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE, *CURVE_FILES),
     *("config.json", "generation_config.json", "model*.safetensors", "model.safetensors.index.json"),
 )
 
@@ -165,6 +165,8 @@ async def export(
         edition = _write(staging, published, form, base, place)
         write_origin(staging, published.origin)
         (staging / CARD_FILE).write_text(card_of(published.origin, edition), encoding="utf-8")
+        for name, image in figures_of(published.origin).items():
+            (staging / name).write_text(image, encoding="utf-8")
         files = files_in(staging)
     made = ExportResult(folder, files, published.origin, edition, _usage(folder, published.origin, edition, form, base))
     if format == "table":

@@ -7,8 +7,9 @@ contains site names only on request.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError
@@ -107,6 +108,11 @@ class Origin:
     best: Best | None = None
     answer_ends: Mapping[str, int] = field(default_factory=dict)  # stop token IDs by token text; empty if unknown
     asked: PromptFormat | None = None  # None if unknown
+    reports: tuple[dict[str, Any], ...] = ()  # each raflora.v1.MetricsReport of the round in `measured`, as JSON
+
+    def metrics_reports(self) -> list[status_pb2.MetricsReport]:
+        """Parse `reports`. Raises ParseError."""
+        return [ParseDict(report, status_pb2.MetricsReport(), ignore_unknown_fields=True) for report in self.reports]
 
 
 def origin_of(
@@ -141,6 +147,11 @@ def origin_of(
         contributors=contributors if with_client_names else (),
         measured=_measured(evaluated[-1]) if evaluated else None,
         best=_best(status.best) if status.HasField("best") else None,
+        reports=tuple(
+            _report_record(report, with_client_names=with_client_names)
+            for report in status.reports
+            if evaluated and report.round == evaluated[-1].round
+        ),
     )
 
 
@@ -177,7 +188,11 @@ def read_origin(folder: Path) -> Origin:
     try:
         with path.open("rb") as file:
             content = file.read(_MAX_RECORD_BYTES)
-        return TypeAdapter(Origin).validate_json(content)
+        origin = TypeAdapter(Origin).validate_json(content)
+        origin.metrics_reports()
+        return origin
+    except ParseError as error:
+        raise ConfigError(f"{path}: is damaged: reports: {error}; export the folder again") from None
     except OSError as error:
         raise ConfigError(
             f"{path}: cannot be read: {error.strerror}; --from expects a folder written by `raflora export`, "
@@ -223,6 +238,13 @@ def _measured(summary: status_pb2.RoundSummary) -> RoundEvaluation:
         Level(level.lora_rank, level.clients, level.num_examples, dict(level.metrics)) for level in summary.rank_levels
     )
     return RoundEvaluation(summary.round, federated, dict(summary.central_metrics), levels)
+
+
+def _report_record(report: status_pb2.MetricsReport, *, with_client_names: bool) -> dict[str, Any]:
+    record = MessageToDict(report, preserving_proto_field_name=True)
+    for omission in () if with_client_names else record.get("omissions", ()):
+        omission["names"] = f"{omission['sites']} of the sites"
+    return record
 
 
 def _best(best: status_pb2.BestAdapter) -> Best:

@@ -72,6 +72,10 @@ _CUSTOM_EVALUATION = """
 [evaluation]
 metric = "eval_loss"              # selects the best adapter; any metric that the training script returns
 """
+_BALANCED_EVALUATION = """
+[evaluation]
+metric = {metric:<24} # selects the best adapter; every class counts equally, however rare
+"""
 
 
 @Parameter(name="*")
@@ -132,11 +136,11 @@ def init(
             name=json.dumps(federation),
             state_dir=json.dumps(str(folder / _STATE)),
             export_dir=json.dumps(str(folder / "adapter")),
-            listen=json.dumps(f"0.0.0.0:{port}"),
+            listen=json.dumps(f"127.0.0.1:{port}" if name and set(name) <= set(_LOCAL_NAMES) else f"0.0.0.0:{port}"),
             folder=json.dumps(str(authority)),
             names=json.dumps(tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES]))),
             model=model,
-            evaluation=_CUSTOM_EVALUATION if subject.task == CUSTOM else "",
+            evaluation=_evaluation_section(task),
             fewest=MIN_ORGANISATIONS if updates.masked else 2,
             **default_sections(updates.method, masked=updates.masked, narrowest_layer=narrowest, task=task),
         )
@@ -148,6 +152,14 @@ def init(
     print(f"1. {first}raflora coordinator --config {settings}")
     print(f"2. add each site:           raflora site add NAME --folder {given}")
     print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
+
+
+def _evaluation_section(task: str) -> str:
+    """Return the [evaluation] section. A language model keeps the default of its evaluation method."""
+    if task in (CUSTOM, "causal-lm"):
+        return _CUSTOM_EVALUATION if task == CUSTOM else ""
+    metric = "macro_f1" if task == "token-classification" else "balanced_accuracy"
+    return _BALANCED_EVALUATION.format(metric=json.dumps(metric))
 
 
 def _name_for(folder: Path, host: str) -> str:

@@ -43,7 +43,8 @@ def value_of(metrics: Mapping[str, float], name: str) -> str:
     """Format a metric for display: proportions as percentages, others as decimals, and "-" if it is missing."""
     if name not in metrics:
         return NOTHING
-    return percent(metrics[name]) if name in SHARES else decimals(metrics[name])
+    is_share = name in SHARES or (name in ("balanced_accuracy", "macro_f1") and 0 <= metrics[name] <= 1)
+    return percent(metrics[name]) if is_share else decimals(metrics[name])
 
 
 def evaluation_lines(summary: status_pb2.RoundSummary, *, is_one_model: bool = False) -> list[Text]:

@@ -14,6 +14,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
+from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.support.formatting import NOTHING, counted, decimals, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
@@ -34,7 +35,7 @@ _FULL, _SLIVER = "█", "▏"
 Partitions = Sequence[status_pb2.RankPartition]
 
 
-def status_screen(status: status_pb2.FederationStatus, notice: str = "") -> Group:
+def status_screen(status: status_pb2.FederationStatus, notice: str = "", *, is_brief: bool = False) -> Group:
     """Render the full status. `notice` is a message about the connection, such as "reconnecting ..."."""
     parts: list[RenderableType] = [federation_header(status)]
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in status.warnings]
@@ -42,6 +43,7 @@ def status_screen(status: status_pb2.FederationStatus, notice: str = "") -> Grou
         parts.append(Text(notice, style="bold yellow"))
     if status.assignments:
         parts += [Text(), assignments_table(status.assignments)]
+    parts += [metrics_screen(one, is_brief=is_brief) for one in status.reports if one.round == status.reports[0].round]
     if status.HasField("last_round"):
         last = status.last_round
         title = f"Energy per rank partition after round {last.round}"
@@ -175,10 +177,12 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
     width = len(str(num_rounds))
     name, value = headline(summary)
     loss = eval_loss(summary)
+    balanced = summary.federated_metrics.get("balanced_accuracy")
     has_only_loss = value == NOTHING and loss != NOTHING  # language models have no accuracy, so omit it
     return Text.assemble(
         (f"round {summary.round:>{width}}/{num_rounds}", "bold"),
         *([] if has_only_loss else [(f"  {name} ", "dim"), (value, "bold green")]),
+        *([("  balanced ", "dim"), (percent(balanced), "bold green")] if balanced is not None else []),
         ("  loss ", "dim"),
         loss,
         ("  rho ", "dim"),
@@ -387,6 +391,8 @@ def _steps(assignment: status_pb2.AssignmentStatus) -> str:
 
 
 def _owners(partition: status_pb2.RankPartition, rounds: int) -> str:
+    if partition.HasField("owners") and partition.owners < partition.contributors:
+        return counted(partition.owners, "client") if partition.owners else "core matrix only"
     if partition.contributors:
         return counted(partition.contributors, "client")
     if 0 < rounds <= partition.rounds_uncovered:

@@ -34,8 +34,8 @@ async def status(
 ) -> None:
     """Show the status of a federation.
 
-    Shows the open round, the energy per rank partition, the accuracy and the rank collapse forecast. With --watch,
-    the display updates until the federation is finished, and reconnects if the coordinator restarts.
+    Shows the open round, the metrics by class and the energy per rank partition. With --watch, a shorter
+    display updates until the federation is finished, and reconnects if the coordinator restarts.
     """
     if watch:
         await watch_status(connection, _view_for(format, stdout_console()))
@@ -98,11 +98,11 @@ class LiveView:
     def show(self, status: status_pb2.FederationStatus) -> None:
         """Redraw the screen."""
         self._last = status
-        self._live.update(status_screen(status), refresh=True)
+        self._live.update(status_screen(status, is_brief=True), refresh=True)
 
     def lost(self, sentence: str) -> None:
         """Keep the last status on screen, with a notice that explains why it is stale."""
-        self._live.update(status_screen(self._last, notice=sentence), refresh=True)
+        self._live.update(status_screen(self._last, notice=sentence, is_brief=True), refresh=True)
 
     def close(self) -> None:
         """Stop updating and leave the last status on screen."""

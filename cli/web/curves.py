@@ -35,6 +35,8 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
             [part.low, part.high, json_number(part.energy_share), part.contributors, part.rounds_uncovered]
             for part in summary.partitions
         ],
+        "owners": [part.owners if part.HasField("owners") else part.contributors for part in summary.partitions],
+        "balanced": _number(federated, "balanced_accuracy"),
         "effective_rank": json_number(summary.effective_rank),
         "updates": len(summary.contributions),
         "examples": sum(contribution.num_examples for contribution in summary.contributions),

@@ -6,14 +6,17 @@ the dashboard only renders them as text.
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
+from raflora.cli.reports.metrics_text import baseline_verdict, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains
 from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
 MAX_SHOWN = 100  # clients listed for the open round, most urgent first; the dashboard counts the rest
+MAX_CLASSES = 200  # rows of the per-class table
 # Client states, from most to least urgent.
 _NEEDS_ATTENTION = ("failed", "lost", "late", "left", "evicted", "revoked", "withdrawn")
 _ORDER = {state: index for index, state in enumerate((*_NEEDS_ATTENTION, "working", "waiting", "done"))}
@@ -53,6 +56,8 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "forecast": status.forecast.sentence,
         "best": _best(status),
         "gains": _gains(status),
+        "reports": [_report(report, status) for report in status.reports],
+        "sent_by_sites": list(status.sent_by_sites),
         "connected": status.clients_connected,
         "known": status.clients_known,
         "bytes_sent": status.bytes_sent,
@@ -116,6 +121,14 @@ def _most_urgent(assignments: Sequence[pb.AssignmentStatus], conditions: Sequenc
         }
         for assignment, condition in ordered[:MAX_SHOWN]
     ]
+
+
+def _report(report: pb.MetricsReport, status: pb.FederationStatus) -> dict[str, Any]:
+    return asdict(text_of(report, max_classes=MAX_CLASSES)) | {
+        "warning": baseline_verdict(report),
+        "is_best": report.round == status.best.round,
+        "is_earlier": report.round != status.reports[0].round,
+    }
 
 
 def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:

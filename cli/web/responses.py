@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
+from raflora.cli.reports.data_text import data_text_of
 from raflora.cli.web.history import Total
 from raflora.cli.web.numbers import json_number
 from raflora.cli.web.overview import build_overview
@@ -54,6 +55,9 @@ class ResponseCache:
             "/api/round": self._round,
             "/api/sites": lambda _: self._sites(),
             "/api/site": self._site,
+            "/api/data": lambda _: _as_json(
+                asdict(data_text_of(board.data)) if board.data and board.data.sites else {}
+            ),
         }
 
     def edition(self, path: str) -> str:
@@ -91,6 +95,7 @@ class ResponseCache:
                 "newest": board.history.newest,
                 "trouble": board.trouble,
                 "glance": overview,
+                "data_findings": len(board.data.findings) if board.data else 0,
             }
         )
 

@@ -17,6 +17,7 @@ class DashboardState:
     heard_at: float = field(default_factory=time.monotonic)  # when the last status arrived
     trouble: str = "The coordinator has not responded yet."  # why no updates arrive; empty while connected
     clients: Sequence[pb.ClientSummary] = ()
+    data: pb.DataReport | None = None  # None if the coordinator has no data report
     history: History = field(default_factory=History)
     past: str = ""  # identifies the history, and changes when the history is reset
     version: int = 0  # incremented on every change
@@ -34,9 +35,9 @@ class DashboardState:
         self.trouble = why
         self.version += 1
 
-    def list_clients(self, clients: Sequence[pb.ClientSummary]) -> None:
-        """Replace the list of clients."""
-        self.clients = clients
+    def list_clients(self, clients: Sequence[pb.ClientSummary], data: pb.DataReport | None = None) -> None:
+        """Replace the list of clients and their data report."""
+        self.clients, self.data = clients, data
         self.version += 1
 
     def begin_anew(self) -> None:

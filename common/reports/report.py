@@ -82,6 +82,16 @@ def report_of(counts: ClassCounts) -> MetricsReport:
     )
 
 
+def deciding_metric(*, of_entities: bool) -> str:
+    """Return the name of the metric by which a model is compared with the baseline."""
+    return "f1" if of_entities else "balanced_accuracy"
+
+
+def beats_baseline(low: float, baseline: float) -> bool:
+    """Return whether a 95 % interval with this lower end lies above the baseline, by more than rounding."""
+    return low > baseline + 1e-9
+
+
 def wilson(successes: float, trials: float) -> Estimate:
     """Return a proportion with its Wilson score interval, which stays valid for few trials and at 0 and 1."""
     share, widening = successes / trials, _Z * _Z / trials

@@ -8,4 +8,6 @@ SHARES = frozenset(
 """Metrics that are a fraction (0 to 1) of all examples, tokens or entities."""
 SCORES = ("accuracy", "exact_match", "f1")
 """Candidates for an adapter's overall score. The first one that was measured is used."""
+POOLED = frozenset({"balanced_accuracy", "macro_f1", "auroc", "pr_auc", "calibration_error"})
+"""Metrics that the coordinator computes from the sites' class counts."""
 LOSS = "eval_loss"

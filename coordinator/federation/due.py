@@ -34,10 +34,10 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
     had_no_room = full_at > state.open.deadline_at - state.known_rules.round_deadline_seconds
     if state.open.kind is Kind.EVALUATE:
         if not _is_awaiting(state, state.open):
-            return EvaluationClosed(now)
+            return EvaluationClosed.of(state, now)
         if now < state.open.deadline_at:
             return None
-        return _extended(state, now) if had_no_room else EvaluationClosed(now)
+        return _extended(state, now) if had_no_room else EvaluationClosed.of(state, now)
     if state.open.kind is Kind.STATISTICS:
         is_awaiting = _is_awaiting(state, state.open)
         return due_in_exchange(state, state.open, now, is_awaiting=is_awaiting, had_no_room=had_no_room)

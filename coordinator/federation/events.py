@@ -11,6 +11,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.gains import GainReported
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.leaving import ClientLost, with_membership, withdrawn, without_identity
+from raflora.coordinator.federation.pooling import copies_in, pooled_in, without_old_reports
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
 from raflora.coordinator.federation.rounds import (
     Assignment,
@@ -18,6 +19,7 @@ from raflora.coordinator.federation.rounds import (
     Evaluation,
     Kind,
     OpenRound,
+    Pooled,
     RoundRecord,
     Update,
 )
@@ -201,6 +203,14 @@ class EvaluationClosed:
     """A round's evaluation closed with the results received so far."""
 
     evaluated_at: float
+    pooled: tuple[Pooled, ...] = ()
+    copies: tuple[str, ...] = ()  # the clients that evaluated on the same records as another
+
+    @classmethod
+    def of(cls, state: State, now: float) -> "EvaluationClosed":
+        """Close the open evaluation, pooling the class counts that it has received."""
+        copies = copies_in(state)
+        return cls(now, pooled_in(state, copies), copies)
 
 
 @dataclass(frozen=True)
@@ -316,8 +326,8 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             return _published(state, event)
         case HeadComputed() | ExchangeFailed():
             return _exchange_ended(state, event)
-        case EvaluationClosed(evaluated_at):
-            return _evaluated(state, evaluated_at)
+        case EvaluationClosed():
+            return _evaluated(state, event)
         case FederationStopped(reason):
             return replace(state, phase=Phase.FINISHED, stopped_early=reason)
         case FederationReopened():
@@ -451,9 +461,14 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
     return _without_round(replace(state, head=head))
 
 
-def _evaluated(state: State, evaluated_at: float) -> State:
+def _evaluated(state: State, event: EvaluationClosed) -> State:
     assignments = state.open.assignments if state.open is not None else ()
-    evaluations = tuple((a.client_id, a.rank, a.evaluation) for a in assignments if a.evaluation is not None)
-    record = replace(state.history[-1], evaluations=evaluations, evaluated_at=evaluated_at)
+    evaluations = tuple(
+        (a.client_id, a.rank, replace(a.evaluation, counts="", is_copy=a.client_id in event.copies))
+        for a in assignments
+        if a.evaluation is not None
+    )
+    record = replace(state.history[-1], evaluations=evaluations, evaluated_at=event.evaluated_at, pooled=event.pooled)
     best = best_after(state.best, record, state.known_rules.stopping, state.history)
-    return _without_round(replace(state, attempt=0, history=(*state.history[:-1], record), best=best))
+    history = without_old_reports((*state.history[:-1], record), best.round if best else 0)
+    return _without_round(replace(state, attempt=0, history=history, best=best))

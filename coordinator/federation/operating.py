@@ -47,7 +47,7 @@ def close_round(state: State, request: CloseRound, now: float) -> Decision:
     """Close the open round, or its current step, with the results received so far."""
     opened = _named_round(state, request.number)
     if opened.kind is Kind.EVALUATE:
-        return Outcome.ACCEPTED, (EvaluationClosed(now),)
+        return Outcome.ACCEPTED, (EvaluationClosed.of(state, now),)
     have = opened.tally.done
     if not have:
         raise InvalidRequest(f"round {request.number} holds no update yet, so it cannot be closed; abort it instead")
@@ -63,7 +63,7 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
     """Abort the open round and discard its results."""
     opened = _named_round(state, request.number, may_aggregate=True)
     if opened.kind is Kind.EVALUATE:
-        return Outcome.ACCEPTED, (EvaluationClosed(now),)
+        return Outcome.ACCEPTED, (EvaluationClosed.of(state, now),)
     if opened.kind is Kind.STATISTICS:
         return Outcome.ACCEPTED, (exchange_failed(state, request.reason, now),)
     return Outcome.ACCEPTED, (abandon_attempt(state.known_rules, opened, request.reason),)

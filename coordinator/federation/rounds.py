@@ -42,6 +42,19 @@ class Evaluation:
     num_examples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
     is_central: bool = False  # made by an evaluator; fixed on acceptance, even if the client's role changes later
+    counts: str = ""  # the encoded class counts in Base64; the state drops them when the evaluation closes
+    counts_status: str = ""  # a CountsStatus; empty: the worker said nothing about counts
+    is_copy: bool = False  # another client evaluated on the same records
+
+
+@dataclass(frozen=True)
+class Pooled:
+    """The metrics of the pooled predictions of the training clients, or of the evaluators."""
+
+    is_central: bool
+    num_examples: int  # of the clients that sent counts
+    metrics: Mapping[str, float]
+    report_json: str = ""  # the MetricsReport; kept only for the latest and the best round
 
 
 # The field of `Assignment` that holds the answer to each step.
@@ -213,6 +226,11 @@ class RoundRecord:
     evaluations: tuple[tuple[str, int, Evaluation], ...] = ()  # client id, rank, result
     evaluated_at: float | None = None
     num_rounds: int = 0  # copied from the open round
+    pooled: tuple[Pooled, ...] = ()
+
+    def pooled_of(self, *, is_central: bool) -> Pooled | None:
+        """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""
+        return next((one for one in self.pooled if one.is_central == is_central), None)
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
 """Evaluation scores of the published adapters, selection of the best adapter, and early stopping, as pure functions.
 
 The federated score averages over the training clients, each at its own rank, and the central score over the evaluators.
-Both are weighted by the number of evaluated examples. Scores never affect the weight of an update. See
-docs/how-to/evaluation.md.
+Both are weighted by the number of evaluated examples, except for metrics that are pooled from class counts. Scores
+never affect the weight of an update. See docs/how-to/evaluation.md.
 """
 
 from collections import Counter, defaultdict
@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from math import fsum, isclose, isfinite, isnan, nan
 
-from raflora.coordinator.federation.rounds import Best, Evaluation, RoundRecord
+from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, RoundRecord
 from raflora.coordinator.federation.state import StoppingRules
 
 MAX_NAMES = 64  # metric names reported; clients choose the names and can send new ones in every round
@@ -51,23 +51,34 @@ def scores_of(record: RoundRecord) -> Scores:
             by_rank[rank].append(result)
     names = _most_reported_names(own)
     return Scores(
-        federated=_score(own, names),
+        federated=_with_pooled(_score(own, names), record.pooled_of(is_central=False)),
         by_rank=tuple((rank, _score(by_rank[rank], names)) for rank in sorted(by_rank)),
-        central=_score(
-            central, _most_reported_names(central)
-        ),  # limited separately, so clients cannot displace these metrics
+        # The names are limited separately, so that clients cannot displace these metrics.
+        central=_with_pooled(_score(central, _most_reported_names(central)), record.pooled_of(is_central=True)),
     )
 
 
 def counted_value(record: RoundRecord, stopping: StoppingRules) -> float:
     """Return the mean of the tracked metric, or NaN if no client of the configured source reported it."""
+    if (pooled := _pooled_with_metric(record, stopping)) is not None:
+        return pooled.metrics[stopping.metric]
     mean = _mean(_tracked_values(record, stopping))
     return mean if isfinite(mean) else nan
 
 
 def counted_examples(record: RoundRecord, stopping: StoppingRules) -> int:
-    """Return the number of examples that `counted_value` is based on."""
-    return sum(num_examples for _, num_examples in _tracked_values(record, stopping))
+    """Return the number of examples that `counted_value` is based on. Identical test splits count once."""
+    if (pooled := _pooled_with_metric(record, stopping)) is not None:
+        return pooled.num_examples
+    return sum(e.num_examples for e in _counting(record, stopping) if stopping.metric in e.metrics and not e.is_copy)
+
+
+def rules_in_force(stopping: StoppingRules, best: Best | None, record: RoundRecord | None = None) -> StoppingRules:
+    """Return the rules with the fallback metric, if neither the best round nor this one has the tracked metric."""
+    is_measured = best is not None and _is_comparable(best, stopping)
+    if not stopping.fallback_metric or is_measured or (record and not isnan(counted_value(record, stopping))):
+        return stopping
+    return replace(stopping, metric=stopping.fallback_metric, is_larger_better=False, tie_metric="")
 
 
 def best_after(
@@ -78,6 +89,7 @@ def best_after(
     A tie goes to the adapter with the lower `tie_metric`, and otherwise to the earlier one. Winning a tie does not
     reset the early stopping patience. `history` holds the earlier rounds.
     """
+    stopping = rules_in_force(stopping, best, record)
     value, evaluations_since = counted_value(record, stopping), 0
     if isnan(value):
         return best
@@ -101,6 +113,7 @@ def best_after(
 
 def reason_to_stop(best: Best | None, stopping: StoppingRules) -> str:
     """Return the reason for stopping early, or an empty string if training should continue."""
+    stopping = rules_in_force(stopping, best)
     if best is None or not _is_comparable(best, stopping) or not 0 < stopping.patience <= best.evaluations_since:
         return ""
     noun = "evaluation" if best.evaluations_since == 1 else "evaluations"
@@ -126,6 +139,15 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
 
 def _counting(record: RoundRecord, stopping: StoppingRules) -> list[Evaluation]:
     return [result for _, _, result in record.evaluations if result.is_central == stopping.is_central]
+
+
+def _pooled_with_metric(record: RoundRecord, stopping: StoppingRules) -> Pooled | None:
+    pooled = record.pooled_of(is_central=stopping.is_central)
+    return pooled if pooled is not None and stopping.metric in pooled.metrics else None
+
+
+def _with_pooled(score: Score, pooled: Pooled | None) -> Score:
+    return score if pooled is None else replace(score, metrics={**score.metrics, **pooled.metrics})
 
 
 def _is_comparable(best: Best, stopping: StoppingRules) -> bool:

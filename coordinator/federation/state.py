@@ -14,6 +14,7 @@ from functools import cached_property
 from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
+from raflora.common.reports.data_summary import DataSummary
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import (
@@ -75,6 +76,7 @@ class StoppingRules:
     min_delta: float = 0.0  # an improvement must exceed this margin
     patience: int = 0  # evaluations without an improvement before stopping; 0: never stop early
     tie_metric: str = ""  # breaks ties, lower is better; empty (as in older journals): the earlier adapter wins
+    fallback_metric: str = ""  # is minimized instead, until `metric` is measured for the first time
 
 
 @dataclass(frozen=True)
@@ -150,6 +152,7 @@ class Profile:
     privacy: PrivacyClaim | None = None
     sends_statistics: bool = False  # may be asked for head statistics
     organisation: str = ""  # set by the coordinator, and only for a client that sends head statistics
+    data: DataSummary | None = None  # None: the worker said nothing about its data
 
 
 @dataclass(frozen=True)

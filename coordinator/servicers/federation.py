@@ -9,13 +9,15 @@ import math
 import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from typing import Any, TypeAlias
 
 import grpc.aio
 
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.reports.counts import class_names
+from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.text.formatting import plain
@@ -24,10 +26,12 @@ from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.federation.gains import Gain
+from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
+from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -107,6 +111,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             num_eval_examples=request.profile.num_eval_examples,
             privacy=_claim(request.profile),
             sends_statistics=request.profile.sends_statistics,
+            data=self._summary_in(request),
         )
         caller = current_caller()
         if caller is not None and caller.is_registered:
@@ -250,13 +255,16 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         self, request: pb.SubmitEvaluationRequest, context: _Context
     ) -> pb.SubmitEvaluationResponse:
         """Commit an evaluation."""
+        evaluation = Evaluation(request.num_examples, _metrics_of(request))
+        if request.class_counts:
+            await self._service.known_member(request.client_id, request.enrol_key)  # before the costly decoding
         submission = SubmitEvaluation(
             client_id=request.client_id,
             lease_token=request.lease_token,
             number=request.round,
             attempt=request.attempt,
             slice_digest=request.slice_digest,
-            evaluation=Evaluation(request.num_examples, _metrics_of(request)),
+            evaluation=with_counts(evaluation, request.class_counts, request.counts_status, self._service.config),
         )
         outcome = await self._service.intake.submit_evaluation(submission, request.enrol_key)
         reach("evaluation.answering")
@@ -314,6 +322,15 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         if lacks:
             raise ProtocolTooOld(f"{_worker_of(request.software_version)} cannot {lacks}; upgrade the worker")
 
+    def _summary_in(self, request: pb.JoinRequest) -> DataSummary | None:
+        """Return the request's data summary, if any. Raises InvalidRequest if it does not fit the federation."""
+        if not request.HasField("data"):
+            return None
+        model = self._service.config.model
+        summary = summary_from({field.name: getattr(request.data, field.name) for field in fields(DataSummary)})
+        check_summary(summary, len(class_names(model.task, model.labels)))
+        return summary
+
     def _evaluation(self) -> pb.EvaluationPlan:
         wanted = self._service.config.evaluation
         return pb.EvaluationPlan(
@@ -321,6 +338,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             max_new_tokens=wanted.max_new_tokens if wanted.method == "generation" else 0,
             match=wanted.match,
             max_examples=wanted.max_examples,
+            max_count_bytes=max_count_bytes(self._service.engine.state),
         )
 
     def _message_of(self, task: Task) -> pb.Task:

@@ -6,6 +6,8 @@ settings file.
 
 import time
 
+from raflora.common.reports.counts import class_names
+from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
@@ -31,6 +33,7 @@ def handshake_response(
         trains_core=make_method(config.aggregation.options).trains_core,
         trains_core_beside=config.adapter.core,
         wants_statistics=has_head and config.adapter.head == "closed-form",
+        wants_reports=True,
         min_organisations=config.aggregation.min_organisations if config.aggregation.masked else 0,
         model=pb.ModelRequest(
             base_model=config.model.base_model,
@@ -43,3 +46,28 @@ def handshake_response(
             seed=config.rounds.seed,
         ),
     )
+
+
+def sent_by_sites(config: CoordinatorConfig) -> list[str]:
+    """List everything that a federation with these settings asks a site to send."""
+    asked = handshake_response(config, "")
+    has_counts = bool(class_names(config.model.task, config.model.labels)) and not asked.min_organisations
+    update = disclosure.describe_update(
+        trains_core=asked.trains_core,
+        core_beside=asked.trains_core_beside,
+        modules_to_save=config.adapter.modules_to_save,
+        fewest=asked.min_organisations,
+    )
+    optional = (
+        (disclosure.HEAD_STATISTICS, asked.wants_statistics),
+        (disclosure.describe_summary(has_class_counts=has_counts), True),
+        (disclosure.CLASS_COUNTS, has_counts),
+        (disclosure.METRICS, True),
+        (disclosure.GAIN, True),
+    )
+    return [
+        f"in each round, {update}",
+        *([disclosure.MASKING] if asked.min_organisations else []),
+        *(f"{words} (if the site's policy allows)" for words, is_asked in optional if is_asked),
+        disclosure.TECHNICAL,
+    ]

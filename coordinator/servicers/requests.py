@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import MAX_TENSORS
+from raflora.common.reports.counts import MAX_COUNT_BYTES
 from raflora.common.transport.channel import MAX_MESSAGE_BYTES
 from raflora.coordinator.identity.caller import own_client_id, own_enrol_key
 from raflora.v1 import federation_pb2 as pb
@@ -19,6 +20,7 @@ MAX_REQUEST_BYTES = 64 << 10  # limit for every method that is not listed below
 _MAX_BYTES: Mapping[str, int] = {
     "/raflora.v1.FederationService/UploadAdapter": MAX_MESSAGE_BYTES,
     "/raflora.v1.FederationService/AnswerStep": 2 << 20,  # secret shares for a thousand members take half of this
+    "/raflora.v1.FederationService/SubmitEvaluation": MAX_REQUEST_BYTES + MAX_COUNT_BYTES,
     "/raflora.v1.FederationService/Join": MAX_TENSORS * 64,  # 64 bytes fit a PEFT module name and its sizes
 }
 Parse: TypeAlias = Callable[[bytes], Any]

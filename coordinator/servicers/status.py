@@ -11,6 +11,7 @@ from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
+from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, rounds_of
 from raflora.v1 import status_pb2 as pb
 from raflora.v1 import status_pb2_grpc
@@ -61,6 +62,11 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         clients = [known[name] for name in sorted(known) if name > request.after_client_id]
         summaries = [client_summary(self._service, client) for client in clients[:size]]
         return pb.ListClientsResponse(clients=summaries, more=len(clients) > size)
+
+    async def GetDataReport(self, request: pb.GetDataReportRequest, context: _Context) -> pb.GetDataReportResponse:
+        """Describe the sites' data."""
+        report = await asyncio.to_thread(data_report, self._service.engine.state, self._service.config)
+        return pb.GetDataReportResponse(report=report)
 
     async def FetchAdapter(
         self, request: pb.FetchAdapterRequest, context: _Context

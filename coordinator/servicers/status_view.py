@@ -10,12 +10,14 @@ from raflora.coordinator.config import AggregationConfig
 from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
-from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Kind, RoundRecord
+from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Evaluation, Kind, RoundRecord
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
 from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService, Progress
+from raflora.coordinator.servicers.handshake import sent_by_sites
+from raflora.coordinator.servicers.reports_view import metrics_reports
 from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
 
@@ -87,6 +89,8 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         max_change=config.aggregation.max_change or 0.0,
         privacy=_privacy_sentence(state, config.aggregation),
         head=explain_head(state),
+        reports=metrics_reports(state, config),
+        sent_by_sites=sent_by_sites(config),
         exchanges_statistics=state.exchange is not None,
         disk_bytes=service.foundation.disk.room().used_bytes,
         disk_free_bytes=service.foundation.disk.room().free_bytes,
@@ -236,6 +240,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
                 contributors=p.contributors,
                 effective_contributors=p.effective_contributors,
                 rounds_uncovered=uncovered.get((p.low, p.high), 0),
+                owners=min(p.contributors, sum(c.rank >= p.high for c in record.contributions)),
             )
             for p in report.partitions
         ],
@@ -246,13 +251,8 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         energy_lost=report.energy_lost,
         contributions=[_contribution(c, clipped.get(c.client_id)) for c in record.contributions],
         furthest=report.clipping.furthest,
-        evaluations=[
-            pb.EvaluationSummary(
-                client_id=c, lora_rank=r, num_examples=e.num_examples, metrics=dict(e.metrics), central=e.is_central
-            )
-            for c, r, e in record.evaluations
-            if c != NO_NAME  # evaluations of withdrawn clients count only in the means
-        ],
+        # Evaluations of withdrawn clients count only in the means.
+        evaluations=[_evaluation(*one) for one in record.evaluations if one[0] != NO_NAME],
         accuracy=scores.federated.metrics.get("accuracy", 0.0),
         eval_loss=scores.federated.metrics.get("eval_loss", 0.0),
         rank_levels=[_rank_level(rank, score) for rank, score in scores.by_rank],
@@ -269,6 +269,17 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         learning_rate=manifest.learning_rate(record.number, num_rounds=record.num_rounds),
         train_loss=train_loss_of(record) or 0.0,
         certificate=pb.AggregationCertificate(**asdict(report.certificate)),
+    )
+
+
+def _evaluation(client_id: str, rank: int, result: Evaluation) -> pb.EvaluationSummary:
+    return pb.EvaluationSummary(
+        client_id=client_id,
+        lora_rank=rank,
+        num_examples=result.num_examples,
+        metrics=dict(result.metrics),
+        central=result.is_central,
+        counts_status=result.counts_status,
     )
 
 

@@ -20,13 +20,21 @@ _KINDS: dict[str, TypeAdapter[Event]] = {kind.__name__: TypeAdapter(kind) for ki
 _STATE = TypeAdapter(State)
 _RECORD = TypeAdapter(RoundRecord)
 _NO_HISTORY = '"history":[]'
-# Fields for the closed-form head and server momentum. They are omitted at their defaults, so that the journal of any
-# other federation stays readable by earlier releases. Like the marker above, they cannot occur inside a string.
+# Fields for the closed-form head, server momentum, class counts and data summaries. They are omitted at their defaults,
+# so that the journal of any other federation stays readable by earlier releases. Like the marker above, they cannot
+# occur inside a string.
 _OMITTED_DEFAULTS = (
     ',"exchanges_statistics":false,"min_organisations":0',
     ',"sends_statistics":false,"organisation":""',
     ',"head":null',
     ',"has_momentum":false',
+    ',"counts":""',
+    ',"counts_status":""',
+    ',"is_copy":false',
+    ',"pooled":[]',
+    ',"copies":[]',
+    ',"data":null',
+    ',"fallback_metric":""',
 )
 
 
@@ -56,7 +64,7 @@ def snapshot_of(state: State) -> str:
     frame = _without_defaults(_STATE.dump_json(replace(state, history=())))
     # This marker cannot occur inside a JSON string, where its quotes would be escaped.
     before, after = frame.split(_NO_HISTORY)
-    history = ",".join(_RECORD.dump_json(record).decode() for record in state.history)
+    history = ",".join(_without_defaults(_RECORD.dump_json(record)) for record in state.history)
     return f'{before}"history":[{history}]{after}'
 
 

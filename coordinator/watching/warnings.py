@@ -13,9 +13,10 @@ from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import RoundRecord
-from raflora.coordinator.federation.scores import reason_not_counted
+from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
 from raflora.coordinator.merging import report_from_json, train_loss_of
+from raflora.coordinator.watching.model_quality import NO_BETTER, baseline_warning
 
 UNCOVERED_ROUNDS = 3  # rounds for which a partition must lack clients to trigger a warning
 SPAN = 10  # rounds over which norms are compared; also the grace period at the start of a federation
@@ -118,12 +119,17 @@ def _failure_reason(client: Client) -> str:
 
 
 def evaluation_warnings(state: State) -> tuple[HealthWarning, ...]:
-    """Return a warning if evaluations run but do not count for the best adapter."""
+    """Return warnings if evaluations do not count for the best adapter, or show no gain over the baseline."""
     rules = state.rules
     evaluated = state.newest_evaluated if rules is not None and rules.evaluate_every else None
-    if rules is None or evaluated is None or not (why := reason_not_counted(evaluated, rules.stopping)):
+    if rules is None or evaluated is None:
         return ()
+    sentence = baseline_warning(evaluated, is_central=rules.stopping.is_central)
+    quality = (HealthWarning(NO_BETTER, sentence),) if sentence else ()
+    if not (why := reason_not_counted(evaluated, rules_in_force(rules.stopping, state.best, evaluated))):
+        return quality
     return (
+        *quality,
         HealthWarning(
             why,
             f"{why}: round {evaluated.number} does not count for the best adapter or for evaluation.patience; "

@@ -51,6 +51,8 @@ class EgressEntry:
     # MASKED_PRIVATE, if one applies. For head statistics, MASKED or which classes are left out.
     words: str = ""
     training: str = ""  # for a DP-SGD update, the digest of its entry in the privacy ledger
+    # For a join, the data summary. For an evaluation, its class counts. Omitted from the line if empty.
+    report: Mapping[str, object] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -74,7 +76,8 @@ class SentSoFar:
 
 def record(state_dir: Path, departure: EgressEntry, *, time: str) -> None:
     """Durably append one entry to the egress log. `time` is the site's own time in ISO 8601."""
-    _append(state_dir / REPORT, {"time": time, **asdict(departure)})
+    fields = {name: value for name, value in asdict(departure).items() if name != "report" or value}
+    _append(state_dir / REPORT, {"time": time, **fields})
 
 
 def record_refusal(state_dir: Path, refusal: Refusal, *, time: str) -> None:

@@ -24,6 +24,8 @@ class EgressSummary:
     unreadable_lines: int = 0
     head_statistics: int = 0  # distinct messages
     masked_head_statistics: int = 0  # those of them that the coordinator sees only in a sum
+    class_counts: int = 0  # evaluations that came with class counts
+    data_summaries: int = 0
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,8 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         unreadable_lines=unreadable,
         head_statistics=len(statistics),
         masked_head_statistics=sum(words == egress.MASKED for words in statistics.values()),
+        class_counts=sum("confusion" in entry.get("report", ()) for entry in entries),
+        data_summaries=sum(bool(entry.get("report", {}).get("num_records")) for entry in entries),
     )
 
 
@@ -81,6 +85,10 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None) -> tuple[str
         found.append(f"metrics that were sent: {', '.join(left.metrics)}")
     if left.evaluations:
         found.append(f"evaluations on this site's test records: {left.evaluations}")
+    if left.class_counts:
+        found.append(f"evaluations with a confusion matrix and score histograms: {left.class_counts}")
+    if left.data_summaries:
+        found.append("a data summary: counts of records by class and by length")
     found += (
         "how long a training took, and whether it failed",
         "training on the same records by other workers or with other state folders",

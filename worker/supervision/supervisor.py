@@ -37,6 +37,8 @@ from raflora.worker.trainer_protocol import (
     Failed,
     Load,
     Loaded,
+    Preview,
+    Previewed,
     ProgressMade,
     Request,
     Stop,
@@ -51,7 +53,7 @@ MAX_PERSONALIZATION_SECONDS = 7 * 86_400.0  # for personalization training, whic
 STOP_SECONDS = 20.0  # grace period between a Stop request and killing the trainer: one step of a slow model
 SCRIPT_ENDS_SECONDS = 600.0  # time for a script that the worker started to save its results at the end
 
-Expected = TypeVar("Expected", Loaded, Trained, Evaluated, Collected, DryRunDone)
+Expected = TypeVar("Expected", Previewed, Loaded, Trained, Evaluated, Collected, DryRunDone)
 Result = TypeVar("Result")
 OnProgress = Callable[[ProgressMade], None]
 
@@ -131,6 +133,15 @@ class TrainerProcess:
         except TaskFailed:
             await self.stop()  # memory left over from an out-of-memory error would distort the next measurement
             raise
+
+    async def preview(self, request: Preview) -> Previewed:
+        """Summarize the site's data in a trainer that is stopped afterwards."""
+        await self.stop()
+        self._running = await start_single(self._command, self.turns.descriptors)
+        try:
+            return await self._send_request(request, Previewed, _ignore)
+        finally:
+            await self.stop()
 
     async def while_there(self, waiting: Coroutine[Any, Any, Result]) -> Result:
         """Await `waiting` while there is nothing to train. Subclasses also watch for the trainer's exit."""
@@ -235,7 +246,7 @@ class TrainerProcess:
 
     def _limit_of(self, request: Request) -> float:
         """Return the time limit of a request. The site policy limits only the work that the coordinator assigns."""
-        if isinstance(request, Load | DryRun):
+        if isinstance(request, Load | DryRun | Preview):
             return MAX_LOAD_SECONDS
         is_personalization = isinstance(request, Train) and request.keeps_steps
         return MAX_PERSONALIZATION_SECONDS if is_personalization else self._max_task_seconds

@@ -53,6 +53,8 @@ from raflora.worker.trainer_protocol import (
     Load,
     Loaded,
     ModelOrder,
+    Preview,
+    Previewed,
     Request,
     Stop,
     Train,
@@ -169,6 +171,8 @@ class _Trainer:
                 return self._collect(request)
             case DryRun():
                 return self._dry_run(request)
+            case Preview():
+                return self._preview(request)
             case Stop() | End():
                 raise InvalidRequest(f"trainer: {type(request).__name__} is not a standalone request")
 
@@ -218,7 +222,14 @@ class _Trainer:
             num_test_examples=len(data.test),
             reading=preprocessing_digests(model, config.data.image_size),
             class_counts=data.class_counts,
+            summary=data.summary,
         )
+
+    def _preview(self, request: Preview) -> Previewed:
+        config = self._reset(request.config_json)
+        from raflora.worker.trainer.measuring.data_preview import preview_data  # noqa: PLC0415
+
+        return Previewed(preview_data(config, request.order))
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
         """Release the loaded model and data, and apply these settings."""
@@ -305,6 +316,7 @@ class _Trainer:
         from raflora.worker.trainer.measuring.evaluation import (  # noqa: PLC0415
             EvaluationOptions,
             TestData,
+            counts_by,
             evaluate_by,
             outcomes_by,
         )
@@ -319,6 +331,8 @@ class _Trainer:
             pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS)
             if request.by_record:
                 return outcomes_by(request.plan, session.model, tests, pace)
+            if request.counting is not None:
+                return counts_by(request.plan, session.model, tests, pace, request.counting)
             return Evaluated(*evaluate_by(request.plan, session.model, tests, pace))
 
         evaluated, _ = session.evaluating.fit(

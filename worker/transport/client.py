@@ -303,6 +303,8 @@ class CoordinatorClient:
             slice_digest=evaluation.task.adapter.digest,
             num_examples=evaluation.num_examples,
             metrics=evaluation.metrics,
+            class_counts=evaluation.class_counts,
+            counts_status=evaluation.counts_status,
         )
         answer = await self._answer(self._connection.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)

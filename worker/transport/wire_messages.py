@@ -1,7 +1,7 @@
 """Conversions between the worker's dataclasses and the protobuf messages of federation.proto."""
 
 from collections.abc import Mapping
-from dataclasses import fields
+from dataclasses import asdict, fields
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec
@@ -52,6 +52,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         min_organisations=answer.min_organisations,
         software_version=answer.software_version,
         wants_statistics=answer.wants_statistics,
+        wants_reports=answer.wants_reports,
     )
 
 
@@ -70,6 +71,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         trains_cores=True,
         trains_cores_beside=True,
         reading=enrolment.reading,
+        data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
     )
 
 
@@ -190,6 +192,7 @@ def task_of(task: pb.Task) -> Task:
         masked=_masked(task.masked) if task.HasField("masked") else None,
         max_change=task.max_change,
         deadline_seconds=task.deadline_seconds,
+        max_count_bytes=task.evaluation.max_count_bytes,
     )
 
 

@@ -8,6 +8,7 @@ const RIGHT = 10;
 const TOP = 10;
 const BOTTOM = 24;
 const TICKS = 4;
+const TICK_WIDTH = 40; // the least distance between two labels of rounds
 
 // lines: [{name, colour, values: [[round, number or null], ...]}]
 export function lineChart({ id, title, lines, format, most = Infinity, width, picked, first, last }) {
@@ -71,17 +72,27 @@ function figure({ id, title, scale, shapes, legend, format, width, picked, first
 
 function axes(scale, format, width, first, last) {
   const rows = Array.from({ length: TICKS + 1 }, (_, index) => scale.low + ((scale.high - scale.low) * index) / TICKS);
-  const columns = [...new Set([first, Math.round((first + last) / 2), last])];
+  const columns = roundTicks(first, last, width - LEFT - RIGHT);
   return [
     rows.map((value) => [
       svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: scale.y(value), y2: scale.y(value) }),
       svg("text", { class: "tick", x: LEFT - 6, y: scale.y(value) + 4, "text-anchor": "end" }, format(value).replace(/\.0+( %)?$/, "$1")),
     ]),
-    columns.map((round, index) => {
-      const anchor = columns.length < 2 ? "middle" : ["start", "middle", "end"][index + (columns.length < 3 && index)];
+    columns.map((round) => {
+      const anchor = round === last && last > first ? "end" : "middle";
       return svg("text", { class: "tick", x: scale.x(round), y: HEIGHT - 6, "text-anchor": anchor }, round);
     }),
   ];
+}
+
+// Return evenly spaced rounds: all of them if their labels fit, or else the multiples of 2, 5, 10, 20 and so on.
+function roundTicks(first, last, room) {
+  for (let size = 1; ; size *= 10) {
+    const step = [1, 2, 5].map((part) => part * size).find((one) => (last - first) / one <= room / TICK_WIDTH);
+    if (!step) continue;
+    const start = Math.ceil(first / step) * step;
+    return Array.from({ length: Math.floor((last - start) / step) + 1 }, (_, index) => start + index * step);
+  }
 }
 
 function scaleOf({ width, first, last, low, high }) {

@@ -24,6 +24,7 @@ function linesOf(rounds, by, field, whose) {
     const [own, central] = field === 1 ? ["score", "central"] : ["loss", "central_loss"];
     return [
       line(whose, "c0", rounds, (round) => round[own]),
+      field === 1 && line("balanced accuracy", "c2", rounds, (round) => round.balanced ?? null),
       line("operator's data", "c1", rounds, (round) => round[central]),
       field === 2 && line("training", "c2", rounds, (round) => round.train_loss),
     ].filter((one) => one && one.values.some(([, value]) => value !== null));
@@ -43,13 +44,15 @@ const ordered = (index, length) => `q${length > 1 ? Math.round((7 * index) / (le
 
 export function energyChart(rounds, look) {
   const last = rounds.at(-1)?.energy ?? [];
-  const at = (look.picked && rounds.find((round) => round.round === look.picked)?.energy) || last;
+  const shown = (look.picked && rounds.find((round) => round.round === look.picked)) || rounds.at(-1);
   const parts = last.map(([low, high], index) => {
-    const [, , , owners, uncovered] = at.find((part) => part[0] === low) ?? [0, 0, 0, 0, 0];
+    const place = shown.energy.findIndex((part) => part[0] === low);
+    const [, , , contributors, uncovered] = shown.energy[place] ?? [0, 0, 0, 0, 0];
+    const owners = shown.owners[place] ?? 0;
     return {
       name: ranks(low, high),
       colour: ordered(index, last.length),
-      note: owners ? `trained by ${count(owners)} ${owners === 1 ? "site" : "sites"}` : `not trained for ${uncovered} rounds`,
+      note: owners ? `trained by ${count(owners)} ${owners === 1 ? "site" : "sites"}` : contributors ? "in no site's slice; changed only through the core matrix" : `not trained for ${uncovered} rounds`,
       values: rounds.map((round) => [round.round, round.energy.find((part) => part[0] === low && part[1] === high)?.[2] ?? 0]),
     };
   });

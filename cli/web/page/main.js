@@ -4,6 +4,7 @@ import { clean, el, show } from "./dom.js";
 import { roundsView, roundView, siteView, sitesView } from "./lists.js";
 import { nowView } from "./now.js";
 import { adapterView, recordView } from "./papers.js";
+import { dataView } from "./reports.js";
 import { capital, seconds } from "./words.js";
 
 const PAUSE_MS = 2000;
@@ -13,7 +14,7 @@ const GAP = 24; // between two charts; must match style.css
 
 const known = {
   glance: null, trouble: "", heardAt: 0, past: "", revision: -1, rounds: [],
-  sites: null, parts: {}, adapters: {}, by: "all", picked: null, filter: "", all: false,
+  data: null, findings: 0, sites: null, parts: {}, adapters: {}, by: "all", picked: null, filter: "", all: false,
 };
 const answers = new Map(); // the latest response of each endpoint: {address, edition, content}
 const main = document.getElementById("main");
@@ -35,7 +36,7 @@ async function ask(address) {
 async function look() {
   try {
     const now = await ask("/api/now");
-    Object.assign(known, { trouble: now.trouble, glance: now.glance ?? known.glance });
+    Object.assign(known, { trouble: now.trouble, findings: now.data_findings, glance: now.glance ?? known.glance });
     if (now.past !== known.past || now.revision !== known.revision) await readRounds(now);
     await readForPage();
   } catch (error) {
@@ -59,6 +60,7 @@ const place = () => location.hash.replace(/^#\//, "").split("/").map(decodeURICo
 async function readForPage() {
   const [page, name] = place();
   if (["sites", "site", "record"].includes(page)) known.sites = await ask("/api/sites");
+  if (page === "data") known.data = await ask("/api/data");
   const address = page === "site" ? `/api/site?id=${encodeURIComponent(name)}` : page === "round" ? `/api/round?number=${encodeURIComponent(name)}` : "";
   if (address) known.parts = { [address]: await ask(address) };
   known.address = address;
@@ -93,7 +95,7 @@ function draw() {
   }
   const state = { ...known, look: pictureLook, parts: known.parts[known.address] };
   const views = {
-    sites: () => sitesView(state), rounds: () => roundsView(state), adapter: () => adapterView(state),
+    data: () => dataView(state), sites: () => sitesView(state), rounds: () => roundsView(state), adapter: () => adapterView(state),
     record: () => recordView({ ...state, today: new Date().toISOString().slice(0, 10) }),
     site: () => siteView({ ...state, id: name }), round: () => roundView({ ...state, number: Number(name) }),
   };

@@ -2,6 +2,7 @@
 
 import { CHOICES, energyChart, scoreCharts } from "./curves.js";
 import { el, said } from "./dom.js";
+import { dataHint, resultCards } from "./reports.js";
 import { bytes, capital, count, counted, decimals, metric, seconds } from "./words.js";
 
 export function nowView(state) {
@@ -9,6 +10,8 @@ export function nowView(state) {
   return [
     verdict(glance, trouble),
     warnings(glance.warnings),
+    dataHint(state.findings),
+    resultCards(glance.reports),
     rounds.length > 0 && curves(state),
     glance.sites.length > 0 && openRound(glance),
     rounds.length > 0 && el("section", { class: "card", id: "energies" }, energyChart(rounds, state.look(1)), forecast(glance)),

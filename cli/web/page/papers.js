@@ -3,7 +3,15 @@
 import { el, said } from "./dom.js";
 import { facts } from "./now.js";
 import { table } from "./lists.js";
+import { resultCards } from "./reports.js";
 import { bytes, capital, count, counted, NOTHING } from "./words.js";
+
+// For a coordinator of an earlier release, which does not list what it asks for.
+const SENT = [
+  "trained LoRA factors, a core matrix per layer, or both, and any fully trained head",
+  "head statistics, if the head is computed in closed form",
+  "losses, accuracies, record counts, device information, and the gain over local-only training if the site's policy allows",
+];
 
 export function adapterView({ glance, adapters }) {
   if (!glance.finished_rounds) {
@@ -52,6 +60,7 @@ export function recordView({ glance, sites, today }) {
           el("bdi", {}, site.id), el("bdi", {}, site.organisation || NOTHING), trained(site), count(site.updates), count(site.evaluations),
           site.updates ? site.rank : NOTHING, count(site.examples), bytes(site.bytes), site.membership]),
       )),
+    resultCards(glance.reports, { unfolds: true }),
     agreement(glance, participants),
   ];
 }
@@ -73,14 +82,15 @@ function agreement(glance, sites) {
     { class: "card", id: "agreement" },
     el("h2", {}, "Terms of participation"),
     facts([
-      ["Trained parameters", `LoRA factors on ${glance.base_model}, ${glance.task.replaceAll("-", " ")}`],
+      ["Trained parameters", `A LoRA adapter for ${glance.base_model}, ${glance.task.replaceAll("-", " ")}`],
       ["Aggregation", `${glance.method}, global rank ${glance.global_rank}`],
-      ["Sent by each site", "trained LoRA factors, evaluation metrics and device information; no data records"],
       ["Differential privacy", privacy(sites)],
       ["Connections", glance.security],
       ["Manifest, SHA-256", el("code", {}, glance.manifest_digest || NOTHING)],
       ["Latest adapter, SHA-256", el("code", {}, glance.adapter_digest || NOTHING)],
     ]),
+    el("h3", {}, "Sent by each site"),
+    el("ul", { id: "sent" }, (glance.sent_by_sites.length ? glance.sent_by_sites : SENT).map((what) => el("li", {}, capital(what))), el("li", {}, "No data records")),
     el("p", {}, "The manifest is the immutable description of the federation. Every participating site worked under the manifest with this digest. " +
       "Beyond that, each site's own policy sets what it allows, and the policy stays at the site. The site's egress log, egress.jsonl, lists everything that it sent."),
   );

@@ -34,4 +34,4 @@ export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 // Format a metric name ("exact_match") as a heading.
 export const measure = (name) => capital((name || "accuracy").replaceAll("_", " "));
 // Format a metric by its name: a fraction such as accuracy as a percentage, anything else as a decimal.
-export const metric = (name, value) => (/accuracy|match|^f1$|precision|recall/.test(name) ? percent(value) : decimals(value));
+export const metric = (name, value) => (/accuracy|match|^(macro_)?f1$|precision|recall/.test(name) ? percent(value) : decimals(value));

@@ -121,7 +121,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,7 @@ class HandshakeResponse(_message.Message):
     TRAINS_CORE_FIELD_NUMBER: _ClassVar[int]
     TRAINS_CORE_BESIDE_FIELD_NUMBER: _ClassVar[int]
     WANTS_STATISTICS_FIELD_NUMBER: _ClassVar[int]
+    WANTS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -150,7 +151,8 @@ class HandshakeResponse(_message.Message):
     trains_core: bool
     trains_core_beside: bool
     wants_statistics: bool
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ...) -> None: ...
+    wants_reports: bool
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
     __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics")
@@ -197,7 +199,7 @@ class MemoryMeasurement(_message.Message):
     def __init__(self, base_bytes: _Optional[int] = ..., bytes_per_rank: _Optional[int] = ..., micro_batch: _Optional[int] = ..., quantization: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside")
+    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data")
     class ReadingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +219,7 @@ class JoinRequest(_message.Message):
     READING_FIELD_NUMBER: _ClassVar[int]
     TRAINS_CORES_FIELD_NUMBER: _ClassVar[int]
     TRAINS_CORES_BESIDE_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     client_id: str
     enrol_key: str
@@ -229,7 +232,34 @@ class JoinRequest(_message.Message):
     reading: _containers.ScalarMap[str, str]
     trains_cores: bool
     trains_cores_beside: bool
-    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ...) -> None: ...
+    data: DataSummary
+    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ...) -> None: ...
+
+class DataSummary(_message.Message):
+    __slots__ = ("num_records", "class_counts", "test_class_counts", "lengths", "max_length", "num_truncated", "num_empty", "num_duplicates", "train_digest", "test_digest", "status")
+    NUM_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    CLASS_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    TEST_CLASS_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    LENGTHS_FIELD_NUMBER: _ClassVar[int]
+    MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    NUM_TRUNCATED_FIELD_NUMBER: _ClassVar[int]
+    NUM_EMPTY_FIELD_NUMBER: _ClassVar[int]
+    NUM_DUPLICATES_FIELD_NUMBER: _ClassVar[int]
+    TRAIN_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    TEST_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    num_records: int
+    class_counts: _containers.RepeatedScalarFieldContainer[int]
+    test_class_counts: _containers.RepeatedScalarFieldContainer[int]
+    lengths: _containers.RepeatedScalarFieldContainer[int]
+    max_length: int
+    num_truncated: int
+    num_empty: int
+    num_duplicates: int
+    train_digest: str
+    test_digest: str
+    status: str
+    def __init__(self, num_records: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., test_class_counts: _Optional[_Iterable[int]] = ..., lengths: _Optional[_Iterable[int]] = ..., max_length: _Optional[int] = ..., num_truncated: _Optional[int] = ..., num_empty: _Optional[int] = ..., num_duplicates: _Optional[int] = ..., train_digest: _Optional[str] = ..., test_digest: _Optional[str] = ..., status: _Optional[str] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
     __slots__ = ("lora_rank", "manifest_digest", "heartbeat_seconds", "lease_ttl_seconds", "chunk_bytes", "wire_dtype", "status_sentence", "rank_reason", "warnings")
@@ -350,16 +380,18 @@ class MaskedMember(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., keys: _Optional[bytes] = ..., sealed: _Optional[bytes] = ..., has_arrived: bool = ...) -> None: ...
 
 class EvaluationPlan(_message.Message):
-    __slots__ = ("method", "max_new_tokens", "match", "max_examples")
+    __slots__ = ("method", "max_new_tokens", "match", "max_examples", "max_count_bytes")
     METHOD_FIELD_NUMBER: _ClassVar[int]
     MAX_NEW_TOKENS_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     MAX_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    MAX_COUNT_BYTES_FIELD_NUMBER: _ClassVar[int]
     method: str
     max_new_tokens: int
     match: str
     max_examples: int
-    def __init__(self, method: _Optional[str] = ..., max_new_tokens: _Optional[int] = ..., match: _Optional[str] = ..., max_examples: _Optional[int] = ...) -> None: ...
+    max_count_bytes: int
+    def __init__(self, method: _Optional[str] = ..., max_new_tokens: _Optional[int] = ..., match: _Optional[str] = ..., max_examples: _Optional[int] = ..., max_count_bytes: _Optional[int] = ...) -> None: ...
 
 class BlobReference(_message.Message):
     __slots__ = ("digest", "size_bytes")
@@ -607,7 +639,7 @@ class AnswerStepResponse(_message.Message):
     def __init__(self, outcome: _Optional[_Union[SubmitOutcome, str]] = ...) -> None: ...
 
 class SubmitEvaluationRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "slice_digest", "num_examples", "metrics")
+    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "slice_digest", "num_examples", "metrics", "class_counts", "counts_status")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -623,6 +655,8 @@ class SubmitEvaluationRequest(_message.Message):
     SLICE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
+    CLASS_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_STATUS_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     lease_token: int
@@ -631,7 +665,9 @@ class SubmitEvaluationRequest(_message.Message):
     slice_digest: str
     num_examples: int
     metrics: _containers.ScalarMap[str, float]
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ...) -> None: ...
+    class_counts: bytes
+    counts_status: str
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., class_counts: _Optional[bytes] = ..., counts_status: _Optional[str] = ...) -> None: ...
 
 class SubmitEvaluationResponse(_message.Message):
     __slots__ = ("outcome",)

@@ -1,3 +1,4 @@
+from raflora.v1 import federation_pb2 as _federation_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -58,7 +59,7 @@ class WatchStatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[FederationStatus, _Mapping]] = ...) -> None: ...
 
 class FederationStatus(_message.Message):
-    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "exchanges_statistics")
+    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "exchanges_statistics", "reports", "sent_by_sites")
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +100,8 @@ class FederationStatus(_message.Message):
     MAX_CHANGE_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
     EXCHANGES_STATISTICS_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    SENT_BY_SITES_FIELD_NUMBER: _ClassVar[int]
     federation: str
     software_version: str
     phase: Phase
@@ -139,7 +142,160 @@ class FederationStatus(_message.Message):
     max_change: float
     head: str
     exchanges_statistics: bool
-    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., exchanges_statistics: bool = ...) -> None: ...
+    reports: _containers.RepeatedCompositeFieldContainer[MetricsReport]
+    sent_by_sites: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class MetricsReport(_message.Message):
+    __slots__ = ("round", "central", "sites", "reporting_sites", "omissions", "num_examples", "metrics", "baseline", "classes", "confusion", "majority_class", "positive_class", "of_entities", "is_reduced")
+    class MetricsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: Estimate
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Estimate, _Mapping]] = ...) -> None: ...
+    class BaselineEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    CENTRAL_FIELD_NUMBER: _ClassVar[int]
+    SITES_FIELD_NUMBER: _ClassVar[int]
+    REPORTING_SITES_FIELD_NUMBER: _ClassVar[int]
+    OMISSIONS_FIELD_NUMBER: _ClassVar[int]
+    NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    METRICS_FIELD_NUMBER: _ClassVar[int]
+    BASELINE_FIELD_NUMBER: _ClassVar[int]
+    CLASSES_FIELD_NUMBER: _ClassVar[int]
+    CONFUSION_FIELD_NUMBER: _ClassVar[int]
+    MAJORITY_CLASS_FIELD_NUMBER: _ClassVar[int]
+    POSITIVE_CLASS_FIELD_NUMBER: _ClassVar[int]
+    OF_ENTITIES_FIELD_NUMBER: _ClassVar[int]
+    IS_REDUCED_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    central: bool
+    sites: int
+    reporting_sites: int
+    omissions: _containers.RepeatedCompositeFieldContainer[Omission]
+    num_examples: int
+    metrics: _containers.MessageMap[str, Estimate]
+    baseline: _containers.ScalarMap[str, float]
+    classes: _containers.RepeatedCompositeFieldContainer[ClassMetrics]
+    confusion: _containers.RepeatedCompositeFieldContainer[ConfusionCell]
+    majority_class: int
+    positive_class: int
+    of_entities: bool
+    is_reduced: bool
+    def __init__(self, round: _Optional[int] = ..., central: bool = ..., sites: _Optional[int] = ..., reporting_sites: _Optional[int] = ..., omissions: _Optional[_Iterable[_Union[Omission, _Mapping]]] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, Estimate]] = ..., baseline: _Optional[_Mapping[str, float]] = ..., classes: _Optional[_Iterable[_Union[ClassMetrics, _Mapping]]] = ..., confusion: _Optional[_Iterable[_Union[ConfusionCell, _Mapping]]] = ..., majority_class: _Optional[int] = ..., positive_class: _Optional[int] = ..., of_entities: bool = ..., is_reduced: bool = ...) -> None: ...
+
+class Omission(_message.Message):
+    __slots__ = ("sites", "names", "reason")
+    SITES_FIELD_NUMBER: _ClassVar[int]
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    sites: int
+    names: str
+    reason: str
+    def __init__(self, sites: _Optional[int] = ..., names: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class Estimate(_message.Message):
+    __slots__ = ("value", "low", "high")
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    LOW_FIELD_NUMBER: _ClassVar[int]
+    HIGH_FIELD_NUMBER: _ClassVar[int]
+    value: float
+    low: float
+    high: float
+    def __init__(self, value: _Optional[float] = ..., low: _Optional[float] = ..., high: _Optional[float] = ...) -> None: ...
+
+class ClassMetrics(_message.Message):
+    __slots__ = ("name", "support", "predicted", "metrics", "roc", "pr")
+    class MetricsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: Estimate
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Estimate, _Mapping]] = ...) -> None: ...
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SUPPORT_FIELD_NUMBER: _ClassVar[int]
+    PREDICTED_FIELD_NUMBER: _ClassVar[int]
+    METRICS_FIELD_NUMBER: _ClassVar[int]
+    ROC_FIELD_NUMBER: _ClassVar[int]
+    PR_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    support: int
+    predicted: int
+    metrics: _containers.MessageMap[str, Estimate]
+    roc: _containers.RepeatedCompositeFieldContainer[CurvePoint]
+    pr: _containers.RepeatedCompositeFieldContainer[CurvePoint]
+    def __init__(self, name: _Optional[str] = ..., support: _Optional[int] = ..., predicted: _Optional[int] = ..., metrics: _Optional[_Mapping[str, Estimate]] = ..., roc: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., pr: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ...) -> None: ...
+
+class CurvePoint(_message.Message):
+    __slots__ = ("x", "y")
+    X_FIELD_NUMBER: _ClassVar[int]
+    Y_FIELD_NUMBER: _ClassVar[int]
+    x: float
+    y: float
+    def __init__(self, x: _Optional[float] = ..., y: _Optional[float] = ...) -> None: ...
+
+class ConfusionCell(_message.Message):
+    __slots__ = ("actual", "predicted", "count")
+    ACTUAL_FIELD_NUMBER: _ClassVar[int]
+    PREDICTED_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    actual: int
+    predicted: int
+    count: int
+    def __init__(self, actual: _Optional[int] = ..., predicted: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
+
+class GetDataReportRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetDataReportResponse(_message.Message):
+    __slots__ = ("report",)
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    report: DataReport
+    def __init__(self, report: _Optional[_Union[DataReport, _Mapping]] = ...) -> None: ...
+
+class DataReport(_message.Message):
+    __slots__ = ("classes", "of_entities", "length_edges", "sites", "num_sites", "num_examples", "total", "findings")
+    CLASSES_FIELD_NUMBER: _ClassVar[int]
+    OF_ENTITIES_FIELD_NUMBER: _ClassVar[int]
+    LENGTH_EDGES_FIELD_NUMBER: _ClassVar[int]
+    SITES_FIELD_NUMBER: _ClassVar[int]
+    NUM_SITES_FIELD_NUMBER: _ClassVar[int]
+    NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    classes: _containers.RepeatedScalarFieldContainer[str]
+    of_entities: bool
+    length_edges: _containers.RepeatedScalarFieldContainer[int]
+    sites: _containers.RepeatedCompositeFieldContainer[SiteData]
+    num_sites: int
+    num_examples: int
+    total: _federation_pb2.DataSummary
+    findings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, classes: _Optional[_Iterable[str]] = ..., of_entities: bool = ..., length_edges: _Optional[_Iterable[int]] = ..., sites: _Optional[_Iterable[_Union[SiteData, _Mapping]]] = ..., num_sites: _Optional[int] = ..., num_examples: _Optional[int] = ..., total: _Optional[_Union[_federation_pb2.DataSummary, _Mapping]] = ..., findings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class SiteData(_message.Message):
+    __slots__ = ("client_id", "evaluates_only", "num_examples", "num_test_examples", "summary")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    EVALUATES_ONLY_FIELD_NUMBER: _ClassVar[int]
+    NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    NUM_TEST_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    evaluates_only: bool
+    num_examples: int
+    num_test_examples: int
+    summary: _federation_pb2.DataSummary
+    def __init__(self, client_id: _Optional[str] = ..., evaluates_only: bool = ..., num_examples: _Optional[int] = ..., num_test_examples: _Optional[int] = ..., summary: _Optional[_Union[_federation_pb2.DataSummary, _Mapping]] = ...) -> None: ...
 
 class BestAdapter(_message.Message):
     __slots__ = ("round", "digest", "metric", "value", "source", "evaluations_since", "patience", "num_examples")
@@ -288,20 +444,22 @@ class AggregationCertificate(_message.Message):
     def __init__(self, half_passes: _Optional[int] = ..., residual: _Optional[float] = ..., captured: _Optional[float] = ..., exact: _Optional[int] = ..., iterated: _Optional[int] = ..., dense: _Optional[int] = ...) -> None: ...
 
 class RankPartition(_message.Message):
-    __slots__ = ("low", "high", "energy_share", "contributors", "effective_contributors", "rounds_uncovered")
+    __slots__ = ("low", "high", "energy_share", "contributors", "effective_contributors", "rounds_uncovered", "owners")
     LOW_FIELD_NUMBER: _ClassVar[int]
     HIGH_FIELD_NUMBER: _ClassVar[int]
     ENERGY_SHARE_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTORS_FIELD_NUMBER: _ClassVar[int]
     EFFECTIVE_CONTRIBUTORS_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_UNCOVERED_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
     low: int
     high: int
     energy_share: float
     contributors: int
     effective_contributors: float
     rounds_uncovered: int
-    def __init__(self, low: _Optional[int] = ..., high: _Optional[int] = ..., energy_share: _Optional[float] = ..., contributors: _Optional[int] = ..., effective_contributors: _Optional[float] = ..., rounds_uncovered: _Optional[int] = ...) -> None: ...
+    owners: int
+    def __init__(self, low: _Optional[int] = ..., high: _Optional[int] = ..., energy_share: _Optional[float] = ..., contributors: _Optional[int] = ..., effective_contributors: _Optional[float] = ..., rounds_uncovered: _Optional[int] = ..., owners: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
     __slots__ = ("client_id", "lora_rank", "num_examples", "digest", "size_bytes", "train_loss", "training_seconds", "clipped", "clipped_part")
@@ -345,7 +503,7 @@ class RankLevelSummary(_message.Message):
     def __init__(self, lora_rank: _Optional[int] = ..., clients: _Optional[int] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class EvaluationSummary(_message.Message):
-    __slots__ = ("client_id", "lora_rank", "num_examples", "metrics", "central")
+    __slots__ = ("client_id", "lora_rank", "num_examples", "metrics", "central", "counts_status")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -358,12 +516,14 @@ class EvaluationSummary(_message.Message):
     NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
     CENTRAL_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_STATUS_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     lora_rank: int
     num_examples: int
     metrics: _containers.ScalarMap[str, float]
     central: bool
-    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., central: bool = ...) -> None: ...
+    counts_status: str
+    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., central: bool = ..., counts_status: _Optional[str] = ...) -> None: ...
 
 class ListRoundsRequest(_message.Message):
     __slots__ = ("page_size", "after_round")

@@ -55,6 +55,11 @@ class StatusServiceStub(object):
                 request_serializer=raflora_dot_v1_dot_status__pb2.ListClientsRequest.SerializeToString,
                 response_deserializer=raflora_dot_v1_dot_status__pb2.ListClientsResponse.FromString,
                 _registered_method=True)
+        self.GetDataReport = channel.unary_unary(
+                '/raflora.v1.StatusService/GetDataReport',
+                request_serializer=raflora_dot_v1_dot_status__pb2.GetDataReportRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_status__pb2.GetDataReportResponse.FromString,
+                _registered_method=True)
         self.FetchAdapter = channel.unary_stream(
                 '/raflora.v1.StatusService/FetchAdapter',
                 request_serializer=raflora_dot_v1_dot_status__pb2.FetchAdapterRequest.SerializeToString,
@@ -94,6 +99,13 @@ class StatusServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetDataReport(self, request, context):
+        """Describes the sites' data, as far as their policies allow. It is available as soon as a site has joined.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def FetchAdapter(self, request, context):
         """Streams the published adapter, truncated to a rank, as safetensors bytes.
         """
@@ -123,6 +135,11 @@ def add_StatusServiceServicer_to_server(servicer, server):
                     servicer.ListClients,
                     request_deserializer=raflora_dot_v1_dot_status__pb2.ListClientsRequest.FromString,
                     response_serializer=raflora_dot_v1_dot_status__pb2.ListClientsResponse.SerializeToString,
+            ),
+            'GetDataReport': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDataReport,
+                    request_deserializer=raflora_dot_v1_dot_status__pb2.GetDataReportRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_status__pb2.GetDataReportResponse.SerializeToString,
             ),
             'FetchAdapter': grpc.unary_stream_rpc_method_handler(
                     servicer.FetchAdapter,
@@ -239,6 +256,33 @@ class StatusService(object):
             '/raflora.v1.StatusService/ListClients',
             raflora_dot_v1_dot_status__pb2.ListClientsRequest.SerializeToString,
             raflora_dot_v1_dot_status__pb2.ListClientsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDataReport(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.StatusService/GetDataReport',
+            raflora_dot_v1_dot_status__pb2.GetDataReportRequest.SerializeToString,
+            raflora_dot_v1_dot_status__pb2.GetDataReportResponse.FromString,
             options,
             channel_credentials,
             insecure,

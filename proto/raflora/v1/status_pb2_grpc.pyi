@@ -41,6 +41,8 @@ class StatusServiceStub:
     """Lists the finished rounds, oldest first."""
     ListClients: _grpc.UnaryUnaryMultiCallable[_status_pb2.ListClientsRequest, _status_pb2.ListClientsResponse]
     """Lists every client that has ever joined, sorted by ID."""
+    GetDataReport: _grpc.UnaryUnaryMultiCallable[_status_pb2.GetDataReportRequest, _status_pb2.GetDataReportResponse]
+    """Describes the sites' data, as far as their policies allow. It is available as soon as a site has joined."""
     FetchAdapter: _grpc.UnaryStreamMultiCallable[_status_pb2.FetchAdapterRequest, _status_pb2.FetchAdapterResponse]
     """Streams the published adapter, truncated to a rank, as safetensors bytes."""
 
@@ -57,6 +59,8 @@ class StatusServiceAsyncStub(StatusServiceStub):
     """Lists the finished rounds, oldest first."""
     ListClients: _aio.UnaryUnaryMultiCallable[_status_pb2.ListClientsRequest, _status_pb2.ListClientsResponse]  # type: ignore[assignment]
     """Lists every client that has ever joined, sorted by ID."""
+    GetDataReport: _aio.UnaryUnaryMultiCallable[_status_pb2.GetDataReportRequest, _status_pb2.GetDataReportResponse]  # type: ignore[assignment]
+    """Describes the sites' data, as far as their policies allow. It is available as soon as a site has joined."""
     FetchAdapter: _aio.UnaryStreamMultiCallable[_status_pb2.FetchAdapterRequest, _status_pb2.FetchAdapterResponse]  # type: ignore[assignment]
     """Streams the published adapter, truncated to a rank, as safetensors bytes."""
 
@@ -94,6 +98,14 @@ class StatusServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_status_pb2.ListClientsResponse, _abc.Awaitable[_status_pb2.ListClientsResponse]]:
         """Lists every client that has ever joined, sorted by ID."""
+
+    @_abc_1.abstractmethod
+    def GetDataReport(
+        self,
+        request: _status_pb2.GetDataReportRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_status_pb2.GetDataReportResponse, _abc.Awaitable[_status_pb2.GetDataReportResponse]]:
+        """Describes the sites' data, as far as their policies allow. It is available as soon as a site has joined."""
 
     @_abc_1.abstractmethod
     def FetchAdapter(

@@ -4,6 +4,7 @@ Only numbers leave the site. Its prompts, answers and choices are never logged o
 """
 
 import math
+from base64 import b64encode
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -15,6 +16,7 @@ from torch.utils.data import Subset
 from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
@@ -66,6 +68,15 @@ class SupportsAnswers(Protocol):
         ...
 
 
+@runtime_checkable
+class SupportsCounts(Protocol):
+    """The additional interface of a task type that has classes."""
+
+    def counts(self, prediction: EvalPrediction, limits: CountLimits) -> ClassCounts:
+        """Return the class counts of these predictions."""
+        ...
+
+
 @dataclass(frozen=True)
 class TestData:
     """This site's test data, both raw and prepared."""
@@ -113,6 +124,21 @@ def evaluate_by(
     rows = work.chosen(tests.data.test_rows)
     measure = _by_choice if plan.method == CHOICE else _by_generation
     return len(rows), measure(work, answering, rows)
+
+
+def counts_by(
+    plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions, limits: CountLimits
+) -> Evaluated:
+    """Evaluate like `evaluate_by`, and add the class counts if the task has classes."""
+    task = model.task
+    if plan.method != LOSS or not isinstance(task, SupportsCounts):
+        return Evaluated(*evaluate_by(plan, model, tests, pace))
+    seen: list[EvalPrediction] = []
+    metrics = _Evaluation(plan, model, tests, pace).losses(seen.append)
+    content = encode_counts(task.counts(seen[0], limits))
+    # Counts that cannot fit are cut, so that the answer fits on a line. The agent does not send them.
+    encoded = b64encode(content[: limits.max_bytes + 1]).decode()
+    return Evaluated(len(seen[0].label_ids), metrics, counts=encoded)
 
 
 def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:

@@ -4,12 +4,13 @@ This module sends nothing. File parsing is in worker/readers. Every error names 
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
 
+from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import DataConfig, not_found_hint
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
@@ -19,6 +20,7 @@ from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.trainer.tasks.data_warnings import warn_skipped_files
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
+from raflora.worker.trainer.tasks.summary import Split, TextLengths, summary_of
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
@@ -36,6 +38,9 @@ class PreparedExamples:
     examples: Sequence[Example]
     num_records: int  # records in the examples; a task may drop records or pack several into one example
     class_counts: tuple[int, ...] = ()  # records by class index; empty unless each record has one class
+    entity_counts: tuple[int, ...] = ()  # entities by type
+    lengths: TextLengths = field(default_factory=TextLengths)
+    fingerprints: Sequence[Fingerprint] = ()  # if they are more complete than those of `given`
 
 
 class ExamplePreparer(Protocol):
@@ -64,6 +69,7 @@ class LocalData:
     test_rows: Sequence[Row] = ()  # the source rows of `test`, for evaluation by generation or multiple choice
     num_packed: int = 0  # the number of records in `train`, if an example holds several
     class_counts: tuple[int, ...] = ()  # of `train`, as in PreparedExamples
+    summary: DataSummary = field(default_factory=DataSummary)
 
     @property
     def num_examples(self) -> int:
@@ -135,8 +141,14 @@ def load_data(config: DataConfig, preparation: ExamplePreparer, *, seed: int, of
     if rows and config.test is not None:
         warn_overlap(rows, test, config, given)
     packed = train.num_records if train.num_records != len(train.examples) else 0
-    test_examples = preparation.examples(test, is_training=False).examples
-    return LocalData(train.examples, test_examples, test, packed, train.class_counts)
+    tested = preparation.examples(test, is_training=False)
+    summary = summary_of(_split(rows, train, given), _split(test, tested, given))
+    return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary)
+
+
+def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter) -> Split:
+    fingerprints = prepared.fingerprints or given(rows)
+    return Split(fingerprints, prepared.class_counts or prepared.entity_counts, prepared.lengths)
 
 
 def read_first(config: DataConfig, *, offline: bool) -> Row:

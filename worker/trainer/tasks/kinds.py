@@ -6,7 +6,7 @@ To add a task type, add a class here. The model, data and training code does not
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,8 @@ from transformers import (
 )
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.reports.counting import count_predictions, softmax
+from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.worker.config import CUSTOM, DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
@@ -34,6 +36,7 @@ from raflora.worker.trainer.tasks.images.reading import check_image, image_finge
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.images.sets import ImageCell, SharedIntensityRange, warn_low_contrast
 from raflora.worker.trainer.tasks.labels import LabelColumn
+from raflora.worker.trainer.tasks.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
@@ -92,6 +95,11 @@ class _Classification:
         logits = prediction.predictions[0] if isinstance(prediction.predictions, tuple) else prediction.predictions
         right: list[float] = (np.argmax(logits, axis=-1) == prediction.label_ids).astype(float).tolist()
         return right
+
+    def counts(self, prediction: EvalPrediction, limits: CountLimits) -> ClassCounts:
+        """Return the confusion matrix and the score histograms."""
+        logits = prediction.predictions[0] if isinstance(prediction.predictions, tuple) else prediction.predictions
+        return count_predictions(softmax(logits), np.asarray(prediction.label_ids), limits)
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
         """Return the number of distinct labels among the examples."""
@@ -188,7 +196,6 @@ class _Texts(_EagerPreparation):
         self._names, self._label = labels, LabelColumn(config.label_column, labels)
         self._columns = [c for c in (config.text_column, config.text_pair_column) if c is not None]
         self._max_length = min(config.max_length, tokenizer.model_max_length, longest_input(model))
-        self._num_truncated = 0
         self.collator: Collator = DataCollatorWithPadding(tokenizer)
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
@@ -198,25 +205,25 @@ class _Texts(_EagerPreparation):
     def example(self, row: Row) -> Example:
         tokens = self._tokenizer(*self._read(row), truncation=True, max_length=self._max_length)
         check_known(tokens["input_ids"], self._num_known, row.where)
-        self._num_truncated += self._is_truncated(tokens, row)
         return {**tokens, "labels": self._label.number(row)}
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
-        self._num_truncated = 0
         found = super().examples(rows, is_training=is_training)
         texts = [example["input_ids"] for example in found.examples]
-        warn_truncated(num_cut=self._num_truncated, num_records=len(rows), max_length=self._max_length)
+        tokens = [self._full_length(ids, row) for ids, row in zip(texts, rows, strict=True)]
+        num_cut = sum(length > self._max_length for length in tokens)
+        num_special = self._tokenizer.num_special_tokens_to_add(pair=len(self._columns) > 1)
+        lengths = TextLengths(tokens, self._max_length, num_cut, sum(length <= num_special for length in tokens))
+        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length)
         # A tokenizer that covers all characters uses the same token for both.
         if self._tokenizer.unk_token_id != self._tokenizer.eos_token_id:
             warn_unknown_tokens(texts, self._tokenizer.unk_token_id)
-        return found
+        return replace(found, lengths=lengths)
 
-    def _is_truncated(self, tokens: Any, row: Row) -> bool:
-        if len(tokens["input_ids"]) < self._max_length:
-            return False
-        if tokens.encodings:  # a fast tokenizer reports the truncated tokens
-            return bool(tokens.encodings[0].overflowing)
-        return bool(len(self._tokenizer(*self._read(row), verbose=False)["input_ids"]) > self._max_length)
+    def _full_length(self, ids: Sequence[int], row: Row) -> int:
+        if len(ids) < self._max_length:
+            return len(ids)
+        return len(self._tokenizer(*self._read(row), verbose=False)["input_ids"])
 
     def _read(self, row: Row) -> list[str]:
         return [row.text(column) for column in self._columns]
@@ -250,7 +257,10 @@ class _Images:
         self._scans.look_at(self._deep)
         self._deep.clear()
         warn_low_contrast([self._image_cell(row) for row in rows], self._scans.range)
-        return PreparedExamples(found, len(rows), _count_classes(map(self._label.number, rows), self._names))
+        # Test images are read in full, so that sites with the same test split can be recognized.
+        marks = () if is_training else row_fingerprints(rows, lambda row: image_fingerprint(*self._image_cell(row)))
+        class_counts = _count_classes(map(self._label.number, rows), self._names)
+        return PreparedExamples(found, len(rows), class_counts, fingerprints=marks)
 
     def _check(self, row: Row) -> None:
         self._classes.add(self._names[self._label.number(row)])

@@ -6,7 +6,7 @@ exceeds the model's input length is split into several examples, so that no part
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -19,6 +19,8 @@ from nervaluate import Evaluator
 from torch.nn import functional
 from transformers import AutoModelForTokenClassification, DataCollatorForTokenClassification, EvalPrediction
 
+from raflora.common.reports.counting import count_entities
+from raflora.common.reports.counts import ClassCounts, CountLimits, entity_types
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
@@ -27,6 +29,7 @@ from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spel
 from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
@@ -57,9 +60,14 @@ class TokenTrainer(ExactTrainer):
         return int((inputs["labels"] != IGNORE_INDEX).sum())
 
     def prediction_step(self, *arguments: Any, **named: Any) -> Any:
-        """Return the most likely tag of every token instead of the logits."""
+        """Return the most likely tag of every token and its probability of each entity type, instead of the logits."""
         loss, logits, labels = super().prediction_step(*arguments, **named)
-        return loss, None if logits is None else logits.argmax(-1), labels
+        if logits is None:
+            return loss, None, labels
+        model: Any = self.model
+        names = [name for _, name in sorted(model.config.id2label.items())]
+        by_type = functional.one_hot(torch.tensor(_types_of_tags(names))).float()  # [tags, types + 1]
+        return loss, (logits.argmax(-1), logits.cpu().float().softmax(-1) @ by_type), labels
 
 
 class TokenClassification:
@@ -87,7 +95,7 @@ class TokenClassification:
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return entity-level F1, precision and recall. A match needs the right type and exact boundaries."""
-        found, true = np.asarray(prediction.predictions), np.asarray(prediction.label_ids)
+        found, true = _predicted_tags(prediction), np.asarray(prediction.label_ids)
         counts = true >= 0
         tags_of, tags_in = self._tags(prediction)
         kinds = sorted({tag[2:] for tag in self._labels if tag != OUTSIDE})
@@ -101,13 +109,27 @@ class TokenClassification:
             _f1(_entities_of(found), _entities_of(true)) for true, found in zip(*self._tags(prediction), strict=True)
         ]
 
+    def counts(self, prediction: EvalPrediction, limits: CountLimits) -> ClassCounts:
+        """Return the confusion matrix of the entities and the score histograms of the words."""
+        places = {kind: place for place, kind in enumerate(entity_types(self._labels))}
+
+        def entities(tags: Sequence[str]) -> dict[Hashable, int]:
+            return {(span.begin, span.end): places[span.kind] for span in _entities_of(tags)}
+
+        texts = ((entities(true), entities(found)) for true, found in zip(*self._tags(prediction), strict=True))
+        tags = np.asarray(prediction.label_ids)
+        outputs: Any = prediction.predictions
+        probabilities = np.asarray(outputs[1])[tags >= 0].clip(0, 1)
+        true_types = np.asarray(_types_of_tags(self._labels))[tags[tags >= 0]]
+        return count_entities(texts, len(places), limits, (probabilities, true_types))
+
     def num_classes(self, prediction: EvalPrediction) -> int | None:
         """Return the number of entity types that occur, counting "no entity" as one."""
         return len({tag.partition("-")[2] for text in self._tags(prediction)[0] for tag in text})
 
     def _tags(self, prediction: EvalPrediction) -> tuple[list[list[str]], list[list[str]]]:
         """Return the true and the predicted tags of the words of each text."""
-        found, true = np.asarray(prediction.predictions), np.asarray(prediction.label_ids)
+        found, true = _predicted_tags(prediction), np.asarray(prediction.label_ids)
         kept = [row >= 0 for row in true]
 
         def named(rows: Any) -> list[list[str]]:
@@ -145,7 +167,8 @@ class _Entities:
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert all records, splitting each into chunks that fit the model's input length."""
         self._seen.clear()
-        pieces = [piece for row in rows for piece in self._pieces(row)]
+        by_record = [list(self._pieces(row)) for row in rows]
+        pieces = [piece for record in by_record for piece in record]
         if 2 * self._seen[True] > self._seen.total():
             log.warning(
                 "entities that begin or end within a word",
@@ -156,7 +179,12 @@ class _Entities:
         kinds = [tag.partition("-")[2] for tag in self._labels.names]
         found = {kinds[number] for piece in pieces for number in piece["labels"] if number != IGNORE_INDEX}
         warn_missing_classes(found, sorted({*kinds} - {""}), is_training=is_training)
-        return PreparedExamples(pieces, len(rows))
+        tags = Counter(self._labels.names[n] for piece in pieces for n in piece["labels"] if n != IGNORE_INDEX)
+        entity_counts = tuple(tags[f"B-{kind}"] for kind in entity_types(self._labels.names))
+        tokens = [sum(len(piece["input_ids"]) for piece in record) for record in by_record]
+        num_empty = sum(length <= self._tokenizer.num_special_tokens_to_add() for length in tokens)
+        lengths = TextLengths(tokens, self._max_length, num_empty=num_empty)
+        return PreparedExamples(pieces, len(rows), entity_counts=entity_counts, lengths=lengths)
 
     def _pieces(self, row: Row) -> Iterator[Example]:
         text, words = self._read(row)
@@ -238,6 +266,18 @@ def as_iob2(tags: Sequence[str]) -> Iterator[str]:
         kind, letter = (kind, _LETTERS[letter.upper()]) if is_marked else (tag.strip(), "I")
         yield f"{'I' if letter == 'I' and before == kind else 'B'}-{kind}"
         before = kind
+
+
+def _predicted_tags(prediction: EvalPrediction) -> Any:
+    """Return the predicted tag indices, [texts, tokens], whether or not probabilities follow them."""
+    found = prediction.predictions
+    return np.asarray(found[0] if isinstance(found, tuple) else found)
+
+
+def _types_of_tags(tags: Sequence[str]) -> list[int]:
+    """Return the index of each tag's entity type. The index after the last type means no entity."""
+    kinds = entity_types(tags)
+    return [len(kinds) if tag == OUTSIDE else kinds.index(tag[2:]) for tag in tags]
 
 
 def _entities_of(tags: Sequence[str]) -> set[Span]:

@@ -45,6 +45,7 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 )
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,
@@ -156,9 +157,10 @@ class LanguagePreparation:
             not_read=columns_not_read(rows[0], self._config, kind),
         )
         kept: list[Example] = []
-        num_cut = 0
+        num_cut, tokens = 0, list[int]()
         for row in rows:
             full = self._example(row, kind)
+            tokens.append(len(full[0]))
             ids, labels = self._truncate(*full)
             if _is_learnt(labels):
                 num_cut += len(ids) < len(full[0])
@@ -170,9 +172,10 @@ class LanguagePreparation:
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
                 f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
             )
+        lengths = TextLengths(tokens, longest, num_cut + left_out)
         if is_training and self._config.packing:
-            return PreparedExamples(_packed(kept, self._limits.max_length), len(kept))
-        return PreparedExamples(as_dataset(kept), len(kept))
+            return PreparedExamples(_packed(kept, self._limits.max_length), len(kept), lengths=lengths)
+        return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths)
 
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the (last) answer, as in training. Raises DataError."""

@@ -1,0 +1,128 @@
+"""What a site sees before it consents: the counts of its own data, and everything that will leave it."""
+
+from collections.abc import Iterator, Sequence
+
+from raflora.cli.diagnosis.checks import Verdict
+from raflora.cli.diagnosis.machine import check_model
+from raflora.cli.reports.data_text import count_and_share, length_names
+from raflora.cli.support.formatting import plain
+from raflora.common.reports.counts import CountsStatus, class_names, explain_status
+from raflora.common.reports.data_findings import site_findings
+from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
+from raflora.common.text import disclosure
+from raflora.worker.config import WorkerConfig
+from raflora.worker.guard.report_offer import offer_by_settings
+from raflora.worker.guard.statistics_offer import reason_to_withhold
+from raflora.worker.messages import HandshakeResult
+from raflora.worker.supervision.process import TaskFailed
+from raflora.worker.supervision.supervisor import TrainerProcess
+from raflora.worker.trainer_protocol import Preview
+
+_MAX_LISTED = 30  # classes
+
+
+async def data_lines(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:
+    """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead."""
+    if config.trainer.script:
+        return ["not counted, because a custom training script reads the data"]
+    if (check := check_model(config.model)).verdict is Verdict.FAILED:
+        return [f"not counted: {plain(check.found)}"]
+    quiet = config.model_copy(update={"log_level": "error"})  # the worker logs the same warnings when it starts
+    try:
+        found = await TrainerProcess(config.policy.max_task_seconds).preview(
+            Preview(quiet.model_dump_json(), welcome.order_for(1))
+        )
+    except TaskFailed as error:
+        return [f"not counted: {plain(str(error))}"]
+    return [plain(line) for line in _counts(found.summary, class_names(welcome.model.task, welcome.model.labels))]
+
+
+def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+    """List everything that this site sends under these settings."""
+    policy = config.policy
+    if not config.evaluator:
+        yield plain(
+            disclosure.describe_update(
+                trains_core=welcome.trains_core,
+                core_beside=welcome.has_core_beside,
+                modules_to_save=welcome.model.modules_to_save,
+                fewest=welcome.min_organisations,
+            )
+        )
+    if welcome.min_organisations:
+        yield disclosure.MASKING
+    yield from _statistics(config, welcome)
+    yield from _reports(config, welcome)
+    yield disclosure.METRICS if policy.may_send_metrics else "record counts, progress and timing; no metrics"
+    if policy.may_send_gain and policy.may_send_metrics:
+        yield disclosure.GAIN
+    yield disclosure.TECHNICAL
+    yield "never your records"
+
+
+def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:
+    """Return the settings that record the consent, so that the site sends only what `upload_lines` announced."""
+    offer = offer_by_settings(config, welcome)
+    sends = {
+        "head_statistics": not reason_to_withhold(config) if welcome.wants_statistics else None,
+        "class_counts": offer.counts and offer.counts is CountsStatus.SENT,
+        "data_summary": offer.summary and offer.summary is CountsStatus.SENT,
+    }
+    return [f"policy.may_send_{what}={str(does).lower()}" for what, does in sends.items() if does is not None]
+
+
+def _counts(summary: DataSummary, names: Sequence[str]) -> Iterator[str]:
+    records = summary.num_records
+    empty = f", {count_and_share(summary.num_empty, records)} empty" if summary.lengths else ""
+    yield f"{records:,} records, {count_and_share(summary.num_duplicates, records)} duplicates{empty}"
+    for split, counts in (("training", summary.class_counts), ("test", summary.test_class_counts)):
+        if counts:
+            listed = [f"{name} {count_and_share(n, sum(counts))}" for name, n in zip(names, counts, strict=True)]
+            yield f"{split}: {_first(listed)}"
+    if summary.lengths:
+        bins = zip(length_names(LENGTH_EDGES), summary.lengths, strict=True)
+        yield f"tokens: {', '.join(f'{name}: {count:,}' for name, count in bins if count)}"
+        yield f"truncated at {summary.max_length} tokens: {count_and_share(summary.num_truncated, records)}"
+    if absent := [name for name, count in zip(names, summary.class_counts, strict=False) if not count]:
+        yield f"! no training examples of {_first(absent)}"
+    yield from (f"! {finding}" for finding in site_findings(summary))
+
+
+def _first(items: Sequence[str]) -> str:
+    return ", ".join(items[:_MAX_LISTED]) + (f" and {len(items) - _MAX_LISTED} more" if items[_MAX_LISTED:] else "")
+
+
+def _statistics(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+    if not welcome.wants_statistics:
+        return
+    if reason := reason_to_withhold(config):
+        yield f"no head statistics from this site, because {reason}"
+        return
+    seen = (
+        f"the coordinator can read them; classes with fewer than {config.policy.min_class_records} records are left out"
+    )
+    if welcome.min_organisations:
+        seen = f"the coordinator sees them only summed over at least {welcome.min_organisations} organizations"
+    yield f"{disclosure.HEAD_STATISTICS}; {seen} (to decline: --set policy.may_send_head_statistics=false)"
+
+
+def _reports(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+    offer, policy = offer_by_settings(config, welcome), config.policy
+    has_counts = offer.counts is CountsStatus.SENT
+    if offer.summary is CountsStatus.SENT:
+        words = disclosure.describe_summary(has_class_counts=has_counts)
+        yield f"{words} (to decline: --set policy.may_send_data_summary=false)"
+    elif offer.summary is not None:
+        yield f"no data summary: {explain_status(offer.summary)}"
+    if has_counts:
+        cell = policy.min_cell_size
+        words = disclosure.CLASS_COUNTS if cell == 1 else disclosure.CLASS_COUNTS.rpartition(",")[0]
+        cells = (
+            f"no cell or bin holds fewer than {cell} records" if cell > 1 else "policy.min_cell_size hides small cells"
+        )
+        yield (
+            f"{words}; classes with fewer than {max(cell, policy.min_class_records)} records are left out; {cells} "
+            "(to decline: --set policy.may_send_class_counts=false)"
+        )
+    elif offer.counts is not None:
+        yield f"no class counts: {explain_status(offer.counts)}"

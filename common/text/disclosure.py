@@ -1,0 +1,42 @@
+"""The words for everything that leaves a site, shared by the consent text and the participation record."""
+
+from collections.abc import Sequence
+
+HEAD_STATISTICS = (
+    "once, head statistics: they reveal how many records a site has of each class, each class's mean features, and "
+    "how the features vary together"
+)
+CLASS_COUNTS = (
+    "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "
+    "scores, in which a bin can hold a single record"
+)
+METRICS = "losses, accuracies and record counts, with progress and timing"
+GAIN = "at the end, the gain over local-only training: three scores and their interval"
+TECHNICAL = (
+    "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
+    "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"
+)
+MASKING = "for secure aggregation, public keys and encrypted shares of each round's secrets"
+
+
+def describe_update(*, trains_core: bool, core_beside: bool, modules_to_save: Sequence[str], fewest: int) -> str:
+    """Describe what a site's training sends. `fewest` is the number of organizations in a secure sum, or 0."""
+    what = "a small core matrix per layer" if trains_core else "LoRA factors"
+    if core_beside and not trains_core:
+        what += " and a small core matrix per layer"
+    head = f"; also all weights of the head or other fully trained modules ({', '.join(modules_to_save)})"
+    reader = f", with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"
+    return (
+        what
+        + (reader if fewest else ", which the coordinator can read")
+        + (f"{head}, in the same way" if modules_to_save else "")
+    )
+
+
+def describe_summary(*, has_class_counts: bool) -> str:
+    """Describe the data summary."""
+    classes = "records per class, " if has_class_counts else ""
+    return (
+        f"on joining, a data summary: {classes}a histogram of text lengths, the numbers of truncated, empty and "
+        "duplicate records, and one digest each of all training and all test records"
+    )

@@ -1,0 +1,69 @@
+"""Metrics of the pooled predictions, computed from the clients' class counts when an evaluation closes.
+
+Clients with the same test records count once. The state keeps full reports only for the latest and the best round.
+"""
+
+import json
+from base64 import b64decode
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+
+from raflora.common.reports.counts import MAX_COUNT_BYTES, add_counts, decode_counts
+from raflora.common.reports.report import report_of
+from raflora.coordinator.federation.rounds import Assignment, Evaluation, Pooled, RoundRecord
+from raflora.coordinator.federation.state import State
+
+MAX_ROUND_BYTES = 2 << 20  # of all clients' counts, which bounds the journal and the time to close an evaluation
+_MIN_COUNT_BYTES = 2 << 10
+
+
+def max_count_bytes(state: State) -> int:
+    """Return the size limit of one client's counts in the open evaluation."""
+    cohort = len(state.open.assignments) if state.open is not None else 1
+    return max(_MIN_COUNT_BYTES, min(MAX_COUNT_BYTES, MAX_ROUND_BYTES // max(1, cohort)))
+
+
+def copies_in(state: State) -> tuple[str, ...]:
+    """Return the clients that evaluated on the same records as another. One with counts and the highest rank counts."""
+    seen, copies = set[tuple[str, bool, int]](), list[str]()
+    for assignment, result in sorted(_evaluated(state), key=lambda both: (not both[1].counts, -both[0].rank)):
+        data = state.clients[assignment.client_id].profile.data
+        if data is not None and data.test_digest:
+            key = (data.test_digest, result.is_central, result.num_examples)
+            if key in seen:
+                copies.append(assignment.client_id)
+            seen.add(key)
+    return tuple(sorted(copies))
+
+
+def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
+    """Return the pooled metrics of the training clients and of the evaluators, as far as they sent counts."""
+    results = [result for assignment, result in _evaluated(state) if assignment.client_id not in copies]
+    pooled = []
+    for is_central in (False, True):
+        own = [result for result in results if result.is_central == is_central]
+        if parts := [decode_counts(b64decode(result.counts)) for result in own if result.counts]:
+            report = report_of(add_counts(parts))
+            metrics = {name: estimate.value for name, estimate in report.metrics.items()}
+            if report.is_reduced or len(parts) < len(own):
+                # A metric that the clients report themselves covers more records than these counts do.
+                metrics = {name: value for name, value in metrics.items() if all(name not in r.metrics for r in own)}
+            num_examples = sum(result.num_examples for result in own if result.counts)
+            pooled.append(Pooled(is_central, num_examples, metrics, json.dumps(asdict(report), separators=(",", ":"))))
+    return tuple(pooled)
+
+
+def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tuple[RoundRecord, ...]:
+    """Drop the full reports of all rounds but the best and the latest that has one. Their metrics stay."""
+    kept = (best_round, next((record.number for record in reversed(history) if record.pooled), 0))
+    return tuple(
+        replace(record, pooled=tuple(replace(one, report_json="") for one in record.pooled))
+        if record.number not in kept and any(one.report_json for one in record.pooled)
+        else record
+        for record in history
+    )
+
+
+def _evaluated(state: State) -> list[tuple[Assignment, Evaluation]]:
+    assignments = state.open.assignments if state.open is not None else ()
+    return [(one, one.evaluation) for one in assignments if one.evaluation is not None]

@@ -1,0 +1,33 @@
+"""Validation of the class counts that arrive with an evaluation."""
+
+from base64 import b64encode
+
+from raflora.common.errors import InvalidRequest
+from raflora.common.reports.counts import CountsStatus, class_names, decode_counts
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.federation.rounds import Evaluation
+
+_MAX_WORDS = 131_072  # per example, the largest data.max_length
+
+
+def with_counts(evaluation: Evaluation, content: bytes, status: str, config: CoordinatorConfig) -> Evaluation:
+    """Return the evaluation with its counts. Raises InvalidRequest if they do not fit it or the federation."""
+    if not content:
+        is_reason = status in set(CountsStatus) - {CountsStatus.SENT, CountsStatus.REDUCED}
+        return Evaluation(evaluation.num_examples, evaluation.metrics, counts_status=status if is_reason else "")
+    counts, task = decode_counts(content), config.model.task
+    num_classes = len(class_names(task, config.model.labels))
+    if (counts.num_classes, counts.of_entities) != (num_classes, task == "token-classification"):
+        raise InvalidRequest(f"class counts: found {counts.num_classes} classes; this {task} task has {num_classes}")
+    most = evaluation.num_examples * (_MAX_WORDS if counts.of_entities else 1)
+    sizes = (sum(n for _, _, n in bins) for side in (counts.positives, counts.negatives) for bins in side.values())
+    # Rounding a small cell up can double it.
+    is_total_right = counts.total <= 2 * most if counts.is_reduced or counts.of_entities else counts.total == most
+    if not is_total_right or not max(sizes, default=0) <= counts.num_scored <= most:
+        raise InvalidRequest(
+            f"class counts: {counts.total} predictions and {counts.num_scored} scores do not fit an evaluation on "
+            f"{evaluation.num_examples} examples"
+        )
+    sent = CountsStatus.REDUCED if counts.is_reduced else CountsStatus.SENT
+    encoded = b64encode(content).decode()
+    return Evaluation(evaluation.num_examples, evaluation.metrics, counts=encoded, counts_status=sent.value)
