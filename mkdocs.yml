@@ -79,6 +79,7 @@ nav:
           - Python and custom training: how-to/python.md
       - Evaluate and deploy:
           - how-to/evaluation.md
+          - how-to/metrics.md
           - Personalization: how-to/personalization.md
           - Export and serving: how-to/export.md
       - Privacy and security:

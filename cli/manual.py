@@ -36,6 +36,8 @@ _TOPICS = {
     "method#core-matrix": "core core-matrix fed-sb",
     "method#other-aggregation-methods": "baselines fedavg fedit flexlora flora",
     "method#rank-collapse": "rank-collapse",
+    "metrics": "auroc balanced-accuracy confusion-matrix pr-auc sensitivity specificity",
+    "metrics#check-the-data-before-training": "data-report",
     "monitoring": "clients grafana health mlflow prometheus rounds status tensorboard tracking wandb",
     "monitoring#web-dashboard": "dashboard web",
     "multi-gpu": "data-parallel ddp deepspeed fsdp several-gpus zero-3",

@@ -35,7 +35,9 @@ def data_text_of(report: pb.DataReport, *, max_columns: int = MAX_COLUMNS) -> Da
         (_name(site), f"{site.num_examples:,}", f"{site.num_test_examples:,}", *_quality(site.summary))
         for site in report.sites
     ]
-    rows.append(("Total", f"{report.num_examples:,}", "", *_quality(report.total)))
+    num_tested = sum(site.num_test_examples for site in report.sites if not site.evaluates_only)
+    tested = f"{num_tested:,}" if len(report.sites) == report.num_sites else ""
+    rows.append(("Total", f"{report.num_examples:,}", tested, *_quality(report.total)))
     tables = [TextTable("Records", ("Site", "Records", "Test records", "Truncated", "Empty", "Duplicates"), (*rows,))]
     unit, names = "Entities" if report.of_entities else "Records", report.classes[:MAX_ROWS]
     for title, heading, labels, field in (

@@ -83,7 +83,9 @@ def text_of(report: pb.MetricsReport, *, max_classes: int, max_matrix: int = MAX
     whose = "the evaluators' data" if report.central else "the sites' test data"
     title, notes = f"Results of round {report.round} on {whose}", [f"{o.names}: {o.reason}" for o in report.omissions]
     if not report.classes:
-        return MetricsText(title, ("No per-class results: no site sent class counts.", *notes))
+        return MetricsText(
+            title, ("No per-class results: no site sent class counts. Accuracy alone can hide a rare class.", *notes)
+        )
     if report.of_entities:
         notes.append("Specificity, AUROC, PR-AUC and the calibration error count words; the rest counts entities.")
     is_matrix = len(report.classes) <= max_matrix

@@ -181,3 +181,10 @@ def test_init_does_not_prompt_by_default(tmp_path: Path) -> None:
     done = init_at_a_terminal(tmp_path / "fed")
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "fed/federation.toml").is_file()
+
+
+@pytest.mark.parametrize(("name", "host"), [("localhost", "127.0.0.1"), ("fed.example.org", "0.0.0.0")])  # noqa: S104
+def test_init_listens_where_its_name_points_and_weights_classes_equally(tmp_path: Path, name: str, host: str) -> None:
+    assert main(["init", str(tmp_path / "fed"), "--name", name]) == 0
+    settings = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
+    assert (settings["server"]["listen"], settings["evaluation"]["metric"]) == (f"{host}:7070", "balanced_accuracy")

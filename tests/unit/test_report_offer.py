@@ -1,0 +1,85 @@
+"""What a site's policy lets out of its class counts and its data summary, and what the consent text says of it."""
+
+from base64 import b64encode
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raflora.cli.joining.preview import upload_lines
+from raflora.common.reports.counting import count_predictions
+from raflora.common.reports.counts import CountsStatus, encode_counts
+from raflora.common.reports.data_summary import WITHHELD, DataSummary
+from raflora.worker.config import SitePolicy, WorkerConfig
+from raflora.worker.guard import egress
+from raflora.worker.guard.counts_release import CountsRelease, counting_for, release_of
+from raflora.worker.guard.policy import stricter
+from raflora.worker.guard.report_offer import offered_reports, summary_to_send
+from raflora.worker.messages import HandshakeResult, ModelRequest
+
+MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
+WELCOME = HandshakeResult(1, "notes", MODEL, wants_reports=True)
+SUMMARY = DataSummary(100, (90, 8, 2), (5, 5, 0), num_duplicates=2)
+
+
+def site(folder: Path, **policy: Any) -> WorkerConfig:
+    settings = {"state_dir": folder, "model": {"path": "tiny"}, "data": {"train": "notes.csv"}, "policy": policy}
+    return WorkerConfig.model_validate(settings)
+
+
+def sent(config: WorkerConfig, welcome: HandshakeResult = WELCOME) -> DataSummary | None:
+    return summary_to_send(offered_reports(config, welcome), config.policy, SUMMARY)
+
+
+@pytest.mark.parametrize(
+    ("policy", "organisations", "status"),
+    [
+        ({"may_send_class_counts": False}, 0, "policy"),
+        ({"may_send_head_statistics": False}, 0, "policy"),
+        ({"may_send_class_counts": True}, 3, "secure_aggregation"),
+        ({"may_send_class_counts": True, "privacy": {"epsilon": 8}}, 0, "differential_privacy"),
+    ],
+)
+def test_withheld_class_counts_are_neither_computed_nor_sent_nor_announced(
+    tmp_path: Path, policy: dict[str, Any], organisations: int, status: str
+) -> None:
+    config, welcome = site(tmp_path, **policy), replace(WELCOME, min_organisations=organisations)
+    offer, summary = offered_reports(config, welcome), sent(config, welcome)
+    limits = counting_for(offer.counts, config.policy, 1 << 16)
+    assert (limits, release_of(offer.counts, limits, "AAAA")) == (None, CountsRelease(status=status))
+    assert summary is not None
+    assert (summary.class_counts, summary.test_class_counts, summary.status) == ((), (), status)
+    assert bool(summary.num_records) is ("privacy" not in policy)
+    assert "confusion matrix" not in " ".join(upload_lines(config, welcome))
+
+
+def test_small_counts_in_a_summary_are_withheld(tmp_path: Path) -> None:
+    hidden = replace(SUMMARY, class_counts=(90, WITHHELD, WITHHELD), status="reduced")
+    assert sent(site(tmp_path)) == hidden
+    assert sent(site(tmp_path, min_cell_size=5)) == replace(hidden, num_duplicates=WITHHELD)
+    assert sent(site(tmp_path, min_class_records=1)) == SUMMARY
+
+
+def test_two_cases_among_two_classes_keep_all_counts_at_the_site() -> None:
+    limits, labels = counting_for(CountsStatus.SENT, SitePolicy(), 1 << 16), [0] * 98 + [1] * 2
+    assert limits is not None
+    encoded = b64encode(encode_counts(count_predictions(np.eye(2)[labels], labels, limits))).decode()
+    assert release_of(CountsStatus.SENT, limits, encoded) == CountsRelease(status="too_few")
+
+
+def test_a_site_that_joined_under_earlier_terms_must_opt_in(tmp_path: Path) -> None:
+    egress.record(tmp_path, egress.EgressEntry(kind="join", words="device cpu"), time="2026-01-01T00:00:00+00:00")
+    assert sent(site(tmp_path)) == DataSummary(status="policy")
+    assert offered_reports(site(tmp_path, may_send_class_counts=True), WELCOME).counts is CountsStatus.SENT
+
+
+def test_nothing_is_sent_to_a_coordinator_that_does_not_ask(tmp_path: Path) -> None:
+    assert sent(site(tmp_path), replace(WELCOME, wants_reports=False)) is None
+    assert counting_for(CountsStatus.SENT, SitePolicy(), max_bytes=0) is None
+
+
+def test_the_stricter_policy_wins() -> None:
+    strict = SitePolicy(may_send_class_counts=False, may_send_data_summary=False, min_cell_size=5)
+    assert stricter(SitePolicy(may_send_class_counts=True, may_send_data_summary=True), strict) == strict
