@@ -103,7 +103,8 @@ def _statistics(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]
     )
     if welcome.min_organisations:
         seen = f"the coordinator sees them only summed over at least {welcome.min_organisations} organizations"
-    yield f"{disclosure.HEAD_STATISTICS}; {seen} (to decline: --set policy.may_send_head_statistics=false)"
+    words = disclosure.HEAD_STATISTICS.format(holder="you have")
+    yield f"{words}; {seen} (to decline: --set policy.may_send_head_statistics=false)"
 
 
 def _reports(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:

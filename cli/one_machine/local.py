@@ -15,6 +15,8 @@ from rich.text import Text
 from raflora.cli.one_machine.federation import Export, Files, RunRecord, newest_gain, run_federation
 from raflora.cli.one_machine.processes import run_until_signal
 from raflora.cli.one_machine.screen import LocalScreen, energies
+from raflora.cli.reports.metrics_text import baseline_verdict
+from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.formatting import counted, human_seconds, plain
 from raflora.cli.support.output import Format, open_table, stderr_console, stdout_console
@@ -189,6 +191,10 @@ def _show(story: RunRecord, screen: LocalScreen, untold: Mapping[str, str]) -> N
     if last.evaluations:
         screen.title("Evaluation of the final adapter on each site's test data")
         screen.say(metrics_table(last))
+        for report in (one for one in story.ending.reports if one.round == last.round):
+            screen.say(metrics_screen(report))
+            if verdict := baseline_verdict(report):
+                screen.say(Text(f"! {verdict}", style="yellow"))
     if story.gains or untold:
         screen.title("Comparison with local-only training, on each site's test data")
     if story.gains:

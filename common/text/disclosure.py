@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 HEAD_STATISTICS = (
-    "once, head statistics: they reveal how many records a site has of each class, each class's mean features, and "
+    "once, head statistics: they reveal how many records {holder} of each class, each class's mean features, and "
     "how the features vary together"
 )
 CLASS_COUNTS = (

@@ -59,7 +59,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         fewest=asked.min_organisations,
     )
     optional = (
-        (disclosure.HEAD_STATISTICS, asked.wants_statistics),
+        (disclosure.HEAD_STATISTICS.format(holder="a site has"), asked.wants_statistics),
         (disclosure.describe_summary(has_class_counts=has_counts), True),
         (disclosure.CLASS_COUNTS, has_counts),
         (disclosure.METRICS, True),

@@ -75,16 +75,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         outdated_clients=[c.client_id for c in here if is_older(c.profile.software_version, than=software_version())],
         clients_known=sum(not client.is_shut_out for client in state.clients.values()),
         forecast=forecast_of(service),
-        warnings=[
-            *warnings_of(state, config.aggregation.options),
-            *initialization_warnings(config, is_founded=service.foundation.manifest is not None),
-            *service.masked.warnings(service.security.organisation_of),
-            *service.sessions.alarms(engine.now),
-            *service.counters.readings.warnings({client.client_id for client in state.active_clients}),
-            *service.foundation.warnings(),
-            *service.counters.loading.warnings(engine.now),
-            *(service.place.warnings() if service.place else ()),
-        ],
+        warnings=_warnings(service),
         security=service.security.sentence,
         max_change=config.aggregation.max_change or 0.0,
         privacy=_privacy_sentence(state, config.aggregation),
@@ -109,6 +100,20 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
     if service.foundation.manifest is not None and state.history:
         status.last_round.CopyFrom(rounds_of(state, service.foundation.manifest, state.history[-1:])[0])
     return status
+
+
+def _warnings(service: CoordinatorService) -> list[str]:
+    engine, config, state = service.engine, service.config, service.engine.state
+    return [
+        *warnings_of(state, config.aggregation.options),
+        *initialization_warnings(config, is_founded=service.foundation.manifest is not None),
+        *service.masked.warnings(service.security.organisation_of),
+        *service.sessions.alarms(engine.now),
+        *service.counters.readings.warnings({client.client_id for client in state.active_clients}),
+        *service.foundation.warnings(),
+        *service.counters.loading.warnings(engine.now),
+        *(service.place.warnings() if service.place else ()),
+    ]
 
 
 def _privacy_sentence(state: State, aggregation: AggregationConfig) -> str:

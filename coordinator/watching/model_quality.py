@@ -1,19 +1,45 @@
-"""Whether the latest evaluated adapter beats the majority-class baseline, as a pure function of its report."""
+"""Whether the latest evaluated adapter beats the majority-class baseline, as a pure function of the state."""
 
 import json
 from functools import lru_cache
+from itertools import zip_longest
 
-from raflora.common.reports.report import beats_baseline, deciding_metric
+from raflora.common.reports.data_summary import WITHHELD
+from raflora.common.reports.report import beats_baseline, deciding_metric, wilson
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.state import State
 
 NO_BETTER = "the model is no better than the baseline"
 
 
-def baseline_warning(record: RoundRecord, *, is_central: bool) -> str:
+def baseline_warning(state: State, record: RoundRecord) -> str:
     """Return a warning unless the 95 % interval of the deciding metric lies above the baseline, else ""."""
+    is_central = state.known_rules.stopping.is_central
     pooled = record.pooled_of(is_central=is_central) or record.pooled_of(is_central=not is_central)
-    found = _shortfall(pooled.report_json) if pooled is not None and pooled.report_json else ""
+    found = _accuracy_shortfall(state, record) if pooled is None else _shortfall(pooled.report_json)
     return found and f"{NO_BETTER} in round {record.number}: {found}; look at the per-class results and `raflora data`"
+
+
+def _accuracy_shortfall(state: State, record: RoundRecord) -> str:
+    """Without class counts from an evaluation, estimate the baseline from the classes of the training records."""
+    right, expected = 0.0, list[float]()
+    for client_id, _, result in record.evaluations:
+        data = state.clients[client_id].profile.data if client_id in state.clients else None
+        if data is None or not any(data.class_counts) or WITHHELD in data.class_counts:
+            return ""
+        if "accuracy" in result.metrics and not result.is_copy:
+            right += result.metrics["accuracy"] * result.num_examples
+            scale = result.num_examples / sum(data.class_counts)
+            expected = [a + n * scale for a, n in zip_longest(expected, data.class_counts, fillvalue=0)]
+    if not expected:
+        return ""
+    accuracy, baseline = wilson(right, sum(expected)), max(expected) / sum(expected)
+    if beats_baseline(accuracy.low or 0.0, baseline):
+        return ""
+    return (
+        f"its accuracy is {100 * accuracy.value:.1f} %, and always predicting the most frequent class gets about "
+        f"{100 * baseline:.1f} %"
+    )
 
 
 @lru_cache(maxsize=2)

@@ -124,7 +124,7 @@ def evaluation_warnings(state: State) -> tuple[HealthWarning, ...]:
     evaluated = state.newest_evaluated if rules is not None and rules.evaluate_every else None
     if rules is None or evaluated is None:
         return ()
-    sentence = baseline_warning(evaluated, is_central=rules.stopping.is_central)
+    sentence = baseline_warning(state, evaluated)
     quality = (HealthWarning(NO_BETTER, sentence),) if sentence else ()
     if not (why := reason_not_counted(evaluated, rules_in_force(rules.stopping, state.best, evaluated))):
         return quality

@@ -17,6 +17,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import event_of, snapshot_of, state_of
+from raflora.v1 import admin_pb2
 from raflora.v1 import status_pb2 as pb
 from raflora.worker.messages import Evaluation, JoinDetails, RankProfile
 
@@ -107,8 +108,7 @@ async def test_the_data_report_is_there_before_round_1_and_concludes_nothing_fro
         "cyd": replace(usual, class_counts=(0, 100, 0)),
         "dan": replace(usual, class_counts=(WITHHELD, WITHHELD, 0), status="reduced"),
     }
-    config = config_of(tmp_path, rounds__min_clients=9)
-    async with serving(config) as address, observing(address) as observer:
+    async with serving(config_of(tmp_path)) as address, observing(address) as observer:
 
         async def join(name: str, summary: DataSummary) -> None:
             rpc = NumpyClient(address, name, 2).rpc
@@ -119,9 +119,11 @@ async def test_the_data_report_is_there_before_round_1_and_concludes_nothing_fro
 
         for name, summary in summaries.items():
             await join(name, summary)
+            await observer.admin.Pause(admin_pb2.PauseRequest())
         with pytest.raises(InvalidRequest, match="data summary: 4 classes"):
             await join("eve", replace(usual, class_counts=(1, 2, 3, 4)))
         report = (await observer.status.GetDataReport(pb.GetDataReportRequest())).report
+        assert not (await observer.see()).assignments
     assert (report.num_examples, list(report.total.class_counts)) == (400, [110, 190, 0])
     assert list(report.findings) == [
         "no site has training examples of perhaps, so the model cannot learn to find them",
@@ -129,3 +131,16 @@ async def test_the_data_report_is_there_before_round_1_and_concludes_nothing_fro
         "the class shares of cyd are far from those of every other site",
         "bob: 30% of the records are duplicates, which inflate the site's weight",
     ]
+
+
+async def test_accuracy_is_compared_with_the_class_shares_if_no_counts_arrive(tmp_path: Path) -> None:
+    async with (
+        serving(federation(tmp_path, rounds__num_rounds=1)) as address,
+        clients_of(address, {"ada": 2}) as (ada,),
+    ):
+        profile, summary = RankProfile(2, "cpu", 1, 1000), DataSummary(1000, (980, 20))
+        await ada.rpc.join(JoinDetails(PROTOCOL, profile, BASE_MODEL, SPEC, data=summary))
+        await train(ada)
+        await ada.rpc.submit_evaluation(Evaluation(await ada.fetch_task(), 100, {"accuracy": 0.98, "eval_loss": 0.1}))
+        (warning,) = (await status_at(address)).warnings
+    assert "its accuracy is 98.0 %, and always predicting the most frequent class gets about 98.0 %" in warning

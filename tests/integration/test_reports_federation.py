@@ -17,7 +17,7 @@ from identities import serving as serving_with_tls
 from joining_sites import federation, token_at
 from peft import PeftModel
 from sklearn import metrics as reference
-from tiny_models import save_bert
+from tiny_models import LLAMA_ORDER, save_bert, tiny_llama, word_problems
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from web_page import web
 
@@ -27,6 +27,8 @@ from raflora.v1 import status_pb2 as pb
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.run import work
+from raflora.worker.supervision.supervisor import TrainerProcess
+from raflora.worker.trainer_protocol import Preview
 
 pytestmark = pytest.mark.search
 LABELS = ("healthy", "[red]<b>cardiac</b>", "tumor", "unseen")
@@ -35,7 +37,7 @@ Records = Sequence[Mapping[str, Any]]
 
 def notes(seed: int, counts: Sequence[int], words: int = 6) -> Records:
     """Return texts in which each class prefers its own word."""
-    drawn, vocabulary = random.Random(seed), ("good", "bad", "film", "book", "very", "not", "a", "the")
+    drawn, vocabulary = random.Random(seed), ("good", "bad", "film", "book", "very", "not", "a", "the")  # noqa: S311
     return [
         {"text": " ".join(drawn.choices([*vocabulary, *[vocabulary[index]] * 5], k=words)), "label": LABELS[index]}
         for index, count in enumerate(counts)
@@ -186,3 +188,10 @@ async def test_the_join_preview_counts_the_data_before_consent(
     for words in ("healthy 90 (100 %)", "truncated at 16 tokens: 90", "confusion matrix", "trained modules (head)"):
         assert words in said
     assert "may_send_class_counts = true" in file.read_text()
+
+
+async def test_the_data_of_a_language_model_can_be_previewed(tmp_path: Path) -> None:
+    tiny_llama(tmp_path / "model")
+    config = site(tmp_path / "ada", "127.0.0.1:1", word_problems(20), word_problems(5, seed=1))
+    found = await TrainerProcess(60).preview(Preview(config.model_dump_json(), LLAMA_ORDER))
+    assert (found.summary.num_records, sum(found.summary.lengths), found.summary.class_counts) == (20, 20, ())

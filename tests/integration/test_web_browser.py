@@ -185,8 +185,8 @@ def test_everything_is_reached_by_keyboard(browser: Browser) -> None:
         for _ in range(20):
             browser.press("Tab")
             reached.append(browser.run("const on = document.activeElement; return on.innerText || on.id"))
-        assert reached[:6] == ["Skip to content", "Overview", "Sites", "Rounds", "Adapter", "Participation"]
-        assert reached[6:11] == ["Overall", "By rank", "By site", "scores", "losses"]
+        assert reached[:7] == ["Skip to content", "Overview", "Data", "Sites", "Rounds", "Adapter", "Participation"]
+        assert reached[7:12] == ["Overall", "By rank", "By site", "scores", "losses"]
         browser.run("document.querySelector('#scores').focus()")
         browser.press("ArrowLeft")
         assert "round 13" in browser.text("#curves figcaption")

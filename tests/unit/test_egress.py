@@ -28,7 +28,8 @@ def test_every_entry_is_one_line_with_all_its_fields(tmp_path: Path) -> None:
     record(tmp_path, replace(UPDATE, round=3), time="2026-01-01T00:01:00+00:00")
 
     first, second = map(json.loads, (tmp_path / REPORT).read_text().splitlines())
-    assert first == {"time": "2026-01-01T00:00:00+00:00", **asdict(UPDATE)}
+    assert "report" not in first
+    assert {**first, "report": {}} == {"time": "2026-01-01T00:00:00+00:00", **asdict(UPDATE)}
     assert second["round"] == 3
 
 

@@ -9,10 +9,16 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
-UNUSED = {  # the fields that a federation without a closed-form head or momentum does not write
+UNUSED = {  # the fields that a federation without a closed-form head, momentum or reports does not write
     "head": True,
-    "rules": {"exchanges_statistics", "min_organisations", "has_momentum"},
-    "clients": {"__all__": {"profile": {"sends_statistics", "organisation"}}},
+    "rules": {
+        "exchanges_statistics": True,
+        "min_organisations": True,
+        "has_momentum": True,
+        "stopping": {"fallback_metric"},
+    },
+    "history": {"__all__": {"pooled"}},
+    "clients": {"__all__": {"profile": {"sends_statistics", "organisation", "data"}}},
 }
 
 

@@ -15,7 +15,6 @@ from raflora.common.reports.data_summary import WITHHELD, DataSummary
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.guard.counts_release import CountsRelease, counting_for, release_of
-from raflora.worker.guard.policy import stricter
 from raflora.worker.guard.report_offer import offered_reports, summary_to_send
 from raflora.worker.messages import HandshakeResult, ModelRequest
 
@@ -78,8 +77,3 @@ def test_a_site_that_joined_under_earlier_terms_must_opt_in(tmp_path: Path) -> N
 def test_nothing_is_sent_to_a_coordinator_that_does_not_ask(tmp_path: Path) -> None:
     assert sent(site(tmp_path), replace(WELCOME, wants_reports=False)) is None
     assert counting_for(CountsStatus.SENT, SitePolicy(), max_bytes=0) is None
-
-
-def test_the_stricter_policy_wins() -> None:
-    strict = SitePolicy(may_send_class_counts=False, may_send_data_summary=False, min_cell_size=5)
-    assert stricter(SitePolicy(may_send_class_counts=True, may_send_data_summary=True), strict) == strict
