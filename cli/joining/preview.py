@@ -53,9 +53,11 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
         yield disclosure.MASKING
     yield from _statistics(config, welcome)
     yield from _reports(config, welcome)
-    yield disclosure.METRICS if policy.may_send_metrics else "record counts, progress and timing; no metrics"
+    if policy.may_send_metrics:
+        yield disclosure.METRICS
     if policy.may_send_gain and policy.may_send_metrics:
         yield disclosure.GAIN
+    yield disclosure.PROGRESS
     yield disclosure.TECHNICAL
     yield "never your records"
 

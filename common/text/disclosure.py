@@ -10,7 +10,8 @@ CLASS_COUNTS = (
     "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "
     "scores, in which a bin can hold a single record"
 )
-METRICS = "losses, accuracies and record counts, with progress and timing"
+METRICS = "losses and accuracies"
+PROGRESS = "the numbers of training and test records, and the progress and timing of each task"
 GAIN = "at the end, the gain over local-only training: three scores and their interval"
 TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "

@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 
 from raflora.common.reports.counts import MAX_COUNT_BYTES, add_counts, decode_counts
 from raflora.common.reports.report import report_of
-from raflora.coordinator.federation.rounds import Assignment, Evaluation, Pooled, RoundRecord
+from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord
 from raflora.coordinator.federation.state import State
 
 MAX_ROUND_BYTES = 2 << 20  # of all clients' counts, which bounds the journal and the time to close an evaluation
@@ -19,7 +19,7 @@ _MIN_COUNT_BYTES = 2 << 10
 
 def max_count_bytes(state: State) -> int:
     """Return the size limit of one client's counts in the open evaluation."""
-    cohort = len(state.open.assignments) if state.open is not None else 1
+    cohort = len(state.open.assignments) if state.open is not None and state.open.kind is Kind.EVALUATE else 1
     return max(_MIN_COUNT_BYTES, min(MAX_COUNT_BYTES, MAX_ROUND_BYTES // max(1, cohort)))
 
 

@@ -258,6 +258,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         evaluation = Evaluation(request.num_examples, _metrics_of(request))
         if request.class_counts:
             await self._service.known_member(request.client_id, request.enrol_key)  # before the costly decoding
+            state = self._service.engine.state
+            # A late evaluation had the limit of its own round, and is answered as stale.
+            if request.round == state.round and len(request.class_counts) > (most := max_count_bytes(state)):
+                raise InvalidRequest(f"class counts: {len(request.class_counts)} bytes; at most {most} are accepted")
         submission = SubmitEvaluation(
             client_id=request.client_id,
             lease_token=request.lease_token,

@@ -69,5 +69,6 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         f"in each round, {update}",
         *([disclosure.MASKING] if asked.min_organisations else []),
         *(f"{words} (if the site's policy allows)" for words, is_asked in optional if is_asked),
+        disclosure.PROGRESS,
         disclosure.TECHNICAL,
     ]

@@ -88,8 +88,13 @@ async def test_without_counts_the_loss_selects_the_best_adapter_and_stops_early(
 
 @pytest.mark.parametrize(
     ("content", "words"),
-    [(counts_of(FINDS_ALL, 3), "found 3 classes"), (counts_of([0] * 50), "on 100 examples"), (b"\x01", "end before")],
-    ids=["classes", "total", "truncated"],
+    [
+        (counts_of(FINDS_ALL, 3), "found 3 classes"),
+        (counts_of([0] * 50), "on 100 examples"),
+        (b"\x01", "end before"),
+        (bytes(300_000), "at most 262144"),
+    ],
+    ids=["classes", "total", "truncated", "size"],
 )
 async def test_counts_that_do_not_fit_are_refused(tmp_path: Path, content: bytes, words: str) -> None:
     async with serving(federation(tmp_path)) as address, clients_of(address, {"ada": 2}) as (ada,):

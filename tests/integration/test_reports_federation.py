@@ -192,6 +192,7 @@ async def test_the_join_preview_counts_the_data_before_consent(
 
 async def test_the_data_of_a_language_model_can_be_previewed(tmp_path: Path) -> None:
     tiny_llama(tmp_path / "model")
-    config = site(tmp_path / "ada", "127.0.0.1:1", word_problems(20), word_problems(5, seed=1))
+    records = [{"prompt": one["question"], "response": one["answer"]} for one in word_problems(25)]
+    config = site(tmp_path / "ada", "127.0.0.1:1", records[:20], records[20:])
     found = await TrainerProcess(60).preview(Preview(config.model_dump_json(), LLAMA_ORDER))
     assert (found.summary.num_records, sum(found.summary.lengths), found.summary.class_counts) == (20, 20, ())
