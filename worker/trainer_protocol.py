@@ -56,6 +56,7 @@ class EvaluationPlan:
     max_new_tokens: int = 0  # per generated answer
     match: str = EXACT  # one of MATCHES
     max_examples: int = 0  # use the first N of a seeded order that is the same in every round; 0: all
+    metric: str = ""  # the metric that selects the federation's best adapter; empty if unknown
 
 
 @dataclass(frozen=True)
@@ -108,7 +109,7 @@ class Evaluate:
     plan: EvaluationPlan = EvaluationPlan()
     remainder: RemainderFile | None = None
     round: int = 0  # for display only
-    by_record: bool = False  # request Evaluated.outcomes, regardless of the plan's method
+    by_record: bool = False  # request Evaluated.outcomes
     trains_core: bool = False  # as in Train
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
 
@@ -209,9 +210,11 @@ class Evaluated:
 
     num_examples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
-    outcomes: tuple[float, ...] = ()  # per-record scores from 0 to 1; they never leave the site
+    outcomes: tuple[float, ...] = ()  # per-record scores whose mean is `metric`; they never leave the site
     num_classes: int | None = None  # distinct classes among these records; None: the task has no classes
     counts: str = ""  # the encoded class counts in Base64, if they were requested and the task has classes
+    metric: str = ""  # the name of the mean of `outcomes`; empty if a custom script defines it
+    missed_classes: tuple[int, ...] = ()  # with `outcomes`: the classes that occur but are never found
 
 
 @dataclass(frozen=True)
@@ -340,7 +343,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
         case "Trained":
             return Trained(**content)
         case "Evaluated":
-            return Evaluated(outcomes=tuple(content.pop("outcomes", ())), **content)
+            outcomes, missed = (tuple(content.pop(name, ())) for name in ("outcomes", "missed_classes"))
+            return Evaluated(outcomes=outcomes, missed_classes=missed, **content)
         case "Collected":
             return Collected(**content)
         case "DryRunDone":

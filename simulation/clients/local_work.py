@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, AdapterSpec
-from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics, OutputLayer
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.method import MethodOptions
@@ -54,6 +54,7 @@ class StatisticsTask:
     client: SimulatedClient
     adapter: Adapter  # the client's rank slice, of which only the head is used
     layer: OutputLayer
+    min_records: int = MIN_CLASS_RECORDS  # a class with fewer records is left out
 
 
 @dataclass(frozen=True)
@@ -130,7 +131,7 @@ class StatisticsWork(LocalWork, Protocol):
     """A LocalWork that can collect the statistics for a closed-form head."""
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
-        """Return the client's head statistics, without the classes that a site withholds by default."""
+        """Return the client's head statistics."""
         ...
 
 

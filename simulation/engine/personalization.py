@@ -6,6 +6,7 @@ here affects the federation.
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -13,10 +14,11 @@ import numpy as np
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import steps_of
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
-from raflora.simulation.clients.local_work import ExampleScores, LocalTask, WorkDiverged
+from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Checkpoint, Setup
 from raflora.simulation.results import GainRow, RunKey
+from raflora.worker.personalization.baseline import extra_stage, own_head_layer, with_own_head
 from raflora.worker.personalization.class_prior import with_class_prior
 from raflora.worker.personalization.initialization import from_both
 from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, local_only
@@ -63,7 +65,7 @@ def gains_of(
     baselines = []
     for done, client in enumerate(clients, start=1):
         alone = _train_local_only(over, client, first.for_rank(client.rank))
-        baselines.append((alone, None if alone is None else _score_examples(over, client, alone)))
+        baselines.append((alone, _best_baseline(over, client, first.for_rank(client.rank), alone)))
         told(done)
     setup.work.put_base(standing.base)
     last = AdapterDistributor(setup.manifest, standing.adapter)
@@ -97,6 +99,37 @@ def _train_local_only(
         return _trained(finished, client, initial, replace(last, plan=replace(last.plan, local_steps=steps)))
     except WorkDiverged:
         return None
+
+
+def _best_baseline(
+    finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter, alone: ReceivedAdapter | None
+) -> ExampleScores | None:
+    """Return the scores of the local-only attempt that is best on the validation split (see baseline.py).
+
+    Return None if there is no attempt, because training diverged.
+    """
+    rounds, own = _rounds(finished, client), _with_own_head(finished, client, initial)
+    # Later attempts win ties, which a small or empty validation split makes common.
+    attempts = [each for each in (alone, own) if each is not None]
+    if attempts and rounds:
+        stage = extra_stage(rounds, client.num_examples, has_own_head=own is not None)
+        with suppress(WorkDiverged):
+            attempts.append(_trained(finished, client, attempts[-1], stage))
+    scores = [_score_examples(finished, client, each) for each in reversed(attempts)]
+    return max(scores, key=lambda each: float(each.outcomes[: client.validation.size].sum()), default=None)
+
+
+def _with_own_head(
+    finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter
+) -> ReceivedAdapter | None:
+    """Return the untrained adapter with a head computed from the client's records, or None if there is none."""
+    manifest, work = finished.setup.manifest, finished.setup.work
+    layer = own_head_layer(manifest.spec, len(manifest.model.labels))
+    if layer is None or not isinstance(work, StatisticsWork) or manifest.model.task == "custom":
+        return None
+    statistics = work.collect(StatisticsTask(client, initial.adapter, layer, min_records=1))
+    adapter = with_own_head(initial.adapter, layer, statistics)
+    return None if adapter is None else replace(initial, adapter=adapter)
 
 
 def _with_class_prior(

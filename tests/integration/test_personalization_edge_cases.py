@@ -100,7 +100,7 @@ async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> 
         "Provisional, after 33 % of local-only training: local-only 20.0 ",
         "Provisional, after 67 % of local-only training: local-only 40.0 ",
     ]
-    assert last.startswith("On your 40 test records: local-only 50.0 %")
+    assert last.startswith("On your 40 test records: local-only 60.0 %")  # after the additional training
 
     (config.state_dir / "home" / "gain.json").unlink()
     seen: list[PersonalizationProgress] = []
@@ -140,8 +140,8 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
         await personalize_adapter(context, Evaluate(str(received), RANK, 1.0, "float32"))
     finally:
         await trainer.stop()
-    # Fine-tuning runs once. The baseline then repeats the three rounds and is fine-tuned too.
-    assert [(plan.freezes_head, plan.muon_step) for plan in trainer.plans] == [(True, 0.05)] + [(False, 0.0)] * 4
+    # Fine-tuning runs once. The baseline then repeats the three rounds and trains two more stages.
+    assert [(plan.freezes_head, plan.muon_step) for plan in trainer.plans] == [(True, 0.05)] + [(False, 0.0)] * 5
 
 
 # ---------------------------------------------------------------- between rounds

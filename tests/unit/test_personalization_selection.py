@@ -45,7 +45,7 @@ def test_the_class_prior_replaces_fine_tuning_only_if_it_scores_higher() -> None
 
 
 def test_classes_that_the_site_lacks_are_named_unless_it_keeps_the_global_adapter() -> None:
-    assert "lack 4 of 5 classes (a, c, d, ...)" in lacking_classes_note(Adapter.HOME, "abcde", (0, 9, 0, 0, 0))
+    assert "lack 4 of 5 classes (a, c, d, e)" in lacking_classes_note(Adapter.HOME, "abcde", (0, 9, 0, 0, 0))
     assert not lacking_classes_note(Adapter.TOGETHER, "ab", (0, 9))
     assert not lacking_classes_note(Adapter.HOME, "ab", (1, 9))
     assert not lacking_classes_note(Adapter.HOME, "ab", ())

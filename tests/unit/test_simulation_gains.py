@@ -44,17 +44,20 @@ def test_personalization_beats_the_global_adapter_on_non_iid_data(tmp_path: Path
     assert summary.home.mean > 0.5
 
 
-def test_local_only_trains_as_many_steps_as_the_federation_from_the_untouched_base(tmp_path: Path) -> None:
+def test_local_only_trains_as_many_steps_as_the_federation_and_then_ten_epochs(tmp_path: Path) -> None:
     steps: dict[str, list[int]] = {}
+    epoch: dict[str, int] = {}
 
     class Counting(NumpyWork):
         def train(self, task: LocalTask) -> LocalUpdate:
             steps.setdefault(task.client.client_id, []).append(task.plan.local_steps)
+            epoch[task.client.client_id] = math.ceil(task.client.num_examples / task.plan.batch_size)
             return super().train(task)
 
     played(tmp_path, Counting(), **UNLIKE)
     in_the_federation, at_home = [3] * 4, 6  # four rounds of three steps; fine-tuning equals two rounds
-    assert set(map(tuple, steps.values())) == {(*in_the_federation, sum(in_the_federation) + at_home, at_home)}
+    repeated = sum(in_the_federation) + at_home
+    assert steps == {client: [*in_the_federation, repeated, 10 * epoch[client], at_home] for client in epoch}
 
 
 def test_gains_that_are_lost_are_measured_again_without_another_round(tmp_path: Path) -> None:

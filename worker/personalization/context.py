@@ -2,15 +2,17 @@
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import core_spec, initial_cores
+from raflora.common.reports.counts import class_names
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy import steps_of
+from raflora.worker.personalization.data_digest import DataDigests, discard_stale_runs
 from raflora.worker.personalization.history import WORK, TrainingHistory
 from raflora.worker.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage, local_only
 from raflora.worker.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
@@ -29,6 +31,7 @@ class PersonalizationContext:
     trainer: TrainerProcess
     loaded: Loaded
     past: TrainingHistory
+    digests: DataDigests = field(default_factory=DataDigests)  # of the data that the trainer has loaded
 
     @property
     def work(self) -> Path:
@@ -90,6 +93,23 @@ class PersonalizationContext:
         """Return the shape of a local-only adapter, which has no remainder."""
         return AdapterShape(lora_rank, scaling, trains_core=self.trains_core)
 
+    def untrained(self, lora_rank: int) -> Adapter:
+        """Return the adapter from which local-only training starts."""
+        initialize = initial_cores if self.trains_core else initial_adapter
+        return initialize(self.spec, lora_rank, self.past.federation.load.order.seed)
+
+    @property
+    def class_names(self) -> Sequence[str]:
+        """The names of the classes, or of the entity types for NER."""
+        order = self.past.federation.load.order
+        return class_names(order.task, order.labels)
+
+    @property
+    def class_counts(self) -> Sequence[int]:
+        """The training records by class, or the entities by type; empty if the task has neither."""
+        summary = self.loaded.summary
+        return self.loaded.class_counts or (summary.class_counts if summary else ())
+
     def steps_in(self, legs: Sequence[Stage]) -> Sequence[int]:
         """Return the number of steps in each stage."""
         return [max(1, round(min(steps_of(stage.plan, self.loaded.num_examples), _MANY_STEPS))) for stage in legs]
@@ -107,9 +127,8 @@ class PersonalizationContext:
         self, lora_rank: int, scaling: float, *, num_rounds: int | None = None, on_step: OnStep = ignore_step
     ) -> Path:
         """Train the local-only baseline through `num_rounds` rounds (default: all) and return its path."""
+        await asyncio.to_thread(discard_stale_runs, self.work, self.digests.train)
         run = self.alone_on_its_way(lora_rank, scaling)
         if not run.has_begun:
-            initialize = initial_cores if self.trains_core else initial_adapter
-            initial = initialize(self.spec, lora_rank, self.past.federation.load.order.seed)
-            await asyncio.to_thread(run.begin, encode(initial))
+            await asyncio.to_thread(run.begin, encode(self.untrained(lora_rank)))
         return await run.go(self.legs_alone[:num_rounds], on_step)

@@ -6,9 +6,15 @@ from pathlib import Path
 
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.resumable_run import DTYPE
-from raflora.worker.personalization.selection import FEW_RECORDS, Outcomes, with_better_personalization
+from raflora.worker.personalization.selection import (
+    FEW_RECORDS,
+    Outcomes,
+    Personalization,
+    share,
+    with_better_personalization,
+)
 from raflora.worker.personalization.selection import Adapter as Kept
-from raflora.worker.trainer_protocol import Evaluate, Evaluated, EvaluationPlan, ProgressMade
+from raflora.worker.trainer_protocol import LOSS, Evaluate, Evaluated, EvaluationPlan, ProgressMade
 
 MAX_RECORDS = 2000  # test records to evaluate; more would take time and barely narrow the confidence interval
 _COUNTED = ("accuracy", "exact_match")  # the metrics of a custom script that are fractions of correct records
@@ -29,7 +35,7 @@ class CandidateEvaluator:
         self._context = bench
         self._received = handed
         self._found: dict[Kept, Evaluated] = {}
-        self._class_prior: Sequence[float] = ()
+        self._class_prior: Evaluated | None = None
 
     async def see(self, kept: Kept, path: Path) -> None:
         """Evaluate a candidate, unless there are too few test records for a comparison."""
@@ -39,7 +45,20 @@ class CandidateEvaluator:
     async def see_class_prior(self, path: Path) -> None:
         """Evaluate the adapter with the site's class prior, which competes with the fine-tuned one."""
         if self._context.loaded.num_test_examples > FEW_RECORDS:
-            self._class_prior = (await self._evaluate(Kept.HOME, path)).outcomes
+            self._class_prior = await self._evaluate(Kept.HOME, path)
+
+    async def see_other_baseline(self, path: Path) -> bool:
+        """Evaluate another local-only adapter, and return whether it replaces the best one so far."""
+        found = await self._evaluate(Kept.ALONE, path)
+        is_better = share(found.outcomes) > share(self._found[Kept.ALONE].outcomes)
+        if is_better:
+            self._found[Kept.ALONE] = found
+        return is_better
+
+    def result_of(self, kept: Kept) -> Evaluated | None:
+        """Return the evaluation behind a candidate's outcomes, if there is one."""
+        is_class_prior = kept is Kept.HOME and self.outcomes.personalization is Personalization.CLASS_PRIOR
+        return self._class_prior if is_class_prior else self._found.get(kept)
 
     @property
     def outcomes(self) -> Outcomes:
@@ -52,17 +71,21 @@ class CandidateEvaluator:
         if is_custom_script:
             return custom_script_outcomes(self._found)
         outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
-        outcomes = replace(outcomes, num_classes=next(iter(self._found.values())).num_classes)
-        return with_better_personalization(outcomes, self._class_prior)
+        first = next(iter(self._found.values()))
+        outcomes = replace(outcomes, num_classes=first.num_classes, metric=first.metric)
+        return with_better_personalization(outcomes, self._class_prior.outcomes if self._class_prior else ())
 
     async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
         received, context = self._received, self._context
+        plan = EvaluationPlan() if context.past.is_of_own_code else context.past.evaluation
+        # The federation's limit bounds the cost of generating or ranking answers.
+        limit = MAX_RECORDS if plan.method == LOSS else min(plan.max_examples or MAX_RECORDS, MAX_RECORDS)
         order = Evaluate(
             slice_path=str(path),
             lora_rank=received.lora_rank,
             scaling=received.scaling,
             wire_dtype=DTYPE,
-            plan=EvaluationPlan(max_examples=MAX_RECORDS),
+            plan=replace(plan, max_examples=limit),
             remainder=None if kept is Kept.ALONE else received.remainder,
             by_record=True,
             trains_core=context.trains_core,
@@ -78,7 +101,7 @@ def custom_script_outcomes(found: Mapping[Kept, Evaluated]) -> Outcomes:
     for name in _COUNTED:
         if all(name in evaluated.metrics for evaluated in found.values()):
             counted = {kept: _counted(evaluated, name) for kept, evaluated in found.items()}
-            return replace(_of(counted), is_paired=False)
+            return replace(_of(counted), is_paired=False, metric=name)
     return Outcomes((), (), (), untold=_NO_MEASURE)
 
 

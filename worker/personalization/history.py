@@ -10,8 +10,8 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
-from raflora.worker.messages import Blob, FinalAdapter, Task
-from raflora.worker.trainer_protocol import Load
+from raflora.worker.messages import Blob, FinalAdapter, Task, TaskKind
+from raflora.worker.trainer_protocol import EvaluationPlan, Load
 
 WORK = "home-work"  # in the state folder: intermediate files, which can be deleted once the `home` folder exists
 _FILE = "past.json"
@@ -49,6 +49,7 @@ class TrainingHistory:
     newest: ReceivedAdapter | None = None
     seconds: Mapping[int, float] = field(default_factory=dict)  # training time by round
     spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
+    evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
 
     @property
     def is_of_own_code(self) -> bool:
@@ -113,7 +114,9 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
             counted = replace(counted, learning_rate=counted.learning_rate / counted.skew_factor, skew_factor=0.0)
         plans[task.round] = counted
     took = {**past.seconds, task.round: seconds} if steps else past.seconds
-    changed = replace(past, newest=newest, plans=plans, seconds=took, spared=spared)
+    # A coordinator of an earlier release names the plan only in evaluation tasks.
+    evaluation = task.evaluation if task.kind is TaskKind.EVALUATE or task.evaluation.metric else past.evaluation
+    changed = replace(past, newest=newest, plans=plans, seconds=took, spared=spared, evaluation=evaluation)
     if changed != past:
         _write(state_dir, changed)
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from raflora.worker.messages import printable
 from raflora.worker.personalization.selection import Adapter, Outcomes, Personalization, choose, share
+from raflora.worker.trainer_protocol import Evaluated
 
 # These two sentences are log event names, so their wording must not change.
 ASK_LATER = "`raflora home` says what the federation gained this site, and makes an adapter of its own"
@@ -13,7 +14,14 @@ CUSTOM_SCRIPT_HINT = (
 )
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
-_MAX_NAMED_CLASSES = 3
+_MAX_NAMED_CLASSES = 10
+_METRIC_NAMES = {
+    "f1": "entity F1",
+    "macro_f1": "macro-F1",
+    "accuracy_norm": "length-normalized accuracy",
+    "whole_answers": "wholly correct answers",
+}
+_NOTABLE = 0.05  # a balanced accuracy this far below the accuracy is reported
 
 
 def gain_sentence(outcomes: Outcomes) -> str:
@@ -34,7 +42,7 @@ def gain_sentence(outcomes: Outcomes) -> str:
     kept = choose(outcomes)
     federated = outcomes.of(Adapter.HOME if kept is Adapter.ALONE else kept)
     if not outcomes.alone:
-        score = f"federated {_percent(share(federated))} %"
+        score = f"federated {_percent(share(federated))} %{_unit(outcomes)}"
         return f"On your {count} test records: {score}; no local-only baseline was trained."
     is_clear = outcomes.difference(federated, than=outcomes.alone).is_clear
     verdict = "is better" if is_clear else "scores higher"
@@ -49,11 +57,31 @@ def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Seq
     lacking = [printable(label) for label, count in zip(labels, class_counts, strict=False) if not count]
     if kept is Adapter.TOGETHER or not lacking:
         return ""
-    names = ", ".join(lacking[:_MAX_NAMED_CLASSES]) + (", ..." if len(lacking) > _MAX_NAMED_CLASSES else "")
     return (
-        f" Your training records lack {len(lacking)} of {len(labels)} classes ({names}): the kept adapter will often "
-        "miss such records, so use the global adapter if they can occur."
+        f" Your training records lack {len(lacking)} of {len(labels)} classes ({_listed(lacking)}): the kept adapter "
+        "will often miss such records, so use the global adapter if they can occur."
     )
+
+
+def rare_classes_note(kept: Evaluated, class_names: Sequence[str]) -> str:
+    """Return sentences to append if the kept adapter's score hides that it fails on some classes, otherwise ""."""
+    figures, note = kept.metrics, ""
+    if "majority_accuracy" in figures:
+        accuracy, balanced = figures["accuracy"], figures["balanced_accuracy"]
+        if kept.metric == "accuracy" and balanced < accuracy - _NOTABLE:
+            note += f" The kept adapter's balanced accuracy is {_percent(balanced)} %."
+        # An adapter that finds a rare class may rightly have a lower accuracy than the majority class.
+        if accuracy <= figures["majority_accuracy"] and (kept.metric == "accuracy" or kept.missed_classes):
+            majority = _percent(figures["majority_accuracy"])
+            note += f" The kept adapter is no more accurate than always giving the most common class ({majority} %)."
+    if missed := [printable(name) for number, name in enumerate(class_names) if number in kept.missed_classes]:
+        note += f" The kept adapter finds none of the test records of: {_listed(missed)}."
+    return note
+
+
+def metric_name(metric: str) -> str:
+    """Return the name of a metric as people read it."""
+    return _METRIC_NAMES.get(metric, metric.replace("_", " "))
 
 
 def reason_in(sentence: str) -> str:
@@ -72,7 +100,7 @@ def first_sentence(outcomes: Outcomes) -> str:
     )
     return (
         f"First result, on your {len(outcomes.home)} test records: global adapter {federated} %, {how} "
-        f"{personalized} %. The local-only baseline is trained next."
+        f"{personalized} %{_unit(outcomes)}. The local-only baseline is trained next."
     )
 
 
@@ -89,9 +117,17 @@ def _comparison(outcomes: Outcomes, federated: Sequence[float]) -> str:
     points = _rounded(share(federated)) - _rounded(share(outcomes.alone))
     verdict = "" if gained.is_clear else ": too close to tell"
     return (
-        f"local-only {_percent(share(outcomes.alone))} %, federated {_percent(share(federated))} % "
+        f"local-only {_percent(share(outcomes.alone))} %, federated {_percent(share(federated))} %{_unit(outcomes)} "
         f"({points:+.1f} +/- {_percent(gained.give_or_take)} at 95 % confidence{verdict})"
     )
+
+
+def _unit(outcomes: Outcomes) -> str:
+    return f" {metric_name(outcomes.metric)}" if outcomes.metric else ""
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_NAMED_CLASSES]) + (", ..." if len(names) > _MAX_NAMED_CLASSES else "")
 
 
 def _percent(part: float) -> str:

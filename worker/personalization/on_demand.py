@@ -12,6 +12,7 @@ from raflora.worker.config import DataConfig
 from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
+from raflora.worker.personalization.data_digest import DataDigests, digests_of
 from raflora.worker.personalization.history import held_out, with_test_of
 from raflora.worker.personalization.pipeline import Gain, gain_for_data, last_gain, personalize_adapter, stored_gain_key
 from raflora.worker.personalization.progress import PersonalizationProgress, read_progress
@@ -39,7 +40,8 @@ async def request_personalization(
     if known is None or not known.plans:
         raise ConfigError(f"state_dir: {state_dir}: no round has been trained here; try again after the first round")
     gain, settings = last_gain(state_dir, known), known.settings
-    cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared))
+    digests = await asyncio.to_thread(digests_of, with_test_of(settings.data, data))
+    cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
     if cached is not None:
         return cached
     is_running = is_held(state_dir)
@@ -51,7 +53,9 @@ async def request_personalization(
             "coordinator is still running"
         )
         raise ConfigError(f"state_dir: {state_dir}: {later if known.federation.starts_script else rerun}")
-    if is_running and data is not None and held_out(data) != held_out(settings.data):
+    # A stored result for this adapter and these files was rejected above only if their content has changed.
+    is_edited = gain is not None and gain.is_of_other_content(digests)
+    if is_running and data is not None and (is_edited or held_out(data) != held_out(settings.data)):
         raise ConfigError(
             f"state_dir: {state_dir}: its worker is running with different test records than these settings name; try "
             "again after it has exited, or restart it with these settings"
@@ -64,8 +68,8 @@ async def request_personalization(
         on_wait()
         return await _watched(_by_worker(state_dir), state_dir, on_standing)
     with lock_state_dir(state_dir):
-        gain = await _watched(_in_this_process(state_dir, known, data), state_dir, on_standing)
-    return gain if data is None else gain_for_data(gain, data, known.spared) or gain
+        gain = await _watched(_in_this_process(state_dir, known, data, digests), state_dir, on_standing)
+    return gain if data is None else gain_for_data(gain, data, known.spared, digests) or gain
 
 
 async def _watched(
@@ -97,7 +101,9 @@ async def _by_worker(state_dir: Path) -> Gain:
     return gain
 
 
-async def _in_this_process(state_dir: Path, known: history.TrainingHistory, asked: DataConfig | None) -> Gain:
+async def _in_this_process(
+    state_dir: Path, known: history.TrainingHistory, asked: DataConfig | None, digests: DataDigests
+) -> Gain:
     settings = known.settings
     settings = settings.model_copy(update={"data": with_test_of(settings.data, asked)})
     load = replace(known.federation.load, config_json=settings.model_dump_json())
@@ -105,7 +111,7 @@ async def _in_this_process(state_dir: Path, known: history.TrainingHistory, aske
     limit_seconds, turns = config.policy.max_task_seconds, DeviceScheduler(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
-        context = PersonalizationContext(config, trainer, await trainer.load(load), known)
+        context = PersonalizationContext(config, trainer, await trainer.load(load), known, digests)
         gain = await personalize_adapter(context, context.newest)
         await trainer.conclude(End(result=context.newest))  # lets a custom script run to completion
         return gain

@@ -18,12 +18,19 @@ from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
+from raflora.worker.personalization.baseline_search import best_baseline
 from raflora.worker.personalization.class_prior import with_class_prior
 from raflora.worker.personalization.context import PersonalizationContext
+from raflora.worker.personalization.data_digest import DataDigests, differs, discard_stale_runs
 from raflora.worker.personalization.evaluation import CandidateEvaluator
 from raflora.worker.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.personalization.history import TrainingHistory, held_out
-from raflora.worker.personalization.messages import first_sentence, gain_sentence, lacking_classes_note
+from raflora.worker.personalization.messages import (
+    first_sentence,
+    gain_sentence,
+    lacking_classes_note,
+    rare_classes_note,
+)
 from raflora.worker.personalization.progress import ProgressReporter
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.personalization.selection import Outcomes, Personalization, choose, share
@@ -55,6 +62,14 @@ class Gain:
     give_or_take: float = 0.0  # 95% confidence half-width of the difference between federated and local-only
     records: str = ""  # the test split, as `held_out` describes it
     personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
+    metric: str = ""  # the name of the scores; empty if a custom script defines them, or if there are none
+    lacking_classes: tuple[str, ...] = ()  # the classes or entity types that the training records lack
+    train_digest: str = ""  # as in DataDigests
+    test_digest: str = ""
+
+    def is_of_other_content(self, digests: DataDigests) -> bool:
+        """Return whether the data files are known to differ from those behind this result."""
+        return differs(self.train_digest, digests.train) or differs(self.test_digest, digests.test)
 
 
 async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -> Gain:
@@ -64,9 +79,10 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     """
     folder, run_dir = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
     known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
-    cached = known and gain_for_data(known, bench.config.data, bench.past.spared)
+    cached = known and gain_for_data(known, bench.config.data, bench.past.spared, bench.digests)
     if cached is not None:
         return cached
+    await asyncio.to_thread(discard_stale_runs, bench.work, bench.digests.train)
     together = run_dir / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
@@ -78,9 +94,11 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress, class_prior)
     try:
         paths = await personalization.made_before(together) or await _make(personalization, together, received)
+        paths = {**paths, Kept.ALONE: await best_baseline(personalization, paths[Kept.ALONE])}
     finally:
         progress.end()
     gain = replace(_gain(evaluator.outcomes), records=held_out(bench.config.data))
+    gain = replace(gain, train_digest=bench.digests.train, test_digest=bench.digests.test)
     gain = await asyncio.to_thread(_export, personalization, paths, gain)
     await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
     await asyncio.to_thread(_tidy, run_dir)
@@ -120,25 +138,30 @@ def _export(personalization: CandidateTraining, paths: Mapping[Kept, Path], gain
     context = personalization.bench
     if personalization.class_prior is not None and gain.personalization is Personalization.CLASS_PRIOR:
         paths = {**paths, Kept.HOME: personalization.class_prior}
-    note = lacking_classes_note(gain.kept, context.past.federation.load.order.labels, context.loaded.class_counts)
-    gain = replace(gain, sentence=gain.sentence + note)
+    names, counts, result = context.class_names, context.class_counts, personalization.judge.result_of(gain.kept)
+    note = rare_classes_note(result, names) if result is not None and gain.num_records else ""
+    note += lacking_classes_note(gain.kept, names, counts)
+    lacking = tuple(name for name, count in zip(names, counts, strict=False) if not count)
+    gain = replace(gain, sentence=gain.sentence + note, lacking_classes=lacking)
     _write(context, personalization.handed, paths, gain)
     return gain
 
 
-def gain_for_data(gain: Gain, data: DataConfig, spared: str | None) -> Gain | None:
-    """Return the stored gain for these data settings, or None if they name other test records to evaluate on.
+def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: DataDigests | None = None) -> Gain | None:
+    """Return the stored gain for these data settings, or None if other records call for a new one.
 
     A holdout of the training data is a valid test split only if no round trained on it, that is, if it is `spared`.
     """
     asked = held_out(data)
-    if gain.records == asked:
+    if gain.records == asked and not (digests and gain.is_of_other_content(digests)):
         return gain
+    if gain.records == asked and not data.test:  # the training file has changed, and with it the held-out part
+        return replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
     return None if data.test or asked == spared else replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
 
 
 def _tidy(run_dir: Path) -> None:
-    """Delete intermediate files and earlier runs. The two trained candidates stay, for evaluation on other records."""
+    """Delete intermediate files and earlier runs. The trained candidates stay, for evaluation on other records."""
     earlier = [folder for folder in run_dir.parent.glob("?" * _DIGEST_PREFIX_LENGTH) if folder != run_dir]
     for folder in (run_dir / "first", *earlier):
         shutil.rmtree(folder, ignore_errors=True)
@@ -160,6 +183,7 @@ def _gain(outcomes: Outcomes) -> Gain:
         home=share(outcomes.home),
         give_or_take=outcomes.difference(federated, than=outcomes.alone).give_or_take,
         personalization=outcomes.personalization,
+        metric=outcomes.metric,
     )
 
 
@@ -217,6 +241,7 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         content = json.loads((folder / _GAIN).read_bytes())
         made_of, kept = content.pop("of"), Kept(content.pop("kept"))
         personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))
+        content["lacking_classes"] = tuple(content.get("lacking_classes", ()))
         return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None

@@ -17,6 +17,7 @@ from raflora.worker.guard.egress import EgressEntry
 from raflora.worker.messages import FinalAdapter, PollResult
 from raflora.worker.personalization import history
 from raflora.worker.personalization.context import PersonalizationContext
+from raflora.worker.personalization.data_digest import DataDigests, digests_of
 from raflora.worker.personalization.export import HOME
 from raflora.worker.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
 from raflora.worker.personalization.pipeline import Gain, personalize_adapter
@@ -37,6 +38,7 @@ class PersonalizationScheduler:
         self._worker = means
         self._loaded: Loaded | None = None
         self._terms: JoinTerms | None = None
+        self._digests = DataDigests()
         self._uses_idle_time = False
         self._idle_task: asyncio.Task[None] | None = None
         config = self._worker.config
@@ -59,6 +61,7 @@ class PersonalizationScheduler:
         await asyncio.to_thread(history.begin, self._worker.config.state_dir, federation)
         if not self.is_wanted:
             return
+        self._digests = await asyncio.to_thread(digests_of, self._worker.config.data)
         self._loaded, self._terms = loaded, terms
         mode = self._worker.config.home
         # A process group loses its unfinished steps when it is stopped.
@@ -173,4 +176,4 @@ class PersonalizationScheduler:
         known = await asyncio.to_thread(history.read_history, self._worker.config.state_dir)
         if known is None or not known.plans:
             return None
-        return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known)
+        return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known, self._digests)

@@ -33,7 +33,7 @@ class Personalization(StrEnum):
 
 @dataclass(frozen=True)
 class Outcomes:
-    """Each candidate's per-record scores, from 0 to 1, on the same test records in the same order."""
+    """Each candidate's per-record scores, whose mean is `metric`, on the same test records in the same order."""
 
     alone: Sequence[float]  # empty if the local-only baseline was not trained
     together: Sequence[float]
@@ -42,6 +42,7 @@ class Outcomes:
     is_paired: bool = True  # False if only the number of correct records is known, not which ones
     untold: str = ""  # the reason why there are no scores, if any
     personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
+    metric: str = ""  # empty if a custom script defines the scores
 
     def of(self, adapter: Adapter) -> Sequence[float]:
         """Return the scores of one candidate."""

@@ -16,12 +16,19 @@ from torch.utils.data import Subset
 from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
-from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts
+from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts, entity_types
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
 from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
+from raflora.worker.trainer.measuring.record_scores import (
+    RecordScores,
+    class_scores,
+    entities_in,
+    entity_scores,
+    token_scores,
+)
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.data import LocalData
 from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
@@ -32,9 +39,10 @@ from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated,
 log = structlog.get_logger()
 
 _BATCH = 16  # texts per batch if the site sets no batch_size
-_DIGITS = 4  # decimal places of a per-example score
+_DIGITS = 6  # decimal places of a per-example score
 
 Item = TypeVar("Item")
+_Answers = tuple[dict[str, float], list[bool]]  # the metrics, and whether each record's answer is right
 
 
 class WrongMethod(RafloraError):
@@ -113,17 +121,8 @@ def evaluate_by(
     work = _Evaluation(plan, model, tests, pace)
     if plan.method == LOSS:
         return len(work.chosen(tests.data.test)), work.losses()
-    if plan.method not in (GENERATION, CHOICE):
-        raise InvalidRequest(f"evaluation method {plan.method!r}: {LOSS}, {GENERATION} or {CHOICE} is expected")
-    answering = tests.preparation
-    if not isinstance(answering, SupportsAnswers):
-        raise WrongMethod(
-            f"evaluation method {plan.method!r} does not fit the task {model.task.name!r}: it needs a language model "
-            f"(task causal-lm); set evaluation.method = {LOSS!r}"
-        )
-    rows = work.chosen(tests.data.test_rows)
-    measure = _by_choice if plan.method == CHOICE else _by_generation
-    return len(rows), measure(work, answering, rows)
+    metrics, right = _answers(work)
+    return len(right), metrics
 
 
 def counts_by(
@@ -142,14 +141,44 @@ def counts_by(
 
 
 def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:
-    """Return a score for each record, by the task's metric other than the loss.
+    """Return a score for each record. Their mean is the plan's metric, or the closest one that is not a loss.
 
-    Only `max_examples` is used from the plan. Raises Diverged. Exceptions from `pace.report` propagate.
+    Raises like `evaluate_by`.
     """
+    work = _Evaluation(plan, model, tests, pace)
+    if plan.method != LOSS:
+        metrics, right = _answers(work)
+        name = "exact_match" if plan.method == GENERATION else _choice_metric(plan)
+        return Evaluated(len(right), metrics, tuple(map(float, right)), metric=name)
     seen: list[EvalPrediction] = []
-    metrics = _Evaluation(plan, model, tests, pace).losses(seen.append)
-    outcomes = tuple(round(float(outcome), _DIGITS) for outcome in model.task.outcomes(seen[0]))
-    return Evaluated(len(outcomes), metrics, outcomes, model.task.num_classes(seen[0]))
+    metrics = work.losses(seen.append)
+    found = _record_scores(model, seen[0], plan.metric)
+    return Evaluated(
+        num_examples=len(found.scores),
+        metrics=metrics | found.others,
+        outcomes=tuple(found.scores.round(_DIGITS).tolist()),
+        num_classes=model.task.num_classes(seen[0]),
+        metric=found.metric,
+        missed_classes=found.missed_classes,
+    )
+
+
+def _record_scores(model: AdaptedModel, prediction: EvalPrediction, metric: str) -> RecordScores:
+    outputs, labels = prediction.predictions, np.asarray(prediction.label_ids)
+    found = np.asarray(outputs[0] if isinstance(outputs, tuple) else outputs)
+    if not isinstance(model.task, SupportsCounts):
+        return token_scores(found[:, 1].astype(np.float64), labels.astype(np.float64), metric)
+    if labels.ndim == 1:
+        return class_scores(found.argmax(axis=-1), labels, metric)
+    texts = [
+        (entities_in(true[true >= 0].tolist(), model.labels), entities_in(tags[true >= 0].tolist(), model.labels))
+        for true, tags in zip(labels, found, strict=True)
+    ]
+    return entity_scores(texts, len(entity_types(model.labels)), metric)
+
+
+def _choice_metric(plan: EvaluationPlan) -> str:
+    return "accuracy_norm" if plan.metric == "accuracy_norm" else "accuracy"
 
 
 @dataclass(frozen=True)
@@ -183,7 +212,23 @@ class _Evaluation:
         return dict(outcome.metrics)
 
 
-def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> dict[str, float]:
+def _answers(work: _Evaluation) -> _Answers:
+    """Evaluate by generation or multiple choice."""
+    plan, model, tests = work.plan, work.model, work.tests
+    if plan.method not in (GENERATION, CHOICE):
+        raise InvalidRequest(f"evaluation method {plan.method!r}: {LOSS}, {GENERATION} or {CHOICE} is expected")
+    answering = tests.preparation
+    if not isinstance(answering, SupportsAnswers):
+        raise WrongMethod(
+            f"evaluation method {plan.method!r} does not fit the task {model.task.name!r}: it needs a language model "
+            f"(task causal-lm); set evaluation.method = {LOSS!r}"
+        )
+    rows = work.chosen(tests.data.test_rows)
+    measure = _by_choice if plan.method == CHOICE else _by_generation
+    return measure(work, answering, rows)
+
+
+def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> _Answers:
     """Return `exact_match` and the losses, which are cheap and reveal a diverged model before it generates text."""
     plan, longest = work.plan, longest_input(work.model.base)
     if plan.max_new_tokens >= longest:
@@ -210,10 +255,11 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
         report=work.pace.report,
     )
     right = [normalize_answer(plan.match, text) == wanted for text, wanted in zip(outputs, expected, strict=True)]
-    return metrics | {"exact_match": float(np.mean(share.of_all(right)))}
+    of_all = np.asarray(share.of_all(right), bool)
+    return metrics | {"exact_match": float(of_all.mean())}, of_all.tolist()
 
 
-def _by_choice(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> dict[str, float]:
+def _by_choice(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> _Answers:
     """Return `accuracy` (by answer log-likelihood) and `accuracy_norm` (per character), as lm-eval's acc, acc_norm."""
     local_rows, share = share_of(rows, work.pace.group)
     all_choices = [choices_of(row, work.tests.config) for row in local_rows]
@@ -231,8 +277,8 @@ def _by_choice(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row
         totals = np.array(likelihoods[start:end])
         by_character = totals / [len(text) for text in choices.texts]
         right.append([np.argmax(found) == choices.right for found in (totals, by_character)])
-    accuracy, accuracy_norm = np.mean(share.of_all(right), axis=0)
-    return {"accuracy": float(accuracy), "accuracy_norm": float(accuracy_norm)}
+    of_all = dict(zip(("accuracy", "accuracy_norm"), np.asarray(share.of_all(right), bool).T, strict=True))
+    return {name: float(each.mean()) for name, each in of_all.items()}, of_all[_choice_metric(work.plan)].tolist()
 
 
 def _prompted(answering: SupportsAnswers, row: Row, text: str) -> PromptedAnswer:

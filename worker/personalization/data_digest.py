@@ -1,0 +1,55 @@
+"""Digests of a site's data files, which decide whether stored personalization results still apply."""
+
+import hashlib
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from raflora.common.system.durable import write_durably
+from raflora.worker.config import DataConfig
+
+_FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
+_LENGTH = 16
+
+
+@dataclass(frozen=True)
+class DataDigests:
+    """The digests of the training and the test data. Each is "" unless that data is a local file or folder."""
+
+    train: str = ""
+    test: str = ""
+
+
+def digests_of(data: DataConfig) -> DataDigests:
+    """Read the data files and return their digests."""
+    return DataDigests(_digest(data.train), _digest(data.test))
+
+
+def differs(one: str, other: str) -> bool:
+    """Return whether both digests are known and unequal."""
+    return bool(one and other) and one != other
+
+
+def discard_stale_runs(work: Path, train_digest: str) -> None:
+    """Delete the adapters in the work folder if they were trained on other data, and record this data."""
+    marker = work / _FILE
+    stored = marker.read_text(encoding="ascii", errors="replace") if marker.is_file() else ""
+    if differs(stored, train_digest):
+        for folder in filter(Path.is_dir, list(work.iterdir())):
+            shutil.rmtree(folder)
+    if train_digest not in ("", stored):
+        write_durably(marker, train_digest.encode())
+
+
+def _digest(source: str | None) -> str:
+    if not source:
+        return ""
+    path, total = Path(source).expanduser(), hashlib.sha256()
+    try:
+        for each in sorted(filter(Path.is_file, path.rglob("*"))) if path.is_dir() else [path]:
+            total.update(bytes(each.relative_to(path)))  # in a folder of images, the path holds the label
+            with each.open("rb") as file:
+                total.update(hashlib.file_digest(file, "sha256").digest())
+    except OSError:  # a Hub dataset, or a file whose absence the trainer reports
+        return ""
+    return total.hexdigest()[:_LENGTH]
