@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import torch
-from peft import LoraConfig, get_peft_model
+from peft import LoraConfig, PeftModel, get_peft_model
 from tiny_models import random_adapter, remainder_above
 from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -139,3 +139,15 @@ def test_a_reference_adapter_runs_without_the_frozen_remainder() -> None:
     assert (model(input_ids=tokens).logits - bare).abs().max() > 1e-3
     model.set_adapter("ref")
     torch.testing.assert_close(model(input_ids=tokens).logits, bare)
+
+
+@pytest.mark.parametrize("pattern", [{"q_proj": 2}, {"q_proj": 8}, {"q_proj": 2, "v_proj": 2}])
+def test_a_model_with_ranks_by_layer_trains_and_saves_at_the_rank_of_the_federation(
+    pattern: dict[str, int], tmp_path: Path
+) -> None:
+    adapted = adapt(with_lora(rank_pattern=pattern, alpha_pattern={"v_proj": 64}), ordered())
+    write_adapter(adapted, random_adapter(adapted.spec, 4), scaling=0.5)
+    adapted.live.save_pretrained(str(tmp_path))
+
+    tokens = torch.tensor([[1, 2, 3]])
+    assert torch.allclose(PeftModel.from_pretrained(llama(), tmp_path)(tokens).logits, adapted.live(tokens).logits)

@@ -58,12 +58,28 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
         rank=max(layer.r[name] for layer in lora_layers(live).values()),
         adapter_name=name,
     )
+    _drop_layer_patterns(adapted)
     if order.trains_core:
         resize_adapter(adapted, order.lora_rank, trains_core=True)
     if order.core_beside:
         for layer in lora_layers(live).values():  # so that an optimizer created before the first round includes it
             place_core(layer, order.core_beside, adapted.device)
     return adapted
+
+
+def _drop_layer_patterns(adapted: LiveAdapter) -> None:
+    """Give all layers one rank and scaling, as the federation does. PEFT would also save the patterns with a copy."""
+    name = adapted.adapter_name
+    config: Any = adapted.live.peft_config[name]
+    if not (config.rank_pattern or config.alpha_pattern):
+        return
+    log.warning("join: rank_pattern and alpha_pattern are not used; the federation sets one rank for all layers")
+    config.rank_pattern, config.alpha_pattern, config.r = {}, {}, adapted.rank
+    if any(layer.r[name] != adapted.rank for layer in adapted.layers.values()):
+        with torch.random.fork_rng(devices=[]):
+            resize_adapter(adapted, adapted.rank, trains_core=False)
+        for layer in adapted.layers.values():  # the model computes as its base until the first round
+            nn.init.zeros_(layer.lora_B[name].weight)
 
 
 def device_of(live: PeftModel) -> torch.device:
