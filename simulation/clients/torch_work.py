@@ -175,11 +175,14 @@ class _Selection(Sequence[Example]):
         return self._examples[self._indices[position]]
 
 
-def load_work(prepared: PreparedExperiment, *, lora_rank: int) -> TorchWork:
-    """Load the base model in the state in which every run starts. Raises ModelError or InvalidRequest."""
+def load_work(prepared: PreparedExperiment, *, lora_rank: int, is_private: bool = False) -> TorchWork:
+    """Load the base model in the state in which every run starts.
+
+    `is_private` says that it will be trained with DP-SGD. Raises ModelError or InvalidRequest.
+    """
     _skip_lomo_lookup()
     # The seed affects only PEFT's initial factors, which every slice replaces.
-    model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0))
+    model = load_model(prepared.model_config, prepared.order(lora_rank=lora_rank, seed=0), is_private=is_private)
     examples = Examples(prepared.train_examples, prepared.test_examples, prepared.collator_for(model))
     work = TorchWork(model, examples)
     _freeze_gc()

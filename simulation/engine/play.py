@@ -53,4 +53,4 @@ def work_of(experiment: ExperimentConfig, prepared: PreparedExperiment, *, lora_
     """Return the LocalWork for all clients: the worker's built-in training, or the experiment's custom script."""
     if experiment.model.script:
         return CustomScriptWork(experiment.model.script, prepared.order(lora_rank=lora_rank, seed=0))
-    return load_work(prepared, lora_rank=lora_rank)
+    return load_work(prepared, lora_rank=lora_rank, is_private=bool(experiment.privacy.epsilon))

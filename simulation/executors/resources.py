@@ -49,6 +49,7 @@ class ResourceCache:
         self._prepared: Any = None
         self._work: Any = None  # the model, loaded for ranks up to _work_rank
         self._work_rank = 0
+        self._is_private = False  # DP-SGD may need another precision
 
     def prepared(self, experiment: ExperimentConfig, found: ExperimentConfig | None = None) -> Any:
         """Return the PreparedExperiment for this model and data.
@@ -79,9 +80,10 @@ class ResourceCache:
         prepared = self.prepared(experiment, found)
         from raflora.simulation.engine.play import work_of  # noqa: PLC0415 - imports torch; see above
 
-        rank = max(experiment.clients.ranks)
-        if rank > self._work_rank:
+        rank, is_private = max(experiment.clients.ranks), bool(experiment.privacy.epsilon)
+        if rank > self._work_rank or is_private != self._is_private:
             self._work, self._work_rank = work_of(found or experiment, prepared, lora_rank=rank), rank
+            self._is_private = is_private
         work: LocalWork = self._work
         return work
 
