@@ -108,6 +108,9 @@ class BaseModelConfig(Section):
     """Type of task to train. With `custom`, each site runs a custom training script (see `raflora docs python`)."""
     labels: tuple[str, ...] = ()
     """Class names, in the order of their label IDs. Leave this empty for a language model."""
+    prefer_chat: bool = False
+    """For a language model with a chat template: apply it to prompt-response data at every site that sets neither
+    `data.chat` nor `data.prompt_template`. `raflora init` sets this."""
 
     @model_validator(mode="after")
     def _validate_labels(self) -> "BaseModelConfig":

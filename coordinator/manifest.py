@@ -68,6 +68,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
 
 # Settings that older manifests lack. They are omitted at these values, so that an older federation keeps its digest.
 _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
+    ("model", "prefer_chat"): False,
     ("adapter", "download"): "slice",
     ("adapter", "core"): False,
     ("adapter", "head"): "trained",

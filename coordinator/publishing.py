@@ -11,6 +11,7 @@ import structlog
 
 from raflora.common.errors import RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
@@ -19,6 +20,7 @@ from raflora.coordinator.federation.step import Aggregate, SumStatistics, pendin
 from raflora.coordinator.head_exchange import compute_head
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.slices import published_form, read_global_adapter
 
@@ -35,6 +37,8 @@ class PublishedAdapter:
     manifest: Manifest
     round: int
     num_rounds: int  # the current setting; the manifest holds the initial one
+    preprocessing: Preprocessing | None = None  # that of the most training examples; None if no site reported one
+    preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
 
 
 class Publisher:
@@ -218,7 +222,8 @@ class Publisher:
             adapter = await foundation.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
             num_rounds = foundation.engine.state.known_rules.num_rounds
-            await foundation.on_disk(export, PublishedAdapter(adapter, manifest, number, num_rounds))
+            used, differs = trained_preprocessing(foundation.engine.state)
+            await foundation.on_disk(export, PublishedAdapter(adapter, manifest, number, num_rounds, used, differs))
             reach("adapter.exported")
         except StorageFailed:
             raise

@@ -284,7 +284,7 @@ class CoordinatorService:
         )
 
     async def fail_task(
-        self, client_id: str, enrol_key: str, lease_token: int, failure: str, *, is_upload: bool
+        self, client_id: str, enrol_key: str, lease_token: int, failure: str, *, is_upload: bool = False
     ) -> bool:
         """Record a task failure, and return whether the client may be given the task again.
 
@@ -321,9 +321,9 @@ class CoordinatorService:
 
     # ------------------------------------------------------------ observers
 
-    def explanation(self) -> str:
+    def explanation(self, *, to_sites: bool = False) -> str:
         """Return one sentence that explains what the federation is waiting for."""
-        return self._explained(to_sites=False)
+        return self._explained(to_sites=to_sites)
 
     def explanation_to_sites(self) -> str:
         """Return the explanation for workers. For large cohorts it is slow to build, so it is cached for a second."""

@@ -44,7 +44,8 @@ MOVED = {
     "cli.home": "cli.run.personalize",
     "cli.init": "cli.setup.init",
     "cli.init_model": "cli.setup.init_model",
-    "cli.joining.understood": "cli.joining.columns",
+    "cli.joining.columns": "worker.trainer.tasks.columns.detection",
+    "cli.joining.understood": "worker.trainer.tasks.columns.detection",
     "cli.local": "cli.one_machine.local",
     "cli.local_federation": "cli.one_machine.federation",
     "cli.local_processes": "cli.one_machine.processes",
@@ -343,7 +344,7 @@ RENAMED = {
         "check_ways": "check_connections",
         "is_of_a_person": "is_human_identity",
     },
-    "cli.joining.columns": {
+    "worker.trainer.tasks.columns.detection": {
         "ANSWERS": "CAUSAL_LM",
         "PICTURES": "IMAGES",
         "Understood": "DetectedColumns",
@@ -598,7 +599,7 @@ RENAMED = {
         "Judged": "ExampleScores",
         "Trained": "LocalUpdate",
         "WorksAhead": "ParallelWork",
-        "plan_of": "copy.copy",
+        "plan_of": "raflora.old_arguments.plan_of",
     },
     "simulation.data.activation_cache": {
         "Source": "ActivationSource",

@@ -3,7 +3,7 @@
 It serves modules and names that have moved (`old_name_tables.py`), and the top-level packages of 0.1.0, such as
 `coordinator.engine`. `raflora.pth` installs the hook at interpreter startup. Another package with one of these
 top-level names takes precedence, and a program that does not ask for one of our modules (`asked_by_old_name.py`) does
-not find them.
+not find them. The hook also makes functions accept their renamed keyword arguments (`old_arguments.py`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _PACKAGES = frozenset({"common", "coordinator", "worker", "simulation", "cli"})
 _TABLES = "raflora.old_name_tables"
+_ARGUMENTS = "raflora.old_arguments"
 
 
 class _Alias:
@@ -48,7 +49,7 @@ class _OldNames:
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         package, _, rest = name.partition(".")
-        if package == "raflora" and rest and name != _TABLES:
+        if package == "raflora" and rest and name not in (_TABLES, _ARGUMENTS):
             if _current_path(rest) != rest:
                 return _spec_of(rest, name)
             return _with_old_names(self._found_by_others(name, path, target), rest)
@@ -114,7 +115,9 @@ def _spec_of(old: str, imported_as: str) -> ModuleSpec | None:
 
 
 def _with_old_names(found: ModuleSpec | None, module: str) -> ModuleSpec | None:
-    """Give the module a `__getattr__` that resolves its old names."""
+    """Give the module a `__getattr__` that resolves its old names, and its functions their old arguments."""
+    from raflora.old_arguments import ARGUMENTS, accept_old_arguments  # noqa: PLC0415
+
     if found is None or found.loader is None:
         return found
     loader: Any = found.loader
@@ -125,7 +128,13 @@ def _with_old_names(found: ModuleSpec | None, module: str) -> ModuleSpec | None:
         namespace["__getattr__"] = lambda name: _resolve_old_name(module, name, namespace)
         return created
 
+    def exec_module(created: ModuleType) -> None:
+        type(loader).exec_module(loader, created)
+        accept_old_arguments(created)
+
     loader.create_module = create_module
+    if module in ARGUMENTS:
+        loader.exec_module = exec_module
     return found
 
 

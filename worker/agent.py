@@ -47,7 +47,12 @@ from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.guard import egress, policy, validation
-from raflora.worker.guard.report_offer import offered_reports, summary_to_send
+from raflora.worker.guard.report_offer import (
+    SENDS_PREPROCESSING,
+    offered_reports,
+    preprocessing_to_send,
+    summary_to_send,
+)
 from raflora.worker.guard.statistics_offer import OFFERED, offered_layer
 from raflora.worker.lease import LeaseLost
 from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, TaskKind, printable
@@ -216,7 +221,8 @@ class Agent:
         profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None)
         offer = await asyncio.to_thread(offered_reports, config, welcome)
         data = summary_to_send(offer, config.policy, loaded.summary)
-        enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data)
+        used = await asyncio.to_thread(preprocessing_to_send, config, welcome, loaded.preprocessing)
+        enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         await record_egress(self._context, _join_entry(enrolment, offer.marks))
         place = await self._context.contact.insist(lambda: self._context.client.join(enrolment))
         await self._refuse_unless(lambda: validation.check_join_result(place))
@@ -398,6 +404,9 @@ def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
     more += "; evaluates only" if profile.evaluates_only else ""
     more += OFFERED if profile.sends_statistics else ""
     more += offers
+    if enrolment.preprocessing is not None:
+        settings = (f"{name} {value!r:.200}" for name, value in vars(enrolment.preprocessing).items() if value)
+        more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
     more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
     if (measured := profile.measured) is not None:

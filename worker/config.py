@@ -141,6 +141,15 @@ class DataConfig(Section):
     """Column with precomputed features, for feature classification: a list of numbers, or one such list per token."""
     label_column: str = "label"
     """Column with the class label: the class name or, if no class name is itself a number, the class index."""
+    one_hot: bool = False
+    """Read the class from columns of 0 and 1 that are named after the classes (`lung` or `label_lung`), instead of
+    from `label_column`. Each record must mark exactly one class."""
+    ignore_columns: tuple[str, ...] = ()
+    """Columns that look like model input but are deliberately not read. Any other such column stops
+    `raflora worker --join`, and causes a warning when a worker starts."""
+    skip_empty: bool = False
+    """Skip records whose input, label or response is empty or missing, and log their number. Otherwise such a record
+    is an error."""
     tokens_column: str = "tokens"
     """Column with the list of words, for token classification (NER). A .conll file provides its words under this
     name."""
@@ -166,8 +175,9 @@ class DataConfig(Section):
     prompt_template: str = "{prompt}"
     """Prompt template for prompt-response data without a chat template. `{prompt}` is replaced by the text in
     `prompt_column`."""
-    chat: bool = False
-    """Apply the tokenizer's chat template to prompt-response data, as one user turn and one assistant turn."""
+    chat: bool | None = None
+    """Apply the tokenizer's chat template to prompt-response data, as one user turn and one assistant turn. Unset: true
+    if the federation sets `model.prefer_chat`, the tokenizer has a chat template, and `prompt_template` is unset."""
     choices_column: str = "choices"
     """Column with the list of candidate answers, for multiple-choice evaluation. `answer_column` identifies the
     correct one."""
@@ -274,6 +284,10 @@ class SitePolicy(Section):
     may_send_data_summary: bool | None = None
     """Whether to send the data summary that `raflora data` shows. A site with `privacy` never sends it. Unset: true,
     unless `may_send_metrics` is false or this worker has already joined without sending it."""
+    may_send_preprocessing: bool | None = None
+    """Whether to send the preprocessing settings that exports record: maximum length, prompt format and template, and
+    image size and range. A site with `privacy` sends no range that it measured. Unset: true, unless this worker has
+    already joined without sending them."""
     min_cell_size: int = Field(default=1, ge=1)
     """Minimum number of records behind any count in the class counts and the data summary. Smaller cells of the
     confusion matrix are rounded to 0 or to this value, smaller score bins are merged, and other small counts are

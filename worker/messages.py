@@ -10,6 +10,7 @@ from enum import Enum
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
@@ -53,6 +54,7 @@ class ModelRequest:
     modules_to_save: tuple[str, ...]
     global_rank: int
     seed: int
+    prefers_chat: bool = False
 
     def __post_init__(self) -> None:
         # The name is for display only. The site's own settings decide which model is loaded.
@@ -98,6 +100,7 @@ class HandshakeResult:
             seed=model.seed,
             trains_core=self.trains_core,
             core_beside=self.core_beside,
+            prefers_chat=model.prefers_chat,
         )
 
 
@@ -145,6 +148,7 @@ class JoinDetails:
     spec: AdapterSpec
     reading: Mapping[str, str] = field(default_factory=dict)  # digests of preprocessing behavior (tokenizer etc.)
     data: DataSummary | None = None
+    preprocessing: Preprocessing | None = None
 
 
 @dataclass(frozen=True)

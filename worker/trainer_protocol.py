@@ -12,6 +12,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.data_summary import DataSummary, summary_from
+from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
@@ -31,6 +32,7 @@ class ModelOrder:
     seed: int
     trains_core: bool = False  # train a core matrix of this rank per layer instead of LoRA factors
     core_beside: int = 0  # rank of the core matrix trained in addition to the factors; 0: none
+    prefers_chat: bool = False  # the default of data.chat, if the tokenizer has a chat template
 
     @property
     def first_rank(self) -> int:
@@ -172,6 +174,7 @@ class Loaded:
     base_model: str = ""  # the source of the base model, as reported by a custom training script
     class_counts: tuple[int, ...] = ()  # training records by class index, for personalization; they stay at the site
     summary: DataSummary | None = None  # before the site policy is applied
+    preprocessing: Preprocessing | None = None  # None with a custom training script or precomputed features
 
 
 @dataclass(frozen=True)
@@ -332,6 +335,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             tensors = tuple((name, tuple(shape)) for name, shape in content.pop("tensors"))
             class_counts = tuple(content.pop("class_counts", ()))
             summary = None if (fields := content.pop("summary", None)) is None else summary_from(fields)
+            if used := content.get("preprocessing"):
+                content["preprocessing"] = preprocessing_from(used)
             return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
         case "Previewed":
             return Previewed(summary_from(content["summary"]))

@@ -69,9 +69,9 @@ class Target:
     tls: Tls | Pem | None
     timeout_seconds: float
     is_join_token: bool = False  # a join token replaces the certificate and permits only enrollment
+    looks_on: bool = False  # connect as an observer or operator, who may not use the workers' handshake
     policy: SitePolicy | None = None  # the site's policy, if a worker is being checked
     site: WorkerConfig | None = None  # the site's settings, if a worker is being checked
-    looks_on: bool = False  # connect as an observer or operator, who may not use the workers' handshake
 
 
 async def check_connections(target: Target) -> AsyncIterator[Check]:

@@ -6,6 +6,7 @@ import signal
 import sys
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -14,7 +15,6 @@ from textwrap import fill
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
-from raflora.cli.joining.columns import DetectedColumns, detect_columns
 from raflora.cli.joining.preview import consent_settings, data_lines, upload_lines
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import welcome_from_coordinator
@@ -36,6 +36,8 @@ from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.supervision.custom_script import check_script
+from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
+from raflora.worker.trainer.tasks.labels import LabelColumn
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
 _SAMPLE_ROWS = 1000  # records that are read to detect the columns
@@ -79,7 +81,6 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     if _exists(file):
         print(f"{file} already exists; joining with the settings in that file")
         return file
-    rows = _sample_rows(joining.data)  # read first, so that bad data does not use up the token
     rank = joining.rank or (0 if has_gpu_device() else RANK_WITHOUT_GPU)
     initial = [
         f"state_dir={_toml_string(token.site)}",
@@ -90,12 +91,16 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     draft = settings_of(
         WorkerConfig, None, overrides=(*initial, f"model.path={_toml_string(joining.model or '?')}", *set_)
     )
+    rows = _sample_rows(
+        joining.data, _explicit_columns(draft)
+    )  # read first, so that bad data does not use up the token
     effective = with_policy_file(draft)
     welcome = await _fetch_welcome(effective)
-    found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft))
+    found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft), draft.data)
     base = joining.model or _hub_model_id(welcome)
-    print(*_summary_lines(token, welcome, base, joining.data), *_examples(rows, found), sep="\n")
+    print(*_summary_lines(token, welcome, base, joining.data), *_examples(rows, found, welcome.model.labels), sep="\n")
     columns = [f"data.{key}={_toml_string(column)}" for key, column in found.columns.items()]
+    columns += ["data.one_hot=true"] if found.one_hot else []
     own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
     consent = consent_settings(effective, welcome)
     settings = [*initial, *own_rank, f"model.path={_toml_string(base)}", *columns, *set_, *consent]
@@ -139,12 +144,12 @@ def _token_in(given: str) -> tuple[JoinToken, Path | None]:
     return parse_join_token(given), None
 
 
-def _sample_rows(data: Path) -> list[Row]:
+def _sample_rows(data: Path, chosen: Mapping[str, str]) -> list[Row]:
     """Return the first records, for column detection. Image folders and Hub datasets return no records."""
     if kind_of(data) not in FILE_KINDS:
         return []
     try:
-        rows = list(islice(read_rows(data.expanduser(), ("text", "label", "image")), _SAMPLE_ROWS))
+        rows = list(islice(read_rows(data.expanduser(), ("text", "label", "image", *chosen.values())), _SAMPLE_ROWS))
     except DataError as error:
         raise ConfigError(str(error)) from None
     if not rows:
@@ -192,15 +197,26 @@ def _print_section(heading: str, lines: Iterable[str]) -> None:
         print(fill(line, max(width, 3 * _INDENT), initial_indent=indent, subsequent_indent=" " * (_INDENT + 2)))
 
 
-def _examples(rows: Sequence[Row], found: DetectedColumns) -> Iterator[str]:
-    """Yield a few records as input -> target, or nothing if the data reader selects the columns by name."""
-    if not (found.given and found.learnt):
-        return
-    yield f"            {plain(found.given)}  ->  {plain(found.learnt)}"
-    for row in rows[:_SHOWN]:
-        source, target = (plain(str(row.values.get(column, ""))) for column in (found.given, found.learnt))
-        shortened = f"{source[:_SHOWN_CHARACTERS]}..." if len(source) > _SHOWN_CHARACTERS else source
-        yield f"            {shortened}  ->  {target}"
+def _examples(rows: Sequence[Row], found: DetectedColumns, labels: Sequence[str]) -> Iterator[str]:
+    """Yield a few records as input -> target, unless the reader selects the columns by name, and the unread columns."""
+    if found.given:
+        second = found.columns.get("text_pair_column") or found.columns.get("context_column")
+        inputs = [found.given, *([second] if second else [])]
+        yield f"            {plain(' + '.join(inputs))}  ->  {plain(found.learnt) or 'the class that is marked'}"
+        for row in rows[:_SHOWN]:
+            texts = (plain(str(row.values.get(column) or "")) for column in inputs)
+            shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
+            yield f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, labels))}"
+    if found.unread:
+        yield f"            not read: {plain(', '.join(found.unread))}"
+
+
+def _target_of(row: Row, found: DetectedColumns, labels: Sequence[str]) -> str:
+    """Return the class that the record is read as, or else its target cell."""
+    with suppress(DataError):
+        if labels:
+            return labels[LabelColumn(found.learnt, labels, one_hot=found.one_hot).number(row)]
+    return str(row.values.get(found.learnt, ""))
 
 
 def _confirm(joining: JoinOptions) -> None:

@@ -11,7 +11,7 @@ from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.text import disclosure
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard.report_offer import offer_by_settings
+from raflora.worker.guard.report_offer import offer_by_settings, offers_preprocessing
 from raflora.worker.guard.statistics_offer import reason_to_withhold
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.supervision.process import TaskFailed
@@ -53,6 +53,8 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
         yield disclosure.MASKING
     yield from _statistics(config, welcome)
     yield from _reports(config, welcome)
+    if offers_preprocessing(config, welcome):
+        yield f"{disclosure.PREPROCESSING} (to decline: --set policy.may_send_preprocessing=false)"
     if policy.may_send_metrics:
         yield disclosure.METRICS
     if policy.may_send_gain and policy.may_send_metrics:
@@ -68,6 +70,7 @@ def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str
     sends = {
         "head_statistics": not reason_to_withhold(config) if welcome.wants_statistics else None,
         "class_counts": offer.counts and offer.counts is CountsStatus.SENT,
+        "preprocessing": offers_preprocessing(config, welcome) or None,
         "data_summary": offer.summary and offer.summary is CountsStatus.SENT,
     }
     return [f"policy.may_send_{what}={str(does).lower()}" for what, does in sends.items() if does is not None]

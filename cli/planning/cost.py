@@ -87,12 +87,12 @@ class LevelPlan:
     slice_bytes: int  # per download; exact
     update_bytes: int  # per upload; exact
     footprint: Footprint
-    measured_bytes: int  # the largest training step among the probed sites; 0 if none was probed
-    memory_bytes: int  # the smallest device memory among the probed sites; 0 if unknown
-    transfer_seconds: float  # download plus upload, while the rest of the cohort also transfers; estimated
-    training_seconds: float  # of the slowest site, at its measured speed; 0 if unknown
-    remainder_bytes: int = 0  # downloaded with the slice; exact
     least_bytes: int = 0  # total memory at micro-batch 1, the minimum that a worker can fall back to; 0 if unknown
+    measured_bytes: int = 0  # the largest training step among the probed sites; 0 if none was probed
+    memory_bytes: int = 0  # the smallest device memory among the probed sites; 0 if unknown
+    transfer_seconds: float = 0.0  # download plus upload, while the rest of the cohort also transfers; estimated
+    training_seconds: float = 0.0  # of the slowest site, at its measured speed; 0 if unknown
+    remainder_bytes: int = 0  # downloaded with the slice; exact
 
     @property
     def download_bytes(self) -> int:

@@ -13,6 +13,7 @@ from raflora.cli.reports.curves_svg import svg_of
 from raflora.cli.reports.metrics_text import MetricsText, baseline_verdict, text_of
 from raflora.cli.results.loading import ModelLocation, loading_lines
 from raflora.cli.results.origin import Level, Origin
+from raflora.cli.results.preprocessing import describe_preprocessing, preprocessing_warnings
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
 
@@ -115,6 +116,8 @@ def _loading(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     lines = loading_lines(origin, edition.place)
     if lines:
         yield from ("## Usage", "", "```python", *lines, "```", "")
+    for warning in preprocessing_warnings(origin):
+        yield from (escaped(warning[0].upper() + warning[1:]) + ".", "")
 
 
 def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
@@ -131,6 +134,7 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
         "LoRA scaling": "" if edition.place.merged else repr(edition.scaling),
         "Adapted layers": _layers_of(origin.modules),
         "Fully trained modules": _listed(origin.modules_to_save),
+        "Preprocessing": describe_preprocessing(origin.preprocessing),
         "Prompt format": _prompt_format(origin),
         "Stop tokens": _stop_tokens(origin, edition),
         "Data type": escaped(edition.dtype),

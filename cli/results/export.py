@@ -1,8 +1,8 @@
 """`raflora export`: save the published adapter as a standard PEFT folder, or merge it into its base model.
 
 Only --merged needs torch, and observer access to the coordinator is sufficient. Files are written to a staging folder
-and moved into place once they are complete. A language model's prompt format is read from one site's settings and,
-where those leave it open, from that site's data.
+and moved into place once they are complete. The preprocessing is the one that the sites reported; --worker takes a
+language model's prompt format from one site's settings instead.
 """
 
 import json
@@ -33,6 +33,7 @@ from raflora.cli.results.loading import (
     unknown_base,
 )
 from raflora.cli.results.origin import RECORD_FILE, Origin, PromptFormat, origin_of, read_origin, write_origin
+from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
@@ -54,6 +55,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.reports.preprocessing import CHAT, TEMPLATE
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -90,7 +92,7 @@ class ExportOptions:
     with_client_names: bool = False
     """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
-    """A site's worker.toml, which provides a language model's prompt format, including for --for vllm."""
+    """A site's worker.toml, for a language model's prompt format if the sites did not report it or differ in it."""
 
 
 @Parameter(name="*")
@@ -159,7 +161,7 @@ async def export(
         origin = replace(published.origin, base_model=_name_of(base.model, published.origin))
         published = replace(published, origin=replace(origin, answer_ends=_stop_tokens(origin, base)))
     if form.worker is not None and published.origin.task == LANGUAGE_MODEL:
-        published = replace(published, origin=replace(published.origin, asked=read_prompt_format(form.worker)))
+        published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     with staged(folder) as staging:
         place = ModelLocation(hub.push_to or folder.name, published.origin.base_model, form.merged)
         edition = _write(staging, published, form, base, place)
@@ -332,6 +334,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
     for path in peft.iterdir():
         path.unlink()
     peft.rmdir()
+    write_into_merged(into, origin)
     return dtype
 
 
@@ -340,10 +343,11 @@ def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOpt
     here = replace(edition.place, where=str(folder), base_model=base.model or origin.base_model)
     load = tuple(loading_lines(origin, here))
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
+    unknown += tuple(preprocessing_warnings(origin))
     if form.for_ != "vllm":
         return Usage(load, warnings=unknown)
     if form.merged:
-        return Usage(load, tuple(serve_merged_lines(str(folder), origin)), tuple(unknown_request(origin)))
+        return Usage(load, tuple(serve_merged_lines(str(folder), origin)), (*unknown, *unknown_request(origin)))
     server = Server(plain(here.base_model), edition.written_rank, tuple(origin.answer_ends.values()), origin.asked)
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
@@ -357,11 +361,25 @@ def _digest_of_file(path: Path) -> str:
     return found.hexdigest()
 
 
-def read_prompt_format(worker: Path) -> PromptFormat:
-    """Return the prompt format of the site with this settings file. Raises ConfigError if it cannot be determined."""
+def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
+    """Return the record with the prompt format of the site with this settings file."""
+    asked, used = read_prompt_format(worker, origin.asked), origin.preprocessing
+    if used is not None and asked != origin.asked:
+        template = "" if asked.chat else asked.prompt_template
+        used = replace(used, prompt_format=CHAT if asked.chat else TEMPLATE, prompt_template=template)
+    return replace(origin, asked=asked, preprocessing=used)
+
+
+def read_prompt_format(worker: Path, recorded: PromptFormat | None = None) -> PromptFormat:
+    """Return the prompt format of the site with this settings file. Raises ConfigError if it cannot be determined.
+
+    Where the site leaves `data.chat` to the federation, the format that the export has `recorded` decides.
+    """
     # Environment overrides are meant for a worker on this machine, not for that site.
     config = settings_of(WorkerConfig, worker, environ={})
     data = config.data
+    if recorded is not None and data.chat is None and data.prompt_template == "{prompt}":
+        data = data.model_copy(update={"chat": recorded.chat})
     kind: str = data.format
     if kind == "auto" and not data.chat:
         try:

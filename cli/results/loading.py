@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.cli.results.origin import Origin
+from raflora.cli.results.preprocessing import encoding_lines
 from raflora.cli.support.formatting import plain
 
 _NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
@@ -56,7 +57,7 @@ def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
         return ["base = ...  # load the base model as your training script does", *lines]
     if origin.task not in _AUTO_CLASSES and origin.task != FEATURES:
         return []
-    return _merged_lines(origin, place) if place.merged else _adapter_lines(origin, place)
+    return [*(_merged_lines if place.merged else _adapter_lines)(origin, place), *encoding_lines(origin)]
 
 
 def _stop_token_lines(origin: Origin) -> Iterator[str]:

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from pydantic import TypeAdapter, ValidationError
 
-from raflora.common.errors import ConfigError
+from raflora.common.errors import ConfigError, InvalidRequest
+from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2
@@ -77,7 +78,7 @@ class Best:
 
 @dataclass(frozen=True)
 class PromptFormat:
-    """A language model's prompt format in training. It comes from a site's settings; the coordinator never has it."""
+    """A language model's prompt format in training."""
 
     chat: bool  # whether the chat template of the base model's tokenizer is applied
     prompt_template: str  # used if `chat` is false; {prompt} is replaced by the question
@@ -109,6 +110,15 @@ class Origin:
     answer_ends: Mapping[str, int] = field(default_factory=dict)  # stop token IDs by token text; empty if unknown
     asked: PromptFormat | None = None  # None if unknown
     reports: tuple[dict[str, Any], ...] = ()  # each raflora.v1.MetricsReport of the round in `measured`, as JSON
+    preprocessing: Preprocessing | None = None  # None if no site reported it
+    preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
+
+    def __post_init__(self) -> None:
+        used = self.preprocessing
+        if self.asked is None and used is not None and used.prompt_format:
+            object.__setattr__(
+                self, "asked", PromptFormat(used.prompt_format == CHAT, used.prompt_template or "{prompt}")
+            )
 
     def metrics_reports(self) -> list[status_pb2.MetricsReport]:
         """Parse `reports`. Raises ParseError."""
@@ -152,6 +162,8 @@ def origin_of(
             for report in status.reports
             if evaluated and report.round == evaluated[-1].round
         ),
+        preprocessing=preprocessing_from(header.preprocessing) if header.HasField("preprocessing") else None,
+        preprocessing_differs=tuple(header.preprocessing_differs),
     )
 
 
@@ -174,6 +186,8 @@ def origin_of_published(published: "PublishedAdapter") -> Origin:
         global_rank=manifest.adapter.global_rank,
         rank=published.adapter.rank,
         software_version=software_version(),
+        preprocessing=published.preprocessing,
+        preprocessing_differs=published.preprocessing_differs,
     )
 
 
@@ -190,7 +204,10 @@ def read_origin(folder: Path) -> Origin:
             content = file.read(_MAX_RECORD_BYTES)
         origin = TypeAdapter(Origin).validate_json(content)
         origin.metrics_reports()
+        check_preprocessing(origin.preprocessing or Preprocessing())
         return origin
+    except InvalidRequest as error:
+        raise ConfigError(f"{path}: is damaged: {error}; export the folder again") from None
     except ParseError as error:
         raise ConfigError(f"{path}: is damaged: reports: {error}; export the folder again") from None
     except OSError as error:
@@ -200,6 +217,14 @@ def read_origin(folder: Path) -> Origin:
         ) from None
     except ValidationError as error:
         raise ConfigError(f"{path}: is damaged: {_first_problem(error)}; export the folder again") from None
+
+
+def read_preprocessing(folder: Path) -> Preprocessing | None:
+    """Return the preprocessing of an adapter, a personalized adapter or a merged model, or None if it records none.
+
+    Raises ConfigError if the folder is not a raflora export.
+    """
+    return read_origin(folder).preprocessing
 
 
 def _first_problem(error: ValidationError) -> str:

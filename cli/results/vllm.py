@@ -76,7 +76,7 @@ def unknown_request(origin: Origin) -> list[str]:
     if origin.asked is not None or origin.task != LANGUAGE_MODEL:
         return []
     return [
-        "warning: only the sites know the training prompt format, so the example request uses plain text; pass a "
+        "warning: no site reported the training prompt format, so the example request uses plain text; pass a "
         "site's settings with --worker WORKER.TOML to use the chat format or prompt_template from its [data] section"
     ]
 

@@ -19,9 +19,8 @@ from raflora.cli.setup.init_model import (
     EXAMPLE,
     UNKNOWN_HEAD,
     ModelOptions,
-    model_settings,
-    narrowest_layer_of,
-    prompt_for_model,
+    ModelSections,
+    model_sections,
 )
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
@@ -116,9 +115,8 @@ def init(
         raise ConfigError(f"{found[0]} already exists and will not be overwritten; choose another folder")
     if len(found) == len(parts):
         return
-    if ask and not subject.model and settings not in found:
-        subject = prompt_for_model()
-    model = "" if settings in found else model_settings(subject)
+    sections = ModelSections("") if settings in found else model_sections(subject, ask=ask)
+    model = sections.text
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
     # Each part is created atomically, so that --if-missing can resume after a crash.
@@ -131,7 +129,7 @@ def init(
         with _atomic_folder(operator) as part:
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
-        narrowest, task = narrowest_layer_of(subject.model), tomllib.loads(model)["model"]["task"]
+        narrowest, task = sections.narrowest, tomllib.loads(model)["model"]["task"]
         text = _SETTINGS.format(
             name=json.dumps(federation),
             state_dir=json.dumps(str(folder / _STATE)),

@@ -2,6 +2,7 @@
 
 import json
 import re
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -9,6 +10,7 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
+from raflora.cli.setup.model_families import ENCODERS, causal_lm_refusal
 from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
 from raflora.cli.setup.model_heads import (
     ENTITIES,
@@ -20,6 +22,7 @@ from raflora.cli.setup.model_heads import (
     needs_pooler,
     takes_lora,
 )
+from raflora.cli.setup.model_layers import ALL_LINEAR, PLAIN_FAMILIES, AdaptedLayers, layers_by_family, layers_by_width
 from raflora.cli.support.formatting import named, plain
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
@@ -50,6 +53,8 @@ UNKNOWN_HEAD = 'modules_to_save = ["?"]'
 _EXAMPLES = """\
 # For text classification: "classifier" (BERT, RoBERTa), "pre_classifier" and "classifier" (DistilBERT), or "score"
 # (Llama, Qwen, GPT-2). If raflora[worker] is installed, `raflora init` detects these layers."""
+_PREFER_CHAT = "prefer_chat = true                # prompts and responses go through the chat template, if there is one"
+_UNCHECKED = "# Not checked: global_rank must not exceed the width of any layer; `raflora spec` lists them."
 # Names of transformers classes that do not generate text.
 _NON_GENERATIVE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
 
@@ -69,27 +74,42 @@ class ModelOptions:
     """Head layers (modules_to_save), if `init` cannot detect them: pre_classifier,classifier."""
 
 
+@dataclass(frozen=True)
+class ModelSections:
+    """The [model] section and the start of the [adapter] section."""
+
+    text: str
+    narrowest: int = 0  # the width of the narrowest adapted layer, which bounds the rank; 0 if unknown
+
+
 def narrowest_layer_of(model: str) -> int:
-    """Return the width of the model's narrowest layer, which bounds the rank, or 0 if it is unknown."""
+    """Return the width of the model's narrowest layer according to config.json, or 0 if it is unknown."""
     try:
         return read_metadata(model).narrowest if model else 0
     except MetadataUnavailable:
         return 0
 
 
-def model_settings(subject: ModelOptions) -> str:
-    """Return the [model] section and the start of the [adapter] section. Raises ConfigError for invalid options."""
+def model_settings(subject: ModelOptions, *, ask: bool = False) -> str:
+    """Return the text of `model_sections`."""
+    return model_sections(subject, ask=ask).text
+
+
+def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections:
+    """Return the settings for a model. With `ask`, prompt for a missing one. Raises ConfigError for invalid options."""
+    if ask and not subject.model:
+        subject = prompt_for_model()
     if not subject.model and (subject.task or subject.labels or subject.head):
         raise ConfigError("--task, --labels and --head need a base model; name it with --model")
     if not subject.model:
-        return EXAMPLE
+        return ModelSections(EXAMPLE)
     if subject.task and subject.task not in KNOWN_TASKS:
         raise ConfigError(f"--task {subject.task}: unknown task; expected one of {', '.join(KNOWN_TASKS)}")
     with stderr_console().status(f"Inspecting {plain(subject.model)}"):
         return _settings_of(subject)
 
 
-def _settings_of(subject: ModelOptions) -> str:
+def _settings_of(subject: ModelOptions) -> ModelSections:
     labels = _split(subject.labels)
     task = subject.task or (TEXTS if labels else _CAUSAL_LM)
     if task == ENTITIES and labels and "O" not in labels:  # expand entity types to BIO tags
@@ -97,29 +117,71 @@ def _settings_of(subject: ModelOptions) -> str:
     if refused := labels_error(task, labels):
         raise ConfigError(f"--{refused}")
     about, unknown = ModelMetadata("", (), ()), ""
-    if not subject.task or task not in (_CAUSAL_LM, CUSTOM):
-        try:
-            about = read_metadata(subject.model)
-        except MetadataUnavailable as error:
-            unknown = str(error)
-    if not takes_lora(about.family):
+    try:
+        about = read_metadata(subject.model)
+    except MetadataUnavailable as error:
+        unknown = str(error)
+    if task != CUSTOM and not takes_lora(about.family):
         raise ConfigError(
             f"--model {subject.model}: a {about.family} model has no linear layer that LoRA can adapt; use a "
             "transformer, such as google/vit-base-patch16-224 or facebook/dinov2-small"
         )
     task = subject.task or _task_for(about, labels, subject.model)
+    if task == _CAUSAL_LM and (refused := causal_lm_refusal(about)):
+        raise ConfigError(f"--model {subject.model}: {refused}")
     head = _head_line(subject, task, labels, about, unknown)
+    saved = tuple(name for name in tomllib.loads(head).get("modules_to_save", ()) if name != "?")
+    layers = _layers_of(subject.model, ModelOrder(task, labels, ALL_LINEAR, saved, lora_rank=1, seed=0), about)
     lines = [
         "[model]",
         f"base_model = {_toml_value(_name_of(subject.model))}",
         f"task = {_toml_value(task)}",
         *([f"labels = {_toml_value(labels)}"] if labels else []),
+        *([_PREFER_CHAT] if task == _CAUSAL_LM else []),
         "",
         "[adapter]",
-        'target_modules = ["all-linear"]   # all linear layers of the base model; fewer layers train faster',
+        *_target_lines(layers),
         *([head] if head else []),
     ]
-    return "\n".join(lines) + "\n"
+    return ModelSections("\n".join(lines) + "\n", layers.narrowest)
+
+
+def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
+    """Choose the layers to adapt. Raises ConfigError if transformers cannot build the model for the task."""
+    is_usual = about.family in PLAIN_FAMILIES and (
+        bool(head_of_family(order.task, about.family)) or (order.task == _CAUSAL_LM and not _is_vision(about))
+    )
+    if order.task == CUSTOM or not about.family or is_usual or not _has_torch():
+        return layers_by_family(about)
+    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
+
+    silence_libraries()  # must run before the import below loads the libraries
+    from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import
+
+    try:
+        modules = shapes_of(ModelConfig(path=model, device="cpu"), order).spec.modules
+    except RafloraError as error:
+        reason = str(error).partition("\n")[0]  # transformers goes on to list every model that it supports
+        raise ConfigError(
+            f"--model {model}: a {about.family} model cannot be used for {order.task}; choose another --task, or "
+            f"--task custom with a custom training script ({reason})"
+        ) from None
+    return layers_by_width({each.name: min(each.in_features, each.out_features) for each in modules}, about.narrowest)
+
+
+def _target_lines(layers: AdaptedLayers) -> list[str]:
+    if layers.targets != ALL_LINEAR:
+        return [f"target_modules = {_toml_value(layers.targets)}  # without narrow layers, which would limit the rank"]
+    line = 'target_modules = ["all-linear"]   # all linear layers of the base model; fewer layers train faster'
+    return [line] if layers.is_checked else [line, _UNCHECKED]
+
+
+def _has_torch() -> bool:
+    return find_spec("torch") is not None and find_spec("transformers") is not None
+
+
+def _is_vision(about: ModelMetadata) -> bool:
+    return bool(head_of_family(IMAGES, about.family)) and not head_of_family(TEXTS, about.family)
 
 
 def _split(given: Sequence[str]) -> tuple[str, ...]:
@@ -128,10 +190,10 @@ def _split(given: Sequence[str]) -> tuple[str, ...]:
 
 def _task_for(about: ModelMetadata, labels: Sequence[str], model: str) -> str:
     """Infer the task when --task is omitted. Raises ConfigError if the model needs labels and none were given."""
-    is_vision = bool(head_of_family(IMAGES, about.family)) and not head_of_family(TEXTS, about.family)
+    is_vision, is_encoder = _is_vision(about), about.family in ENCODERS and not about.is_decoder
     if labels:
         return IMAGES if is_vision else TEXTS
-    if is_vision or any(_NON_GENERATIVE.search(name) for name in about.classes):
+    if is_vision or is_encoder or any(_NON_GENERATIVE.search(name) for name in about.classes):
         existing = f" The checkpoint's labels are {named(about.labels)}." if about.labels else ""
         raise ConfigError(
             f"--model {model}: this model does not generate text, so it needs class labels: "
@@ -167,7 +229,7 @@ def _head_line(subject: ModelOptions, task: str, labels: Sequence[str], about: M
         return ""
     head = head_of_family(task, about.family)
     if not head:
-        if find_spec("torch") is not None and find_spec("transformers") is not None:
+        if _has_torch():
             head = _head_by_torch(subject.model, task, labels)
             return line.format(_toml_value(head)) if head else ""
         why = unknown or f"raflora does not know the {task} head of the model family {about.family!r}"

@@ -34,6 +34,8 @@ class ModelMetadata:
     classes: tuple[str, ...]  # the transformers classes that the checkpoint was saved from
     labels: tuple[str, ...]  # labels of the head; empty if there is no head or its labels are unnamed
     narrowest: int = 0  # width of the narrowest linear layer; 0 if unknown
+    is_encoder_decoder: bool = False
+    is_decoder: bool = False  # an encoder family that is configured to attend only to earlier tokens
 
 
 def read_metadata(model: str) -> ModelMetadata:
@@ -47,6 +49,8 @@ def read_metadata(model: str) -> ModelMetadata:
         tuple(map(str, classes)) if isinstance(classes, list) else (),
         tuple(names) if is_named else (),
         _narrowest(content),
+        is_encoder_decoder=content.get("is_encoder_decoder") is True,
+        is_decoder=content.get("is_decoder") is True or content.get("causal") is True,
     )
 
 
@@ -60,7 +64,8 @@ def _narrowest(config: Mapping[str, Any]) -> int:
 
     width, heads = number("hidden_size", "dim", "d_model", "n_embd"), number("num_attention_heads", "n_heads", "n_head")
     shared = number("num_key_value_heads") * (number("head_dim") or (width // heads if heads else 0))
-    return min((size for size in (width, shared) if size), default=0)
+    inner = (number(name) for name in ("intermediate_size", "hidden_dim", "n_inner", "shared_expert_intermediate_size"))
+    return min((size for size in (width, shared, *inner) if size), default=0)
 
 
 def read_tensor_names(model: str) -> frozenset[str]:

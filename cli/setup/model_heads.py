@@ -75,6 +75,11 @@ _HEADS = {
 }
 
 
+def families_in(table: str) -> frozenset[str]:
+    """Return the families in a table that separates them by whitespace."""
+    return frozenset(table.split())
+
+
 def head_of_family(task: str, family: str) -> tuple[str, ...]:
     """Return the names of the family's head layers for a task, or an empty tuple if they are unknown."""
     return _HEADS.get((task, family), ())

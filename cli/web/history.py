@@ -50,11 +50,11 @@ class Total:
             self.first_round = self.first_round or number
             self.last_round, self.updates, self.bytes = number, self.updates + 1, self.bytes + size_bytes
 
-    def count_evaluation(self, number: int, metrics: Mapping[str, float]) -> None:
+    def count_evaluation(self, number: int, metrics: Mapping[str, float] | None = None) -> None:
         """Count an evaluation from round `number`, unless that round has already been counted."""
         if number > self.last_evaluation:
             self.last_evaluation, self.evaluations = number, self.evaluations + 1
-            self.measure, self.score, self.loss = scores_in(metrics)
+            self.measure, self.score, self.loss = scores_in(metrics or {})
 
 
 class History:

@@ -17,6 +17,10 @@ TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"
 )
+PREPROCESSING = (
+    "the preprocessing settings, which exports record: maximum length, prompt format and template, image size, and "
+    "the intensity range of images of more than 8 bits"
+)
 MASKING = "for secure aggregation, public keys and encrypted shares of each round's secrets"
 
 

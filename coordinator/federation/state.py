@@ -15,6 +15,7 @@ from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import (
@@ -153,6 +154,7 @@ class Profile:
     sends_statistics: bool = False  # may be asked for head statistics
     organisation: str = ""  # set by the coordinator, and only for a client that sends head statistics
     data: DataSummary | None = None  # None: the worker said nothing about its data
+    preprocessing: Preprocessing | None = None  # None: not reported
 
 
 @dataclass(frozen=True)

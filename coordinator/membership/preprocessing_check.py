@@ -1,14 +1,16 @@
-"""A check that all sites preprocess text and images identically, based on digests that workers send when they join.
+"""A check that all sites preprocess text and images identically, based on what workers send when they join.
 
 The digests are kept in memory, so only clients that joined since this process started are compared. A mismatch causes
-a warning, never a rejection.
+a warning, never a rejection. The reported settings are in the journal, and exports record them.
 """
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 
+from raflora.common.reports.preprocessing import Preprocessing, prevailing, settings_by_site
 from raflora.common.text.formatting import plain
+from raflora.coordinator.federation.state import State
 
 _MAX_KINDS = 8  # preprocessor kinds accepted per client; three exist
 _MAX_CHARACTERS = 64  # per kind name or digest
@@ -52,6 +54,27 @@ class PreprocessingDigests:
         for kind in sorted({kind for digests in known.values() for kind in digests}):
             by_client = {client: digests[kind] for client, digests in known.items() if kind in digests}
             yield kind, Counter(by_client.values()).most_common(1)[0][0], by_client
+
+
+def differing_settings(state: State, client_id: str = "") -> Iterator[str]:
+    """Yield warnings about settings in which the active clients differ: for one client, or else for the operator."""
+    reported = {c.client_id: c.profile.preprocessing for c in state.active_clients if c.profile.preprocessing}
+    for setting, values in settings_by_site(reported):
+        if client_id and client_id not in values:
+            continue
+        own = values[client_id] if client_id else Counter(values.values()).most_common(1)[0][0]
+        same = "this site" if client_id else _names(sorted(name for name, value in values.items() if value == own))
+        others = _names(sorted(name for name, value in values.items() if value != own))
+        yield f"{setting} differs between {same} and {others}: an export records one value, so agree on it"
+
+
+def trained_preprocessing(state: State) -> tuple[Preprocessing | None, tuple[str, ...]]:
+    """Return the preprocessing of the most training examples, and the settings in which the training sites differ."""
+    trainers = [client for client in state.clients.values() if not client.profile.evaluates_only]
+    clients = [client for client in trainers if client.rounds_contributed] or trainers
+    reported = {c.client_id: c.profile.preprocessing for c in clients if c.profile.preprocessing}
+    weighted = [(reported[name], state.clients[name].profile.num_examples) for name in sorted(reported)]
+    return prevailing(weighted), tuple(setting for setting, _ in settings_by_site(reported))
 
 
 def _names(clients: Collection[str]) -> str:

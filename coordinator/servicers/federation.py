@@ -18,6 +18,7 @@ from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
+from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.text.formatting import plain
@@ -33,6 +34,7 @@ from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyC
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
+from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
 from raflora.coordinator.servicers.handshake import handshake_response
@@ -112,6 +114,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             privacy=_claim(request.profile),
             sends_statistics=request.profile.sends_statistics,
             data=self._summary_in(request),
+            preprocessing=_preprocessing_in(request),
         )
         caller = current_caller()
         if caller is not None and caller.is_registered:
@@ -133,7 +136,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             chunk_bytes=CHUNK_BYTES,
             wire_dtype=manifest.adapter.wire_dtype,
             status_sentence=self._service.explanation_to_sites(),
-            warnings=readings.warnings_to(client.client_id, {member.client_id for member in members}),
+            warnings=[
+                *readings.warnings_to(client.client_id, {member.client_id for member in members}),
+                *(differing_settings(self._service.engine.state, client.client_id) if profile.preprocessing else ()),
+            ],
         )
 
     async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
@@ -472,3 +478,11 @@ def _spec_of(message: pb.AdapterSpec) -> AdapterSpec:
         tuple(ModuleShape(m.name, m.out_features, m.in_features) for m in message.modules),
         tuple(TensorShape(t.name, tuple(t.shape)) for t in message.tensors),
     )
+
+
+def _preprocessing_in(request: pb.JoinRequest) -> Preprocessing | None:
+    if not request.HasField("preprocessing"):
+        return None
+    found = preprocessing_from(request.preprocessing)
+    check_preprocessing(found)
+    return found

@@ -44,6 +44,7 @@ def handshake_response(
             modules_to_save=config.adapter.modules_to_save,
             global_rank=config.adapter.global_rank,
             seed=config.rounds.seed,
+            prefers_chat=config.model.prefer_chat and config.model.task == "causal-lm",
         ),
     )
 
@@ -62,6 +63,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         (disclosure.HEAD_STATISTICS.format(holder="a site has"), asked.wants_statistics),
         (disclosure.describe_summary(has_class_counts=has_counts), True),
         (disclosure.CLASS_COUNTS, has_counts),
+        (disclosure.PREPROCESSING, config.model.task not in ("custom", "feature-classification")),
         (disclosure.METRICS, True),
         (disclosure.GAIN, True),
     )

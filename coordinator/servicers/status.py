@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import asdict
 from typing import Any, TypeAlias
 
 import grpc.aio
@@ -10,11 +11,12 @@ from raflora.common.errors import InvalidRequest, UnknownBlob
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.federation.state import Phase
+from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, rounds_of
+from raflora.v1 import federation_pb2, status_pb2_grpc
 from raflora.v1 import status_pb2 as pb
-from raflora.v1 import status_pb2_grpc
 
 MAX_PAGE = 100
 _DEFAULT_PAGE = 20
@@ -84,6 +86,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
 
     def _header(self, found: PublishedSlice) -> pb.AdapterHeader:
         manifest = self._service.foundation.known_manifest
+        used, differs = trained_preprocessing(self._service.engine.state)
         return pb.AdapterHeader(
             digest=found.reference.digest,
             size_bytes=found.reference.size_bytes,
@@ -96,6 +99,8 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             modules=[module.name for module in manifest.spec.modules],
             modules_to_save=manifest.adapter.modules_to_save,
             labels=manifest.model.labels,
+            preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
+            preprocessing_differs=differs,
         )
 
 

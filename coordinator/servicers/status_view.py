@@ -14,6 +14,7 @@ from raflora.coordinator.federation.rounds import Assignment, Best, Contribution
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
 from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
@@ -110,6 +111,7 @@ def _warnings(service: CoordinatorService) -> list[str]:
         *service.masked.warnings(service.security.organisation_of),
         *service.sessions.alarms(engine.now),
         *service.counters.readings.warnings({client.client_id for client in state.active_clients}),
+        *differing_settings(state),
         *service.foundation.warnings(),
         *service.counters.loading.warnings(engine.now),
         *(service.place.warnings() if service.place else ()),

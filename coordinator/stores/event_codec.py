@@ -34,6 +34,7 @@ _OMITTED_DEFAULTS = (
     ',"pooled":[]',
     ',"copies":[]',
     ',"data":null',
+    ',"preprocessing":null',
     ',"fallback_metric":""',
 )
 

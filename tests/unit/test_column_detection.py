@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from raflora.cli.joining.columns import DetectedColumns, detect_columns
 from raflora.common.errors import ConfigError
 from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
 
 URGENT = ("no", "yes")
 

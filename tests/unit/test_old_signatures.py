@@ -2,21 +2,27 @@
 
 tests/stored/signatures.txt holds the released signatures of `raflora.__all__` and of its members. Never edit a line
 there; add one for a new name or a new optional parameter. internal_signatures.txt holds those of other names, as
-MODULE:NAME.
+MODULE:NAME. Where two releases have different parameters in one position, the older one's are keywords there.
 """
 
 import ast
 import inspect
+import tomllib
 from dataclasses import asdict
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import raflora
+from raflora.common.errors import WrongSize
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
+from raflora.coordinator.federation.state import State
 
 RECORDED = (Path(__file__).parents[1] / "stored/signatures.txt").read_text().splitlines()
 INTERNAL = (Path(__file__).parents[1] / "stored/internal_signatures.txt").read_text().splitlines()
@@ -57,3 +63,36 @@ def test_a_round_plan_is_built_and_read_as_in_every_release() -> None:
     assert plan == round_plan(*asdict(plan).values())
     assert isinstance(plan, round_plan)
     assert (plan.training.local_steps, plan.training.batch_size) == (3, 4)
+
+
+def released(name: str) -> Any:
+    module, _, name = name.partition(":")
+    return getattr(import_module(f"raflora.{module}"), name)
+
+
+def test_renamed_fields_are_set_and_read_under_their_old_names() -> None:
+    tally = released("coordinator.federation.state:Tally")
+    assert tally(updates=2, outstanding=1) == tally(2, 1)
+    assert tally(2, 1).updates == 2
+    with pytest.raises(TypeError, match="got both 'updates' and 'done'"):
+        tally(updates=2, done=3, outstanding=1)
+    assert released("worker.messages:Welcome")(1, "f", None, hands_out_remainder=True).gives_whole_adapter
+    assert released("coordinator.service:Counters")(bytes_sent=3, refusals=[]).bytes_sent == 3
+
+
+def test_renamed_arguments_keep_their_meaning() -> None:
+    layout = Layout(AdapterSpec((ModuleShape("q", 2, 2),), ()), 1, WireDtype.FLOAT32)
+    with pytest.raises(WrongSize):
+        released("common.codec:check_header")(layout.header, 1, layout=layout, whose="a")
+    pending = released("coordinator.loading:Loading")()
+    with pytest.raises(WrongSize), pending.noting("ada", 0.0):
+        raise WrongSize("too large")
+    assert "ada" in pending.beside(State(), 1.0, tells_reasons=True)
+    assert "ada" not in pending.beside(State(), 1.0, tells_reasons=False)
+
+
+def test_init_takes_its_old_arguments(tmp_path: Path) -> None:
+    released("cli.init:init")(tmp_path, name=("localhost",), masked=True)
+    assert tomllib.loads((tmp_path / "federation.toml").read_text())["aggregation"]["masked"]
+    subject = released("cli.init_model:Subject")(str(tmp_path), "custom")
+    assert 'task = "custom"' in released("cli.init_model:model_settings")(subject, asks=True)

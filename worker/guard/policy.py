@@ -55,6 +55,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         may_send_gain=_if_both(one.may_send_gain, other.may_send_gain),
         may_send_head_statistics=_if_both(one.may_send_head_statistics, other.may_send_head_statistics),
         may_send_class_counts=_if_both(one.may_send_class_counts, other.may_send_class_counts),
+        may_send_preprocessing=_if_both(one.may_send_preprocessing, other.may_send_preprocessing),
         may_send_data_summary=_if_both(one.may_send_data_summary, other.may_send_data_summary),
         min_cell_size=max(one.min_cell_size, other.min_cell_size),
         min_class_records=max(one.min_class_records, other.min_class_records),

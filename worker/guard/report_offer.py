@@ -1,11 +1,12 @@
 """Whether class counts and the data summary leave this site. A site that offers neither at its join sends neither."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import structlog
 
 from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names
 from raflora.common.reports.data_summary import DataSummary, disclosed
+from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.messages import HandshakeResult
@@ -13,6 +14,8 @@ from raflora.worker.messages import HandshakeResult
 # These mark a join in the egress log. Logs are compared with them, so they must not change.
 OFFERS_COUNTS = "; offers class counts"
 OFFERS_SUMMARY = "; sends a data summary"
+
+SENDS_PREPROCESSING = "; preprocessing settings"
 
 log = structlog.get_logger()
 
@@ -49,23 +52,41 @@ def offer_by_settings(config: WorkerConfig, welcome: HandshakeResult) -> ReportO
 
 def offered_reports(config: WorkerConfig, welcome: HandshakeResult) -> ReportOffer:
     """Return the offer for a join. Reads the egress log: an unset permission does not extend earlier terms."""
-    offer, policy = offer_by_settings(config, welcome), config.policy
+    offer = offer_by_settings(config, welcome)
     if not offer.marks:
         return offer
-    joins = [entry["words"] for entry in egress.read_entries(config.state_dir)[0] if entry["kind"] == "join"]
 
     def agreed(status: CountsStatus | None, mark: str, setting: str) -> CountsStatus | None:
-        is_new = getattr(policy, setting) is None and joins and not any(mark in words for words in joins)
-        if status is not CountsStatus.SENT or not is_new:
-            return status
-        why = f"it first joined under terms that did not include it; set policy.{setting} = true"
-        log.warning("this site withholds a report", why=why)
-        return CountsStatus.POLICY
+        is_withheld = status is CountsStatus.SENT and _extends_terms(config, mark, setting)
+        return CountsStatus.POLICY if is_withheld else status
 
     return ReportOffer(
         agreed(offer.counts, OFFERS_COUNTS, "may_send_class_counts"),
         agreed(offer.summary, OFFERS_SUMMARY, "may_send_data_summary"),
     )
+
+
+def offers_preprocessing(config: WorkerConfig, welcome: HandshakeResult) -> bool:
+    """Return whether the settings allow sending the site's preprocessing, and the federation has a use for it."""
+    has_any = not config.trainer.script and welcome.model.task != "feature-classification"
+    return welcome.wants_reports and has_any and config.policy.may_send_preprocessing is not False
+
+
+def preprocessing_to_send(
+    config: WorkerConfig, welcome: HandshakeResult, used: Preprocessing | None
+) -> Preprocessing | None:
+    """Return the part of the site's preprocessing that may leave it. Reads the egress log."""
+    if used is None or not offers_preprocessing(config, welcome):
+        return None
+    if _extends_terms(config, SENDS_PREPROCESSING, "may_send_preprocessing"):
+        return None
+    if len(used.prompt_template) > MAX_TEMPLATE_CHARACTERS:
+        log.warning(
+            "this site withholds a report", why=f"data.prompt_template exceeds {MAX_TEMPLATE_CHARACTERS} characters"
+        )
+        return None
+    is_measured = config.data.image_range is None
+    return replace(used, image_range=()) if is_measured and config.policy.privacy is not None else used
 
 
 def limits_of(policy: SitePolicy) -> CountLimits:
@@ -80,6 +101,18 @@ def summary_to_send(offer: ReportOffer, policy: SitePolicy, summary: DataSummary
     if offer.summary is None or summary is None:
         return None
     return disclosed(summary, limits_of(policy), offer.counts or CountsStatus.SENT)
+
+
+def _extends_terms(config: WorkerConfig, mark: str, setting: str) -> bool:
+    """Return whether a permission is unset and the site has so far joined only without using it. If so, log that."""
+    if getattr(config.policy, setting) is not None:
+        return False
+    joins = [entry["words"] for entry in egress.read_entries(config.state_dir)[0] if entry["kind"] == "join"]
+    if not joins or any(mark in words for words in joins):
+        return False
+    why = f"it first joined under terms that did not include it; set policy.{setting} = true"
+    log.warning("this site withholds a report", why=why)
+    return True
 
 
 def _status(config: WorkerConfig, permission: bool | None, *, by_default: bool) -> CountsStatus:

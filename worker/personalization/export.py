@@ -3,7 +3,7 @@
 import json
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.remainder import Remainder
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.worker.messages import printable
@@ -53,6 +54,7 @@ class ExportContents:
     base_model_digest: str
     sentence: str  # summary of the site's gain
     personalization: Personalization = Personalization.FINE_TUNING
+    preprocessing: Preprocessing | None = None
 
     @property
     def is_class_prior(self) -> bool:
@@ -109,6 +111,7 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "global_rank": made.adapter.rank,
         "rank": made.adapter.rank,
         "software_version": software_version(),
+        **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
     }
 
 

@@ -187,7 +187,9 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
     elif gain.kept is not Kept.ALONE:
         adapter = with_remainder(adapter, _read(context, global_adapter)[1], scaling=scaling)
     where, digest = context.loaded.base_model or context.config.model.path, context.loaded.base_model_digest
-    made = ExportContents(adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization)
+    made = ExportContents(
+        adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization, context.loaded.preprocessing
+    )
     write_personalized(context.config.state_dir / HOME, made, context.past)
 
 

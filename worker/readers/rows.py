@@ -49,7 +49,7 @@ class Row:
         """Return the value in a column. Raises DataError if the cell is empty or the column does not exist."""
         value = self.values.get(column)
         if is_null(value):
-            raise DataError(f"{self.where}: column {column!r} {self._why_missing(column)}")
+            raise DataError(f"{self.where}: column {column!r} {self.why_missing(column)}")
         return value
 
     def text(self, column: str) -> str:
@@ -70,7 +70,8 @@ class Row:
         """Return whether one of the cells is the column's name, which suggests that this row is the header."""
         return any(isinstance(cell, str) and cell.strip() == column for cell in self.values.values())
 
-    def _why_missing(self, column: str) -> str:
+    def why_missing(self, column: str) -> str:
+        """Return why the record has no value in a column, with advice, as the end of a sentence."""
         if column in self.values:
             mark = str(self.values[column] or "").strip()
             return f"is empty{f' ({mark})' if mark else ''}; fill it or remove the record"

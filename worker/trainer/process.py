@@ -191,7 +191,7 @@ class _Trainer:
         from raflora.worker.trainer.dp.dp_sgd import check_quantization  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.tasks.legacy_labels import prepare_data  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.preprocessing import preprocessing_digests  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
 
         config, asked = launched.process_settings(config, self._group)
         is_private = config.policy.privacy is not None and not config.evaluator
@@ -209,7 +209,9 @@ class _Trainer:
         if is_private:
             check_quantization(model.live)  # before the agent records a training in the privacy ledger
         launched.log_ignored_options(asked, model, self._group)
+        config = with_chat_default(config, request.order, model.folder)
         preparation, data = prepare_data(config, model, request.order.seed)
+        preprocessing = data.preprocessing
         if config.model.keep_frozen:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
 
@@ -230,6 +232,7 @@ class _Trainer:
             reading=preprocessing_digests(model, config.data.image_size),
             class_counts=data.class_counts,
             summary=data.summary,
+            preprocessing=preprocessing,
         )
 
     def _preview(self, request: Preview) -> Previewed:

@@ -41,6 +41,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
             modules_to_save=tuple(answer.model.modules_to_save),
             global_rank=answer.model.global_rank,
             seed=answer.model.seed,
+            prefers_chat=answer.model.prefers_chat,
         ),
         batch_size=answer.batch_size,
         lora_dropout=answer.lora_dropout,
@@ -72,6 +73,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         trains_cores_beside=True,
         reading=enrolment.reading,
         data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
+        preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
     )
 
 

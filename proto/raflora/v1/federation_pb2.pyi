@@ -89,7 +89,7 @@ class TensorShape(_message.Message):
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ModelRequest(_message.Message):
-    __slots__ = ("base_model", "base_model_digest", "task", "labels", "target_modules", "modules_to_save", "global_rank", "seed")
+    __slots__ = ("base_model", "base_model_digest", "task", "labels", "target_modules", "modules_to_save", "global_rank", "seed", "prefers_chat")
     BASE_MODEL_FIELD_NUMBER: _ClassVar[int]
     BASE_MODEL_DIGEST_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -98,6 +98,7 @@ class ModelRequest(_message.Message):
     MODULES_TO_SAVE_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_RANK_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
+    PREFERS_CHAT_FIELD_NUMBER: _ClassVar[int]
     base_model: str
     base_model_digest: str
     task: str
@@ -106,7 +107,8 @@ class ModelRequest(_message.Message):
     modules_to_save: _containers.RepeatedScalarFieldContainer[str]
     global_rank: int
     seed: int
-    def __init__(self, base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., labels: _Optional[_Iterable[str]] = ..., target_modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., global_rank: _Optional[int] = ..., seed: _Optional[int] = ...) -> None: ...
+    prefers_chat: bool
+    def __init__(self, base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., labels: _Optional[_Iterable[str]] = ..., target_modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., global_rank: _Optional[int] = ..., seed: _Optional[int] = ..., prefers_chat: bool = ...) -> None: ...
 
 class HandshakeRequest(_message.Message):
     __slots__ = ("protocol_min", "protocol_max", "software_version", "client_id")
@@ -199,7 +201,7 @@ class MemoryMeasurement(_message.Message):
     def __init__(self, base_bytes: _Optional[int] = ..., bytes_per_rank: _Optional[int] = ..., micro_batch: _Optional[int] = ..., quantization: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data")
+    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing")
     class ReadingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -220,6 +222,7 @@ class JoinRequest(_message.Message):
     TRAINS_CORES_FIELD_NUMBER: _ClassVar[int]
     TRAINS_CORES_BESIDE_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
+    PREPROCESSING_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     client_id: str
     enrol_key: str
@@ -233,7 +236,34 @@ class JoinRequest(_message.Message):
     trains_cores: bool
     trains_cores_beside: bool
     data: DataSummary
-    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ...) -> None: ...
+    preprocessing: Preprocessing
+    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ...) -> None: ...
+
+class Preprocessing(_message.Message):
+    __slots__ = ("max_length", "text_pair", "prompt_format", "prompt_template", "has_context", "chat_date", "strips_eos", "image_size", "image_crop", "image_mode", "image_range")
+    MAX_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    TEXT_PAIR_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_FORMAT_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TEMPLATE_FIELD_NUMBER: _ClassVar[int]
+    HAS_CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    CHAT_DATE_FIELD_NUMBER: _ClassVar[int]
+    STRIPS_EOS_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_CROP_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_MODE_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_RANGE_FIELD_NUMBER: _ClassVar[int]
+    max_length: int
+    text_pair: bool
+    prompt_format: str
+    prompt_template: str
+    has_context: bool
+    chat_date: str
+    strips_eos: bool
+    image_size: int
+    image_crop: bool
+    image_mode: str
+    image_range: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, max_length: _Optional[int] = ..., text_pair: bool = ..., prompt_format: _Optional[str] = ..., prompt_template: _Optional[str] = ..., has_context: bool = ..., chat_date: _Optional[str] = ..., strips_eos: bool = ..., image_size: _Optional[int] = ..., image_crop: bool = ..., image_mode: _Optional[str] = ..., image_range: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class DataSummary(_message.Message):
     __slots__ = ("num_records", "class_counts", "test_class_counts", "lengths", "max_length", "num_truncated", "num_empty", "num_duplicates", "train_digest", "test_digest", "status")

@@ -6,12 +6,16 @@ from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.shapes import _on_meta
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.preprocessing import with_chat_default
 from raflora.worker.trainer_protocol import ModelOrder
 
 
 def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
     """Read and prepare the data as for training, and summarize it. Raises ModelError or DataError."""
     folder, model = resolve_folder(config.model), _on_meta(config.model, order)
+    config = with_chat_default(config, order, folder)
     preparation = task_named(order.task).prepare(folder, model, order.labels, config.data)
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
-    return load_data(wanted, preparation, seed=order.seed, offline=config.model.offline).summary
+    return load_data(
+        wanted, preparation, seed=order.seed, offline=config.model.offline, task=order.task, labels=order.labels
+    ).summary

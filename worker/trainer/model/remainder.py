@@ -18,11 +18,11 @@ from raflora.common.lora.remainder import Remainder
 
 
 def add_remainder(
-    layers: Mapping[str, Any], remainder: Remainder, adapter_name: str, *, device: torch.device, dtype: torch.dtype
+    layers: Mapping[str, Any], remainder: Remainder, adapter_name: str = "", *, device: torch.device, dtype: torch.dtype
 ) -> list[RemovableHandle]:
     """Add these effective factors to PEFT's layers until the returned handles are removed.
 
-    The factors apply only while the adapter `adapter_name` is active.
+    The factors apply only while the adapter `adapter_name` is active, by default the one that is active now.
     """
 
     def to_tensor(matrix: Array) -> torch.Tensor:
@@ -32,7 +32,12 @@ def add_remainder(
         layers[name]
         .get_base_layer()
         .register_forward_hook(
-            _Addition(layers[name], adapter_name, to_tensor(factors.lora_A), to_tensor(factors.lora_B))
+            _Addition(
+                layers[name],
+                adapter_name or layers[name].active_adapters[0],
+                to_tensor(factors.lora_A),
+                to_tensor(factors.lora_B),
+            )
         )
         for name, factors in remainder.items()
     ]

@@ -6,7 +6,7 @@ This module sends nothing. File parsing is in worker/readers. Every error names 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
@@ -14,13 +14,16 @@ from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 import numpy as np
 
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig, not_found_hint
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.trainer.tasks.data_warnings import warn_skipped_files
+from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records, unread_input
+from raflora.worker.trainer.tasks.columns.detection import suggested_settings
+from raflora.worker.trainer.tasks.data_warnings import warn_empty_records, warn_skipped_files, warn_unread_input
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
 from raflora.worker.trainer.tasks.summary import Split, TextLengths, summary_of
@@ -65,6 +68,15 @@ class SupportsFingerprints(Protocol):
         ...
 
 
+@runtime_checkable
+class DescribesPreprocessing(Protocol):
+    """The optional interface of a preparation whose settings a user of the trained model must repeat."""
+
+    def preprocessing(self) -> Preprocessing:
+        """Return how the records that were prepared so far became model input."""
+        ...
+
+
 @dataclass(frozen=True)
 class LocalData:
     """The examples of this site, ready for the model."""
@@ -75,6 +87,7 @@ class LocalData:
     num_packed: int = 0  # the number of records in `train`, if an example holds several
     class_counts: tuple[int, ...] = ()  # of `train`, as in PreparedExamples
     summary: DataSummary = field(default_factory=DataSummary)
+    preprocessing: Preprocessing | None = None
 
     @property
     def num_examples(self) -> int:
@@ -147,20 +160,34 @@ class LazyExamples(Sequence[Example]):
         return ThreadPoolExecutor(_PREFETCH_THREADS, "prefetch")
 
 
-def load_data(config: DataConfig, preparation: ExamplePreparer, *, seed: int, offline: bool) -> LocalData:
+def load_data(
+    config: DataConfig,
+    preparation: ExamplePreparer,
+    *,
+    seed: int,
+    offline: bool,
+    task: str = "",
+    labels: Sequence[str] = (),
+) -> LocalData:
     """Read and prepare all data. Without `config.test`, a test split is held out, chosen only by `seed`.
 
-    Without `config.train`, the training split is empty. Raises DataError for the first unusable row.
+    Without `config.train`, the training split is empty. With the federation's `task` and `labels`, the columns are
+    checked as when a site joins. Raises DataError for the first unusable row.
     """
     if not config.train and config.test is None:
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
-    rows = _records(config, config.train, config.train_split, offline=offline) if config.train else []
-    rows = _sample(rows, config.max_examples, seed)
+
+    def read(source: str, split: str) -> list[Row]:
+        return _checked_sample(
+            Table(task, labels, _records(config, source, split, offline=offline), config), source, seed
+        )
+
+    rows = read(config.train, config.train_split) if config.train else []
     given: Fingerprinter = (
         preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
     )
     if config.test is not None:
-        test = _sample(_records(config, config.test, config.test_split, offline=offline), config.max_examples, seed)
+        test = read(config.test, config.test_split)
     else:
         rows, test = split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
@@ -169,7 +196,24 @@ def load_data(config: DataConfig, preparation: ExamplePreparer, *, seed: int, of
     packed = train.num_records if train.num_records != len(train.examples) else 0
     tested = preparation.examples(test, is_training=False)
     summary = summary_of(_split(rows, train, given), _split(test, tested, given))
-    return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary)
+    used = preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None
+    return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used)
+
+
+def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
+    """Check the table's columns, and return the records to use. Raises DataError."""
+    config = table.config
+    if flags := suggested_settings(table):
+        raise DataError(
+            f"{source}: the columns are {', '.join(table.names)}, not those that [data] names; use: {flags}"
+        )
+    check_class_order(table)
+    warn_unread_input(source, unread_input(table))
+    if not config.skip_empty:  # an empty record outside the sample does no harm
+        return filled_records(replace(table, rows=_sample(list(table.rows), config.max_examples, seed)))
+    kept = filled_records(table)
+    warn_empty_records(source, num_skipped=len(table.rows) - len(kept), num_records=len(table.rows))
+    return _sample(kept, config.max_examples, seed)
 
 
 def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter) -> Split:

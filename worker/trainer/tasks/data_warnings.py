@@ -68,3 +68,15 @@ def warn_skipped_files(files: Sequence[Path]) -> None:
             files=len(files),
             endings=", ".join(f"{kind} ({count})" for kind, count in kinds.most_common(_SHOWN)),
         )
+
+
+def warn_unread_input(source: str, problem: str) -> None:
+    """Warn about columns that look like model input but are not read. `problem` is empty if there are none."""
+    if problem:
+        log.warning("columns that look like model input are not read", data=source, why=problem)
+
+
+def warn_empty_records(source: str, *, num_skipped: int, num_records: int) -> None:
+    """Warn about the records that `data.skip_empty` left out."""
+    if num_skipped:
+        log.warning("empty records skipped", data=source, records=num_skipped, of=num_records, why="data.skip_empty")

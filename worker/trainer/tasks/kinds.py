@@ -26,6 +26,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.counting import count_predictions, softmax
 from raflora.common.reports.counts import ClassCounts, CountLimits
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import CUSTOM, DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
@@ -193,7 +194,7 @@ class _Texts(_EagerPreparation):
     def __init__(self, tokenizer: Any, model: Any, labels: Sequence[str], config: DataConfig) -> None:
         self._tokenizer = tokenizer
         self._num_known = num_embeddings(model)
-        self._names, self._label = labels, LabelColumn(config.label_column, labels)
+        self._names, self._label = labels, LabelColumn(config.label_column, labels, one_hot=config.one_hot)
         self._columns = [c for c in (config.text_column, config.text_pair_column) if c is not None]
         self._max_length = min(config.max_length, tokenizer.model_max_length, longest_input(model))
         self.collator: Collator = DataCollatorWithPadding(tokenizer)
@@ -220,6 +221,10 @@ class _Texts(_EagerPreparation):
             warn_unknown_tokens(texts, self._tokenizer.unk_token_id)
         return replace(found, lengths=lengths)
 
+    def preprocessing(self) -> Preprocessing:
+        """See DescribesPreprocessing."""
+        return Preprocessing(max_length=self._max_length, text_pair=len(self._columns) > 1)
+
     def _full_length(self, ids: Sequence[int], row: Row) -> int:
         if len(ids) < self._max_length:
             return len(ids)
@@ -233,11 +238,12 @@ class _Images:
     def __init__(self, processor: Any, mode: str, labels: Sequence[str], config: DataConfig) -> None:
         self._processor = processor
         self._mode = mode
-        self._names, self._label = labels, LabelColumn(config.label_column, labels)
+        self._names, self._label = labels, LabelColumn(config.label_column, labels, one_hot=config.one_hot)
         self._classes: set[str] = set()  # the classes of the records checked so far
         self._column = config.image_column
         self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
         self._scans = SharedIntensityRange(config.image_range)
+        self._size, self._has_range = config.image_size or 0, config.image_range is not None
         self.collator: Collator = default_data_collator
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
@@ -255,12 +261,23 @@ class _Images:
         found = LazyExamples(rows, check=self._check, prepare=self.example)
         warn_missing_classes(self._classes, self._names, is_training=is_training)
         self._scans.look_at(self._deep)
+        self._has_range |= bool(self._deep)
         self._deep.clear()
         warn_low_contrast([self._image_cell(row) for row in rows], self._scans.range)
         # Test images are read in full, so that sites with the same test split can be recognized.
         marks = () if is_training else row_fingerprints(rows, lambda row: image_fingerprint(*self._image_cell(row)))
         class_counts = _count_classes(map(self._label.number, rows), self._names)
         return PreparedExamples(found, len(rows), class_counts, fingerprints=marks)
+
+    def preprocessing(self) -> Preprocessing:
+        """See DescribesPreprocessing."""
+        black, white = self._scans.range.black, self._scans.range.white
+        return Preprocessing(
+            image_size=self._size,
+            image_crop=bool(self._size and getattr(self._processor, "do_center_crop", None)),
+            image_mode=self._mode,
+            image_range=(black, white) if self._has_range and black < white else (),
+        )
 
     def _check(self, row: Row) -> None:
         self._classes.add(self._names[self._label.number(row)])
@@ -289,7 +306,7 @@ class _FeatureShape:
 class _Features(_EagerPreparation):
     def __init__(self, shape: _FeatureShape, labels: Sequence[str], config: DataConfig) -> None:
         self._shape = shape
-        self._names, self._label = labels, LabelColumn(config.label_column, labels)
+        self._names, self._label = labels, LabelColumn(config.label_column, labels, one_hot=config.one_hot)
         self._column = config.feature_column
         self.collator: Collator = collate_features
 

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import ClassName, DataError, Row, is_null, parse_literal, unwrapped
+from raflora.worker.trainer.tasks.columns.one_hot import marked_class
 
 Value = TypeVar("Value", bound=Hashable)
 # Matches 1, 01, 1.0, 1e2 and 1,5, but not 1,000, which means a thousand or one depending on the locale.
@@ -123,12 +124,15 @@ class Labels:
 class LabelColumn:
     """A column that holds class names or, unless the class names are themselves numbers, class indices."""
 
-    def __init__(self, column: str, labels: Sequence[str]) -> None:
+    def __init__(self, column: str, labels: Sequence[str], *, one_hot: bool = False) -> None:
         self._column = column
+        self._one_hot = one_hot  # see `data.one_hot`
         self._labels = Labels(labels)
 
     def number(self, row: Row) -> int:
         """Return the row's class index. Raises DataError if the row holds none of the federation's classes."""
+        if self._one_hot:
+            return marked_class(row, self._labels.names)
         value = row.values.get(self._column)
         found = None
         if isinstance(value, str) or not is_null(value):  # a class may be called "NULL"

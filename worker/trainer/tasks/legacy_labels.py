@@ -31,7 +31,9 @@ def prepare_data(config: WorkerConfig, model: "AdaptedModel", seed: int) -> "tup
 
     def read(labels: Sequence[str]) -> "tuple[Preparation, LocalData]":
         preparation = model.task.prepare(model.folder, model.base, labels, config.data)
-        return preparation, load_data(wanted, preparation, seed=seed, offline=config.model.offline)
+        return preparation, load_data(
+            wanted, preparation, seed=seed, offline=config.model.offline, task=model.task.name, labels=labels
+        )
 
     found, numbers = read_with_legacy_labels(read, model.labels, config.state_dir)
     if numbers:

@@ -1,5 +1,7 @@
 """Digests of the behavior of a site's tokenizer or image processor, used to check that all sites preprocess alike.
 
+The federation's default for the chat template is applied here too.
+
 The digests cover the outputs for the public probe texts and the synthetic image below, never the site's own data.
 Different files with the same behavior have the same digest.
 """
@@ -8,16 +10,19 @@ import hashlib
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 from PIL import Image
 
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.kinds import image_processor_in
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, with_fixed_date
 from raflora.worker.trainer.tasks.task import tokenizer_in
+from raflora.worker.trainer_protocol import ModelOrder
 
 # Article 1 of the Universal Declaration of Human Rights, or its beginning, and texts that tokenizers treat differently.
 _TEXTS = (
@@ -55,6 +60,15 @@ _SIDE = 480  # the side length of the probe image, in pixels
 _FRAME = _SIDE // 20  # a border that disappears if the processor crops the image
 _SAMPLED_POSITIONS = (0.02, 0.3, 0.7)  # sampling positions as fractions of a side, far from color boundaries
 _DIGITS = 16
+
+
+def with_chat_default(config: WorkerConfig, order: ModelOrder, folder: Path) -> WorkerConfig:
+    """Return the settings with `data.chat` as the federation prefers it, unless the site chose a prompt format."""
+    data = config.data
+    if not order.prefers_chat or data.chat is not None or data.prompt_template != DataConfig().prompt_template:
+        return config
+    has_template = bool(tokenizer_in(folder).chat_template)
+    return config.model_copy(update={"data": data.model_copy(update={"chat": has_template})})
 
 
 def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) -> Mapping[str, str]:

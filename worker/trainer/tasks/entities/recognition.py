@@ -21,6 +21,7 @@ from transformers import AutoModelForTokenClassification, DataCollatorForTokenCl
 
 from raflora.common.reports.counting import count_entities
 from raflora.common.reports.counts import ClassCounts, CountLimits, entity_types
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
@@ -185,6 +186,10 @@ class _Entities:
         num_empty = sum(length <= self._tokenizer.num_special_tokens_to_add() for length in tokens)
         lengths = TextLengths(tokens, self._max_length, num_empty=num_empty)
         return PreparedExamples(pieces, len(rows), entity_counts=entity_counts, lengths=lengths)
+
+    def preprocessing(self) -> Preprocessing:
+        """See DescribesPreprocessing."""
+        return Preprocessing(max_length=self._max_length)
 
     def _pieces(self, row: Row) -> Iterator[Example]:
         text, words = self._read(row)

@@ -5,7 +5,7 @@ Records are tokenized once, when the data is loaded. `conversations` parses the 
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from transformers import AutoModelForCausalLM, EvalPrediction
 from trl.data_utils import pack_dataset
 
+from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
@@ -24,7 +25,9 @@ from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, answer_fingerprints, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.conversations import (
+    PROMPT_RESPONSE,
     Conversation,
     Instruction,
     PlainText,
@@ -60,6 +63,7 @@ from raflora.worker.trainer.tasks.task import (
 
 log = structlog.get_logger()
 
+_ROUNDING = 2e-4  # of the largest logit; the experts of a mixture round differently in batches of another size
 _TRIED_TOKENS = 8  # the length of the probe sequences used to check the model
 
 
@@ -132,6 +136,7 @@ class LanguagePreparation:
         self._tokens = tokens
         self._config = config
         self._limits = limits
+        self._kind = ""  # the format of the training records, or of an evaluator's test records
 
     def example(self, row: Row) -> Example:
         """Tokenize a record and truncate it to the maximum length. Raises DataError if the whole answer is cut off."""
@@ -149,6 +154,7 @@ class LanguagePreparation:
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
         kind = format_of(rows[0], self._config)
+        self._kind = self._kind or kind
         if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
             check_columns(rows, self._config, kind)
         log.info(
@@ -178,6 +184,19 @@ class LanguagePreparation:
         if is_training and self._config.packing:
             return PreparedExamples(_packed(kept, self._limits.max_length), len(kept), lengths=lengths)
         return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths)
+
+    def preprocessing(self) -> Preprocessing:
+        """See DescribesPreprocessing."""
+        config, has_prompts = self._config, self._kind == PROMPT_RESPONSE
+        used = Preprocessing(self._limits.max_length, has_context=has_prompts and config.context_column is not None)
+        if is_chat(self._kind, config):
+            return replace(used, prompt_format=CHAT, chat_date=printed_date(self.tokenizer.get_chat_template()))
+        return replace(
+            used,
+            prompt_format=TEMPLATE if has_prompts else PLAIN_TEXT,
+            prompt_template=config.prompt_template if has_prompts else "",
+            strips_eos=self._tokens.appends_eos,
+        )
 
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the (last) answer, as in training. Raises DataError."""
@@ -242,6 +261,7 @@ def _check_model(model: Any, config: DataConfig) -> None:
             "that layer to save memory; leave it out, or train it fully with modules_to_save"
         )
     with evaluation_mode(model):
+        _check_looks_back(model)
         try:
             _check_head(model)
         except Exception as error:  # Triton's compiler, its driver and an unsupported GPU raise unrelated types
@@ -251,6 +271,23 @@ def _check_model(model: Any, config: DataConfig) -> None:
             log.warning("Triton fails on this GPU, so the loss is computed without it", why=type(error).__name__)
         if config.packing:
             _check_packing(model)
+
+
+def _check_looks_back(model: Any) -> None:
+    """Verify that the logits at a position do not depend on later tokens, which the model is to predict."""
+    if getattr(model, "is_quantized", False):
+        return  # 8-bit layers choose their outliers over the whole sequence
+    tokens, half = _tokens_to_try(model, 2 * _TRIED_TOKENS), _TRIED_TOKENS // 2
+    endings = (tokens[:, half:_TRIED_TOKENS], tokens[:, -half:])
+    one, other = (
+        model(input_ids=torch.cat([tokens[:, :half], ending], dim=1), use_cache=False).logits[:, :half].float()
+        for ending in endings
+    )
+    if float((one - other).abs().max()) > max(32 * torch.finfo(model.dtype).eps, _ROUNDING) * float(one.abs().max()):
+        raise ModelError(
+            f"{type(model).__name__}: this model attends in both directions, so it would see the later tokens that "
+            'causal-lm trains it to predict; choose a decoder, or the task "custom" for masked language modeling'
+        )
 
 
 def _check_head(model: Any) -> None:

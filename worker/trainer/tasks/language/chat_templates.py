@@ -28,6 +28,11 @@ def with_fixed_date(template: str) -> dict[str, str]:
     return {"chat_template": pinned, "date_string": _TODAY.strftime("%d %b %Y")}
 
 
+def printed_date(template: str) -> str:
+    """Return the fixed date if the template takes a `date_string`, and otherwise an empty string."""
+    return with_fixed_date(template)["date_string"] if "date_string" in template else ""
+
+
 def answer_ends(tokenizer: Any) -> tuple[int, ...]:
     """Return the stop tokens: the end-of-sequence token and the token that ends an assistant turn in the template.
 

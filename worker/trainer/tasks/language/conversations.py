@@ -129,7 +129,7 @@ def columns_not_read(row: Row, config: DataConfig, kind: str) -> tuple[str, ...]
 
 def is_chat(kind: str, config: DataConfig) -> bool:
     """Return whether records of the format `kind` (one of FORMATS, or still undetermined) use the chat template."""
-    return kind == MESSAGES or (config.chat and kind != TEXT)
+    return kind == MESSAGES or (bool(config.chat) and kind != TEXT)
 
 
 def read_record(row: Row, config: DataConfig, kind: str) -> Record:

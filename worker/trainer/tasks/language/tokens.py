@@ -47,6 +47,11 @@ class Tokens:
         self._marks = turn_marks(tokenizer)
         self._written: set[str] = set()  # the non-text parts of a conversation that the template is known to render
 
+    @property
+    def appends_eos(self) -> bool:
+        """Whether the tokenizer ends every text with the end-of-sequence token, which a prompt must not have."""
+        return list(self.tokenizer("a")["input_ids"])[-1:] == [self._end] != self.of_answer("a")[-1:]
+
     def of_record(self, record: Record, where: str) -> tuple[list[int], list[int]]:
         """Return token IDs and labels of equal length. The first token has no context, so it is never a target."""
         ids, labels = self._of_record(record, where)

@@ -1,0 +1,115 @@
+"""An export's preprocessing as Python code for stock libraries, as text, and in the files of a merged model."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from raflora.cli.results.origin import Origin
+from raflora.cli.support.formatting import plain
+from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
+
+_TEXTS, _ENTITIES, _IMAGES = "sequence-classification", "token-classification", "image-classification"
+_CAUSAL_LM = "causal-lm"
+_WITH_CONTEXT = "  # put a context after the prompt and an empty line"
+
+
+def encoding_lines(origin: Origin) -> list[str]:
+    """Return the code of `encode`, which prepares one input as in training. It uses `tokenizer` or `processor`.
+
+    Every line is a whole statement, so that the code can be pasted whatever its indentation.
+    """
+    used = origin.preprocessing
+    if used is None:
+        return []
+    if origin.task == _IMAGES:
+        return list(_image_lines(used))
+    if origin.task == _CAUSAL_LM:
+        return [f"def encode(prompt): return {_prompt_tokens(used)}{_WITH_CONTEXT if used.has_context else ''}"]
+    options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
+    if origin.task == _ENTITIES:
+        return [
+            f"def chunks(text): return tokenizer(text, {options}, return_overflowing_tokens=True, padding=True)",
+            "def encode(text): return {k: v for k, v in chunks(text).items() if k in ('input_ids', 'attention_mask')}",
+            "# encode gives one row per chunk of a long text; a word has the tag of its first token",
+        ]
+    texts = "text, text_pair" if used.text_pair else "text"
+    return [f"def encode({texts}): return tokenizer({texts}, {options})"] if origin.task == _TEXTS else []
+
+
+def describe_preprocessing(used: Preprocessing | None) -> str:
+    """Return the preprocessing, except for the prompt format, in words."""
+    if used is None:
+        return ""
+    parts = [f"at most {used.max_length} tokens"] if used.max_length else []
+    parts += ["two texts per record"] if used.text_pair else []
+    parts += [f"images of {used.image_size} x {used.image_size} pixels"] if used.image_size else []
+    if used.image_range:
+        black, white = used.image_range
+        parts.append(f"in images of more than 8 bits, {black:g} is black and {white:g} is white")
+    return "; ".join(parts)
+
+
+def preprocessing_warnings(origin: Origin) -> Iterator[str]:
+    """Yield what a user must know to give the model the input that it was trained on."""
+    if origin.preprocessing_differs:
+        yield (
+            f"warning: the sites differ in {plain(', '.join(origin.preprocessing_differs))}; the code above uses "
+            "the preprocessing of the most training examples, so it may not reproduce the other sites' metrics"
+        )
+    if origin.preprocessing is not None and origin.preprocessing.prompt_format in (TEMPLATE, PLAIN_TEXT):
+        yield "note: this model was not trained through a chat template; prompt it as the code above does, not as a chat"
+
+
+def write_into_merged(folder: Path, origin: Origin) -> None:
+    """Make the tokenizer or image processor of a merged model truncate or resize as in training."""
+    used = origin.preprocessing
+    if used is None:
+        return
+    # A language model's length is not limited, because its answers may be longer than those in training.
+    if origin.task in (_TEXTS, _ENTITIES):
+        _update(folder / "tokenizer_config.json", {"model_max_length": used.max_length})
+    if origin.task == _IMAGES and used.image_size:
+        _update(folder / "preprocessor_config.json", _sizes(used))
+        _update(folder / "processor_config.json", _sizes(used), section="image_processor")
+
+
+def _update(path: Path, changes: dict[str, Any], section: str = "") -> None:
+    if path.is_file():
+        settings = json.loads(path.read_text(encoding="utf-8"))
+        (settings.get(section, {}) if section else settings).update(changes)
+        path.write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+
+
+def _sizes(used: Preprocessing) -> dict[str, dict[str, int]]:
+    square = {"height": used.image_size, "width": used.image_size}
+    if used.image_crop:
+        return {"size": {"shortest_edge": used.image_size}, "crop_size": square}
+    return {"size": square} if used.image_size else {}
+
+
+def _image_lines(used: Preprocessing) -> Iterator[str]:
+    yield "from PIL import Image, ImageOps"
+    image = "ImageOps.exif_transpose(image)"
+    if used.image_range:
+        black, white = used.image_range
+        yield "import numpy"
+        levels = f"(numpy.asarray(image, float) - {black!r}) * (255 / {white - black!r})"
+        yield f"def levels(image): return ({levels}).clip(0, 255).round().astype('uint8')"
+        yield "def in_8_bits(image): return Image.fromarray(levels(image)) if image.mode[0] in 'IF' else image"
+        image = f"in_8_bits({image})"
+    yield "def on_white(im): return Image.alpha_composite(Image.new('RGBA', im.size, 'white'), im.convert('RGBA'))"
+    sizes = "".join(f", {name}={size!r}" for name, size in _sizes(used).items())
+    image = f"on_white({image}).convert({used.image_mode!r})"
+    yield f"def encode(image): return processor({image}{sizes}, return_tensors='pt')"
+
+
+def _prompt_tokens(used: Preprocessing) -> str:
+    if used.prompt_format == CHAT:
+        date = f", date_string={used.chat_date!r}" if used.chat_date else ""
+        options = f"add_generation_prompt=True{date}, return_dict=True, return_tensors='pt'"
+        return f"tokenizer.apply_chat_template([{{'role': 'user', 'content': prompt}}], {options})"
+    is_plain = used.prompt_template in ("", "{prompt}")
+    text = "prompt" if is_plain else f"{used.prompt_template!r}.replace('{{prompt}}', prompt)"
+    tokens = f"tokenizer({text}, return_tensors='pt')"
+    return f"{{name: ids[:, :-1] for name, ids in {tokens}.items()}}" if used.strips_eos else tokens

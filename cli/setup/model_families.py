@@ -1,0 +1,36 @@
+"""Which model families can be trained as causal language models, decided from config.json without torch.
+
+The tables follow transformers 5.23, and tests/unit/test_init_families.py checks them against tiny models.
+"""
+
+from raflora.cli.setup.model_files import ModelMetadata
+from raflora.cli.setup.model_heads import ENTITIES, families_in
+
+# These attend in both directions, unless their configuration sets is_decoder.
+ENCODERS = families_in("""
+    albert bert bert-generation big_bird camembert cpmant data2vec-text deberta deberta-v2 distilbert electra ernie
+    esm eurobert flaubert funnel longformer megatron-bert mobilebert modernbert mpnet nomic_bert reformer rembert
+    roberta roberta-prelayernorm roc_bert roformer xlm xlm-roberta xlm-roberta-xl xlnet xmod""")
+# transformers offers the decoder of some of these by itself, which would discard the encoder.
+ENCODER_DECODERS = families_in("""
+    bart bigbird_pegasus blenderbot blenderbot-small led longt5 m2m_100 marian mbart mt5 musicgen musicgen_melody
+    mvp pegasus plbart prophetnet t5 t5gemma t5gemma2 trocr umt5 whisper""")
+# Decoders whose loss trl cannot compute from their last hidden states.
+UNSUPPORTED_DECODERS = families_in("""
+    git inkling_text llama4 llama4_text mllama modernbert-decoder recurrent_gemma""")
+_CUSTOM = "train it with a custom training script, --task custom (see `raflora docs python`)"
+
+
+def causal_lm_refusal(about: ModelMetadata) -> str:
+    """Return why the model cannot be trained with the task causal-lm and what to do, or "" if no reason is known."""
+    if about.is_encoder_decoder or about.family in ENCODER_DECODERS:
+        return f"a {about.family} model has an encoder and a decoder, but causal-lm needs a decoder only; {_CUSTOM}"
+    if about.family in ENCODERS and not about.is_decoder:
+        return (
+            f"a {about.family} model is an encoder that attends in both directions, so it would see the tokens that "
+            f"causal-lm predicts; for classification, pass --labels no,yes without --task, or with --task {ENTITIES}; "
+            f"for masked language modeling, {_CUSTOM}"
+        )
+    if about.family in UNSUPPORTED_DECODERS:
+        return f"the built-in task causal-lm cannot compute the loss of a {about.family} model; {_CUSTOM}"
+    return ""

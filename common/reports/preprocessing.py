@@ -1,0 +1,92 @@
+"""The preprocessing with which a site turns a record into model input. It travels with every export.
+
+Everything here is pure, and describes settings; only a measured `image_range` depends on the site's records.
+"""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+from raflora.common.errors import InvalidRequest
+
+CHAT, TEMPLATE, PLAIN_TEXT = "chat", "template", "text"
+MAX_TEMPLATE_CHARACTERS = 16_384
+_DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
+
+
+@dataclass(frozen=True)
+class Preprocessing:
+    """What shaped the model's input in training and evaluation. A field that the task does not use is 0 or empty."""
+
+    max_length: int = 0  # tokens per input; longer texts are truncated, or for NER split into chunks
+    text_pair: bool = False  # a classifier reads two texts
+    prompt_format: str = ""  # of a language model: CHAT, TEMPLATE or PLAIN_TEXT
+    prompt_template: str = ""  # with TEMPLATE: {prompt} is replaced by the prompt
+    has_context: bool = False  # a context follows the prompt after an empty line
+    chat_date: str = ""  # the `date_string` of a chat template that prints a date
+    strips_eos: bool = False  # the end-of-sequence token that the tokenizer appends to a prompt is removed
+    image_size: int = 0  # side length in pixels; 0: the size of the base model's image processor
+    image_crop: bool = False  # with `image_size`: the shorter side is resized to it, and the center is cropped
+    image_mode: str = ""  # Pillow's "RGB" or "L"
+    image_range: tuple[float, ...] = ()  # black and white in images of more than 8 bits; empty if there were none
+
+
+# The settings in which sites should agree. None means that a site has no value, which differs from no other.
+_COMPARED: Mapping[str, Callable[[Preprocessing], object]] = {
+    "data.max_length": lambda each: each.max_length or None,
+    "data.text_pair_column": lambda each: each.text_pair,
+    "prompt format (data.format, data.chat, data.prompt_template)": (
+        lambda each: (each.prompt_format, each.prompt_template)
+    ),
+    "data.image_size": lambda each: each.image_size,
+    "data.image_range": lambda each: each.image_range or None,
+}
+
+
+def preprocessing_from(source: Any) -> Preprocessing:
+    """Build the record from a mapping or a protobuf message with its fields."""
+    read = source.__getitem__ if isinstance(source, Mapping) else lambda name: getattr(source, name)
+    values = {field.name: read(field.name) for field in fields(Preprocessing)}
+    return Preprocessing(**{**values, "image_range": tuple(values["image_range"])})
+
+
+def check_preprocessing(found: Preprocessing) -> None:
+    """Raise InvalidRequest unless every field has a value that a worker can have."""
+    levels = found.image_range
+    is_valid = {
+        "prompt_format": found.prompt_format in ("", CHAT, TEMPLATE, PLAIN_TEXT),
+        "prompt_template": len(found.prompt_template) <= MAX_TEMPLATE_CHARACTERS,
+        "chat_date": _DATE.fullmatch(found.chat_date) is not None,
+        "image_mode": found.image_mode in ("", "L", "RGB"),
+        "image_range": not levels or (len(levels) == 2 and -math.inf < levels[0] < levels[1] < math.inf),
+    }
+    for name, holds in is_valid.items():
+        if not holds:
+            raise InvalidRequest(f"preprocessing: {name} {getattr(found, name)!r:.60} is invalid or too long")
+
+
+def settings_by_site(sites: Mapping[str, Preprocessing]) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield each setting in which the sites differ, with the value of every site that has one."""
+    for name, read in _COMPARED.items():
+        values = {site: value for site, each in sites.items() if (value := read(each)) is not None}
+        if len(set(values.values())) > 1:
+            yield name, values
+
+
+def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing | None:
+    """Return the preprocessing of the most examples, given each site's with its number of examples."""
+    weights, ranges = Counter[Preprocessing](), Counter[tuple[float, ...]]()
+    for each, num_examples in weighted:
+        weights[replace(each, image_range=(), has_context=False)] += num_examples
+        if each.image_range:
+            ranges[each.image_range] += num_examples
+    if not weights:
+        return None
+    return replace(
+        weights.most_common(1)[0][0],
+        image_range=ranges.most_common(1)[0][0] if ranges else (),
+        has_context=any(each.has_context for each, _ in weighted),
+    )

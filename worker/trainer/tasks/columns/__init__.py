@@ -1,0 +1,1 @@
+"""The choice of a table's columns and its checks, shared by `raflora worker --join` and every [data] section."""

@@ -1,0 +1,220 @@
+"""Checks of [data] against the records: input that would not be read, classes that would be swapped, and empty cells.
+
+All functions are pure. `raflora worker --join` stops at unread input, and a worker with a settings file logs a warning.
+"""
+
+import json
+import shlex
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.trainer.tasks.columns.contents import (
+    column_names,
+    filled_rows,
+    holds_media,
+    holds_strings,
+    holds_text,
+    strings_in,
+)
+from raflora.worker.trainer.tasks.columns.one_hot import class_columns, indicator_columns, is_unmarked
+from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.language.conversations import MESSAGES, PROMPT_RESPONSE, columns_not_read, format_of
+
+TEXTS, IMAGES, CAUSAL_LM = "sequence-classification", "image-classification", "causal-lm"
+ENTITIES, FEATURES = "token-classification", "feature-classification"
+_SAMPLE = 1000  # records from which the format is inferred
+
+
+@dataclass(frozen=True)
+class Table:
+    """Records, with the federation's task and the site's settings under which they are read."""
+
+    task: str
+    labels: Sequence[str]
+    rows: Sequence[Row]
+    config: DataConfig
+
+    @cached_property
+    def names(self) -> tuple[str, ...]:
+        """The columns of all records."""
+        return column_names(self.rows)
+
+    @cached_property
+    def format(self) -> str:
+        """The format of most of a language model's records, or "" if none has one."""
+        found = Counter[str]()
+        for row in self.rows[:_SAMPLE] if self.task == CAUSAL_LM else ():
+            with suppress(DataError):
+                found[format_of(row, self.config)] += 1
+        return found.most_common(1)[0][0] if found else ""
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether each record has one class."""
+        return self.task in (TEXTS, IMAGES, FEATURES)
+
+    @cached_property
+    def required(self) -> tuple[str, ...]:
+        """The columns that every record must fill."""
+        config = self.config
+        if self.task == CAUSAL_LM and self.format == PROMPT_RESPONSE:
+            has_choices = config.choices_column in self.names
+            return (config.prompt_column,) if has_choices else (config.prompt_column, config.response_column)
+        if self.task == CAUSAL_LM:
+            return (config.messages_column if self.format == MESSAGES else config.text_column,) if self.format else ()
+        if self.task == ENTITIES:
+            has_tags = config.tags_column in self.names
+            if has_tags and config.spans_column in self.names:
+                return ()  # each record may use either form
+            return (config.tokens_column, config.tags_column) if has_tags else (config.text_column,)
+        inputs = {
+            TEXTS: (config.text_column, config.text_pair_column),
+            IMAGES: (config.image_column,),
+            FEATURES: (config.feature_column,),
+        }.get(self.task, ())
+        label = config.label_column if self.has_classes and not config.one_hot else None
+        return tuple(name for name in (*inputs, label) if name is not None)
+
+    @cached_property
+    def unread(self) -> tuple[str, ...]:
+        """The columns that neither reach the model nor group the records."""
+        config = self.config
+        read = {*self.required, config.group_column}
+        if self.format:
+            everything = Row("", self.rows[0].folder, dict.fromkeys(self.names))
+            read |= {*self.names} - {*columns_not_read(everything, config, self.format)}
+            if self.format == PROMPT_RESPONSE and config.choices_column not in self.names:
+                read -= {config.answer_column} - {*self.required, config.context_column}
+        elif self.task == ENTITIES:
+            read |= {config.text_column, config.tokens_column, config.tags_column, config.spans_column}
+        elif config.one_hot:
+            read |= class_columns(self.names, tuple(self.labels)).keys()
+        return tuple(name for name in self.names if name not in read)
+
+
+def unread_input(table: Table) -> str:
+    """Return a message with advice about the unread columns that look like model input, or "" if there are none."""
+    config, rows = table.config, table.rows
+    if table.task == FEATURES or (table.task == CAUSAL_LM and not table.format):
+        return ""  # features stand for the other columns, and records without a format are rejected
+    ignored = set(map(normalize_name, config.ignore_columns))
+    unread = [name for name in table.unread if normalize_name(name) not in ignored]
+    media = [name for name in unread if holds_media(rows, name) and not _names_the_image(table, name)]
+    texts = [name for name in unread if name not in media and holds_text(rows, name) and not _repeats(table, name)]
+    if not (media or texts):
+        return ""
+    found = [f"{_columns(texts)} text that the model would not see"] if texts else []
+    if media:
+        takes = "one image per record" if table.task == IMAGES else "only text"
+        found.append(f"{_columns(media)} images, sound or video, but the task {table.task} reads {takes}")
+    ignore = setting("ignore_columns", [*config.ignore_columns, *texts, *media])
+    use = "" if media else _advice_to_read(table, texts)
+    return f"{', and '.join(found)}; {use}to train without {'them' if len(texts + media) > 1 else 'it'}: {ignore}"
+
+
+def check_class_order(table: Table) -> None:
+    """Raise DataError if the label column marks one class with 1, which as a class index means another class."""
+    column, classes = table.config.label_column, Labels(table.labels)
+    if not table.has_classes or table.config.one_hot or classes.named_by("1", may_be_place=False) is not None:
+        return
+    rows = table.rows[:_SAMPLE]
+    marked = indicator_columns(rows, [column], table.labels).get(column)
+    cells = {str(row.values.get(column)) for row in rows}
+    if marked is None or any(classes.named_by(cell, may_be_place=False) is not None for cell in cells):
+        return
+    if (marked, len(table.labels)) != (1, 2) and {classes.named_by(cell) for cell in cells} <= {0, 1}:
+        raise DataError(
+            f"data.label_column: column {column!r} marks the class {table.labels[marked]!r} with 1 and 0, but as class "
+            f"indices these mean {table.labels[1]!r} and {table.labels[0]!r}; to read the columns that are named after "
+            f"classes: {setting('one_hot', True)}"
+        )
+
+
+def filled_records(table: Table) -> list[Row]:
+    """Return the records that fill every required column. Raises DataError for another, unless `data.skip_empty`.
+
+    A column that no record has is a wrong setting rather than an empty cell, and is reported when it is read.
+    """
+    config, classes = table.config, Labels(table.labels)
+    required = [name for name in table.required if name in table.names]
+    skips_unmarked = config.skip_empty and config.one_hot and table.has_classes
+
+    def empty_column(row: Row) -> str | None:
+        for name in required:
+            cell = row.values.get(name)
+            is_class = name == config.label_column and isinstance(cell, str) and classes.named_by(cell) is not None
+            if is_null(cell) and not is_class:  # a class may be called "NULL"
+                return name
+        return None
+
+    kept = [
+        row
+        for row in table.rows
+        if empty_column(row) is None and not (skips_unmarked and is_unmarked(row, table.labels))
+    ]
+    if len(kept) == len(table.rows) or (kept and config.skip_empty):
+        return kept
+    row, name = next(((row, name) for row in table.rows if (name := empty_column(row))), (table.rows[0], ""))
+    if not name:
+        raise DataError(f"{row.where} and all following records: no column that is named after a class is marked")
+    why = row.why_missing(name) if name in row.values else "is missing from this record; add it or remove the record"
+    count = f"{len(table.rows) - len(kept)} of {len(table.rows)}"
+    skip = f", or skip and count such records ({count}): {setting('skip_empty', True)}" if kept else ""
+    raise DataError(f"{row.where}: column {name!r} {why}{skip}")
+
+
+def setting(key: str, value: str | bool | Sequence[str]) -> str:
+    """Return the flag that sets a key of [data], quoted for a shell."""
+    is_word = isinstance(value, str) and value.isidentifier() and value not in ("true", "false", "inf", "nan")
+    return f"--set {shlex.quote(f'data.{key}={value if is_word else json.dumps(value, ensure_ascii=False)}')}"
+
+
+def _columns(names: Sequence[str]) -> str:
+    listed = " and ".join(map(repr, names))
+    return f"columns {listed} hold" if len(names) > 1 else f"column {listed} holds"
+
+
+def _names_the_image(table: Table, name: str) -> bool:
+    """Return whether the column only records where the image came from, beside a column with its bytes."""
+    first = table.rows[0].values
+    return (
+        table.task == IMAGES and isinstance(first.get(name), str) and not isinstance(first.get(table.required[0]), str)
+    )
+
+
+def _repeats(table: Table, name: str) -> bool:
+    """Return whether a column adds nothing: it is a part of the columns that are read, or is put together from them."""
+    read = [each for each in table.names if each not in table.unread and each != table.config.group_column]
+    classes = Labels(table.labels)
+
+    def is_repeated(row: Row) -> bool:
+        own = " ".join(strings_in(row.values[name])).strip()
+        others = [text.strip() for each in read for text in strings_in(row.values.get(each)) if text.strip()]
+        is_rendering = table.task == CAUSAL_LM and len(others) > 1 and all(text in own for text in others[-2:])
+        is_turn = table.format == MESSAGES and any(own in text for text in others)
+        return own in others or is_rendering or is_turn or classes.named_by(own, may_be_place=False) is not None
+
+    return all(map(is_repeated, filled_rows(table.rows, name)))
+
+
+def _advice_to_read(table: Table, texts: Sequence[str]) -> str:
+    config, first = table.config, texts[0]
+    if not holds_strings(table.rows, first):
+        return ""
+    if table.task == TEXTS and config.text_pair_column is None:
+        flags = f"{setting('text_column', config.text_column)} {setting('text_pair_column', first)}"
+        use = f"to read {first!r} after {config.text_column!r}: {flags}"
+    elif table.format == PROMPT_RESPONSE and config.context_column is None:
+        use = f"to append {first!r} to the prompt: {setting('context_column', first)}"
+    elif table.format and table.format not in (PROMPT_RESPONSE, MESSAGES):
+        flags = f"{setting('prompt_column', config.text_column)} {setting('response_column', first)}"
+        use = f"to train {first!r} as the response to {config.text_column!r}: {flags}"
+    else:
+        return "" if table.task in (IMAGES, ENTITIES) else "to use the text, merge it into a column that is read; "
+    return f"{use}; "

@@ -1,0 +1,98 @@
+"""What a column holds, judged by its name and a sample of its cells. All functions are pure."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import Row, is_null, unwrapped
+
+PROMPT_NAMES = ("prompt", "instruction", "question", "input", "query", "problem")
+CONTEXT_NAMES = ("input", "context", "passage", "document", "article", "dialogue")
+RESPONSE_NAMES = ("response", "output", "answer", "completion", "target", "solution", "summary", "highlights")
+MESSAGES_NAMES = ("messages", "conversations", "conversation")
+TEXT_PAIRS = (
+    *(("text", "text_pair"), ("premise", "hypothesis"), ("text_a", "text_b"), ("question", "sentence")),
+    *((f"{word}1", f"{word}2") for word in ("sentence", "question", "text")),
+)
+LABEL_WORDS = frozenset({"label", "labels", "class", "category", "target"})
+# Even one word in a column with such a name is meant for the model.
+_INPUT_NAMES = frozenset(
+    {*PROMPT_NAMES, *CONTEXT_NAMES, *RESPONSE_NAMES, *(name for pair in TEXT_PAIRS for name in pair)} - {"target"}
+    | {"title", "subject", "headline", "body", "content", "aspect", "system", "system_prompt", "history", "options"}
+)
+_METADATA_WORDS = frozenset(
+    {"id", "uuid", "url", "path", "file", "filename", "name", "author", "annotator", "date", "time", "timestamp", "at"}
+    | {"license", "meta", "metadata"}
+)
+_MEDIA_WORDS = frozenset({"image", "images", "img", "picture", "pictures", "video", "videos", "audio", "audios"})
+_MEDIA_FILE = re.compile(r"\.(png|jpe?g|tiff?|bmp|gif|webp|dcm|wav|mp3|flac|mp4|avi)\s*$|^data:image/", re.IGNORECASE)
+_WORD = re.compile(r"(?<!\S)\W?[^\W\d_]{2,}|[\u0e00-\u0e7f\u3040-\u9fff]{2}")  # two characters in unspaced scripts
+_MIN_WORDS = 3  # the mean per cell from which a column is free text
+_SAMPLE = 200  # filled cells per column
+_LOOKED_AT = 400  # characters per cell
+_EMPTY_LISTS = ("[]", "{}")
+
+
+def column_names(rows: Sequence[Row]) -> tuple[str, ...]:
+    """Return the columns of all records, because a JSON record may lack a key."""
+    return tuple(dict.fromkeys(name for row in rows for name in row.values))
+
+
+def name_words(name: str) -> frozenset[str]:
+    """Return the words in a column's name."""
+    return frozenset(re.split(r"[\W_]+", normalize_name(name)))
+
+
+def filled_rows(rows: Sequence[Row], name: str) -> list[Row]:
+    """Return the first records that have a value in the column."""
+    return list(islice((row for row in rows if _is_filled(row.values.get(name))), _SAMPLE))
+
+
+def holds_media(rows: Sequence[Row], name: str) -> bool:
+    """Return whether a column holds images, sound or video, or the names of such files."""
+    is_named = normalize_name(name) in _MEDIA_WORDS
+    cells = [row.values[name] for row in filled_rows(rows, name)]
+    return 2 * sum(_is_media(cell) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(cells)
+
+
+def holds_text(rows: Sequence[Row], name: str) -> bool:
+    """Return whether a column holds free text, as opposed to identifiers, dates, categories or numbers."""
+    texts = [" ".join(strings_in(row.values[name]))[:_LOOKED_AT] for row in filled_rows(rows, name)]
+    num_words = sum(len(_WORD.findall(text)) for text in texts)
+    if normalize_name(name) in _INPUT_NAMES:
+        return num_words > 0
+    if name_words(name) & (_METADATA_WORDS | LABEL_WORDS) and "text" not in name_words(name):
+        return False
+    is_constant = len(texts) > 1 and len(set(texts)) == 1
+    return bool(texts) and not is_constant and num_words >= _MIN_WORDS * len(texts)
+
+
+def holds_strings(rows: Sequence[Row], name: str) -> bool:
+    """Return whether a column has values and most of them are strings."""
+    cells = [unwrapped(row.values[name]) for row in filled_rows(rows, name)]
+    return 2 * sum(isinstance(cell, str) for cell in cells) > len(cells)
+
+
+def strings_in(cell: Any, depth: int = 3) -> Iterator[str]:
+    """Yield the strings in a cell, including those inside lists and objects."""
+    if isinstance(cell, str):
+        yield cell
+    elif depth and isinstance(cell, list | tuple | Mapping):
+        for inner in islice(cell.values() if isinstance(cell, Mapping) else cell, _SAMPLE):
+            yield from strings_in(inner, depth - 1)
+
+
+def _is_filled(cell: Any) -> bool:
+    if isinstance(cell, list | tuple | Mapping):
+        return bool(cell)
+    return not is_null(cell, may_lack=True) and not (isinstance(cell, str) and cell in _EMPTY_LISTS)
+
+
+def _is_media(cell: Any) -> bool:
+    if isinstance(cell, bytes) or (isinstance(cell, Mapping) and "bytes" in cell):
+        return True
+    return any(
+        len(text.split(maxsplit=_MIN_WORDS)) <= _MIN_WORDS and _MEDIA_FILE.search(text) for text in strings_in(cell)
+    )

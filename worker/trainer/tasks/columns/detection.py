@@ -1,0 +1,241 @@
+"""Detection of a table's input and target columns from its first records.
+
+All functions are pure. An ambiguous table raises an error that asks the user to choose; nothing is guessed.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from types import MappingProxyType
+
+from raflora.common.errors import ConfigError
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.names import normalize_name, numbered
+from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.trainer.tasks.columns import contents
+from raflora.worker.trainer.tasks.columns.checks import (
+    CAUSAL_LM,
+    IMAGES,
+    TEXTS,
+    Table,
+    check_class_order,
+    filled_records,
+    setting,
+    unread_input,
+)
+from raflora.worker.trainer.tasks.columns.one_hot import indicator_columns, marked_class
+from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+
+_SAMPLE = 1000  # records from which settings are suggested
+_NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
+
+
+@dataclass(frozen=True)
+class DetectedColumns:
+    """The detected columns: settings for [data], and the input and target columns to show to the user."""
+
+    columns: Mapping[str, str] = field(default_factory=dict)
+    given: str = ""  # the input column; empty if the data reader selects it by name
+    learnt: str = ""  # the target column; empty with `one_hot`
+    one_hot: bool = False  # the class is marked in columns that are named after the classes
+    unread: tuple[str, ...] = field(default=(), compare=False)
+
+    def applied_to(self, config: DataConfig) -> DataConfig:
+        """Return the settings with these columns."""
+        return config.model_copy(update={**self.columns, "one_hot": self.one_hot})
+
+
+def detect_columns(
+    task: str,
+    labels: Sequence[str],
+    rows: Sequence[Row],
+    chosen: Mapping[str, str] = MappingProxyType({}),
+    config: DataConfig = DataConfig(),
+) -> DetectedColumns:
+    """Detect the input and target columns. `chosen` holds the columns that the user set, and `config` all of [data].
+
+    Raises ConfigError, with advice, if detection fails, is ambiguous, or would leave model input unread.
+    """
+    if not rows:
+        return DetectedColumns()
+    table = Table(task, labels, rows, config.model_copy(update=chosen))
+    _check_chosen(chosen, table.names)
+    try:
+        found = _detect(table, chosen)
+        table = replace(table, config=found.applied_to(table.config))
+        check_class_order(table)
+        if not all(is_null(row.values.get(name)) for row in rows for name in table.required):
+            table = replace(table, rows=filled_records(table))
+        for row in table.rows if found.one_hot else ():
+            marked_class(row, labels)
+    except DataError as error:
+        raise ConfigError(str(error)) from None
+    if problem := unread_input(table):
+        raise ConfigError(f"data: {problem}")
+    return replace(found, unread=table.unread if table.required else ())
+
+
+def suggested_settings(table: Table) -> str:
+    """Return the flags for the columns that detection finds where those of [data] do not exist, or else ""."""
+    names = table.names
+    if table.required and all(name in names or numbered(name, 1) in names for name in table.required):
+        return ""
+    chosen = {key: name for key, name in table.config if key in _NEEDED and name in names}
+    try:
+        found = _detect(replace(table, rows=table.rows[:_SAMPLE]), chosen)
+    except (ConfigError, DataError):
+        return ""
+    flags = [setting(key, name) for key, name in found.columns.items() if name != getattr(table.config, key)]
+    return " ".join([*flags, *([setting("one_hot", True)] if found.one_hot and not table.config.one_hot else [])])
+
+
+def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
+    """Raise ConfigError if a chosen input or target column is missing from every record."""
+    known = set(map(normalize_name, names))
+    for key in sorted(_NEEDED & chosen.keys()):
+        if known.isdisjoint(map(normalize_name, (chosen[key], numbered(chosen[key], 1)))):
+            raise ConfigError(f"data.{key}: there is no column {chosen[key]!r}; the columns are {', '.join(names)}")
+
+
+def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
+    taken = {*map(normalize_name, (*table.config.ignore_columns, *chosen.values()))}
+    free = [name for name in table.names if normalize_name(name) not in taken]
+    if table.task == CAUSAL_LM:
+        return _language_columns(table, chosen, free)
+    if table.task not in (TEXTS, IMAGES):
+        return DetectedColumns(one_hot=table.config.one_hot)
+    target = "" if table.config.one_hot else chosen.get("label_column") or _class_column(table, free)
+    columns = {"label_column": target} if target else {}
+    targets = [target] if target else indicator_columns(table.rows, free, table.labels)
+    free = [name for name in free if name not in targets]
+    if table.task == IMAGES:
+        images = [name for name in free if contents.holds_media(table.rows, name)]
+        if table.config.image_column not in table.names and "image_column" not in chosen and images:
+            columns["image_column"] = images[0]
+        return DetectedColumns(columns, one_hot=not target)
+    texts = _text_columns(table, chosen, free)
+    return DetectedColumns(texts | columns, texts["text_column"], target, one_hot=not target)
+
+
+def _first_named(words: Iterable[str], names: Iterable[str]) -> str:
+    by_name = {normalize_name(name): name for name in names}
+    return next((by_name[word] for word in words if word in by_name), "")
+
+
+def _language_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
+    config = table.config
+    is_pair = config.format == "prompt-response" or bool({"prompt_column", "response_column"} & chosen.keys())
+    if not is_pair and (config.format == "text" or {"text_column", "messages_column"} & chosen.keys()):
+        return DetectedColumns()
+    if not is_pair and (messages := _first_named(contents.MESSAGES_NAMES, free)):
+        return DetectedColumns({} if messages == config.messages_column else {"messages_column": messages})
+    if (found := _prompt_and_response(table, chosen, free)).columns or table.format:
+        return found
+    texts = [
+        name for name in free if contents.holds_strings(table.rows, name) and contents.holds_text(table.rows, name)
+    ]
+    if len(texts) == len(free) == 1 and not is_pair:
+        return DetectedColumns({"text_column": texts[0]})
+    raise ConfigError(
+        f"data: the columns are {', '.join(table.names)}; name the input and the answer with "
+        "--set data.prompt_column=NAME --set data.response_column=NAME, or plain text with --set data.text_column=NAME"
+    )
+
+
+def _prompt_and_response(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
+    response = chosen.get("response_column") or _first_named(contents.RESPONSE_NAMES, free)
+    inputs = [*dict.fromkeys((*contents.PROMPT_NAMES, *contents.CONTEXT_NAMES))]
+    # Prodigy writes its review status into "answer", beside "text".
+    plain = () if normalize_name(response) == "answer" else ("text",)
+    prompt = chosen.get("prompt_column") or _first_named((*inputs, *plain), free)
+    if not (prompt and response):
+        return DetectedColumns()
+    columns = {"prompt_column": prompt}
+    others = [name for name in free if name != prompt and normalize_name(name) in inputs]
+    others = [name for name in others if contents.holds_strings(table.rows, name) or _is_empty(table, name)]
+    if context := chosen.get("context_column") or (others[0] if len(others) == 1 else ""):
+        columns["context_column"] = context
+    is_choice = table.config.choices_column in table.names and normalize_name(response) == "answer"
+    columns["answer_column" if is_choice and "response_column" not in chosen else "response_column"] = response
+    return DetectedColumns(columns, prompt, response)
+
+
+def _is_empty(table: Table, name: str) -> bool:
+    return not contents.filled_rows(table.rows, name)
+
+
+def _class_column(table: Table, names: Sequence[str]) -> str:
+    """Return the column with the classes, or "" if each class has its own. Class names take precedence over indices."""
+    classes = Labels(table.labels)
+    by_name, by_index = (_class_candidates(table, names, by_index=by_index) for by_index in (False, True))
+    label, indicators = _first_named(("label",), by_index), indicator_columns(table.rows, names, table.labels)
+    if label and (label in by_name or not by_name):
+        return label
+    if len(indicators) > 1 or (indicators and not by_name):
+        return ""
+    found = by_name or by_index
+    if label and any(len({classes.named_by(row.values.get(n)) for n in (label, *found)}) > 1 for row in table.rows):
+        found = [label, *found]
+    if len(found) > 1:
+        indices = "" if set(found) <= set(by_name) else f" (numbers are read as {_index_meanings(table.labels)})"
+        choices = " or ".join(setting("label_column", name) for name in found)
+        raise ConfigError(f"data: columns {' and '.join(found)} each contain classes{indices}; choose one: {choices}")
+    rivals = [name for name in names if normalize_name(name) in contents.LABEL_WORDS and name not in by_index]
+    if not by_name:
+        _check_nearest(table, [name for name in names if name not in found])
+    if not found:
+        raise ConfigError(
+            f"data: no column contains the federation's {classes} in every record; "
+            f"the columns are {', '.join(table.names)}"
+        )
+    if rivals and contents.LABEL_WORDS.isdisjoint(contents.name_words(found[0])) and (not by_name or "label" in rivals):
+        raise ConfigError(
+            f"data: column {rivals[0]!r} is named like a label, but holds values that are none of the federation's "
+            f"{classes}; correct them, or if {found[0]!r} is the label: {setting('label_column', found[0])}"
+        )
+    return found[0]
+
+
+def _class_candidates(table: Table, names: Sequence[str], *, by_index: bool) -> list[str]:
+    """Return the columns that have values, all of which are classes."""
+    classes = Labels(table.labels)
+
+    def holds_classes(name: str) -> bool:
+        cells = [cell for row in table.rows if not is_null(cell := row.values.get(name))]
+        return bool(cells) and all(classes.named_by(cell, may_be_place=by_index) is not None for cell in cells)
+
+    return [name for name in names if holds_classes(name)]
+
+
+def _index_meanings(labels: Sequence[str]) -> str:
+    return ", ".join(f"{number} = {label}" for number, label in enumerate(labels[:3])) + (", ..." if labels[3:] else "")
+
+
+def _check_nearest(table: Table, names: Sequence[str]) -> None:
+    """Raise DataError that names the invalid record, if most values of some column are class names."""
+    classes = Labels(table.labels)
+    for name in names:
+        cells = [row.values.get(name) for row in table.rows]
+        if 2 * sum(classes.named_by(cell, may_be_place=False) is not None for cell in cells) > len(cells):
+            column = LabelColumn(name, table.labels)
+            for row in table.rows:
+                if not is_null(row.values.get(name)):
+                    column.number(row)
+
+
+def _text_columns(table: Table, chosen: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
+    """Return a pair of texts with well-known names, the column named "text", or the one with the longest strings."""
+    if "text_column" in chosen:
+        return {"text_column": chosen["text_column"]}
+    for pair in contents.TEXT_PAIRS if "text_pair_column" not in chosen else ():
+        first, second = (_first_named((word,), names) for word in pair)
+        if first and second:
+            return {"text_column": first, "text_pair_column": second}
+    strings = [name for name in names if contents.holds_strings(table.rows, name)]
+    texts = [name for name in strings if contents.holds_text(table.rows, name)] or strings
+    if not (texts or _first_named(("text",), names)):
+        raise ConfigError(f"data: no column contains text; the columns are {', '.join(names)}")
+
+    def length(name: str) -> int:
+        return sum(len(str(row.values.get(name) or "")) for row in table.rows)
+
+    return {"text_column": _first_named(("text",), names) or max(texts, key=length)}
