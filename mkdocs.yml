@@ -83,6 +83,7 @@ nav:
           - how-to/metrics.md
           - Personalization: how-to/personalization.md
           - Export and serving: how-to/export.md
+          - Predictions: how-to/predict.md
       - Privacy and security:
           - how-to/secure-aggregation.md
           - Differential privacy: how-to/differential-privacy.md

@@ -13,6 +13,7 @@
     whole_adapter.py   the cost of the full adapter download
     core.py            the cost of the core matrix
     frozen_part.py     the speedup from caching the activations of frozen layers
+    predict.py         predictions, compared with transformers.pipeline
     masked_sums.py     the cost of secure aggregation
     broken_site.py     the effect of update clipping on honest and faulty sites
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem

@@ -37,6 +37,7 @@ _TOPICS = {
     "method#core-matrix": "core core-matrix fed-sb",
     "method#other-aggregation-methods": "baselines fedavg fedit flexlora flora",
     "method#rank-collapse": "rank-collapse",
+    "predict": "inference predictions probabilities",
     "metrics": "auroc balanced-accuracy confusion-matrix pr-auc sensitivity specificity",
     "metrics#check-the-data-before-training": "data-report",
     "monitoring": "clients grafana health mlflow prometheus rounds status tensorboard tracking wandb",

@@ -6,25 +6,32 @@ In a checkout, the subpackages are symlinks to the top-level folders of the repo
 
 TYPE_CHECKING = False  # avoids importing typing: an import here slows down every interpreter in the environment
 if TYPE_CHECKING:
+    from raflora.cli.prediction.loading import load
     from raflora.common import errors
     from raflora.merged import MergedAdapter, MergeReport
     from raflora.merging import AdapterState, merge
     from raflora.watching import Status, status
     from raflora.worker.trainer.custom.federate import federate
     from raflora.worker.trainer.custom.join import Round, Site, join
+    from raflora.worker.trainer.prediction.predictor import Predictor
+    from raflora.worker.trainer.prediction.results import Entity, Prediction
 
     __version__: str
 
 __all__ = [
     "AdapterState",
+    "Entity",
     "MergeReport",
     "MergedAdapter",
+    "Prediction",
+    "Predictor",
     "Round",
     "Site",
     "Status",
     "errors",
     "federate",
     "join",
+    "load",
     "merge",
     "status",
 ]
@@ -40,6 +47,10 @@ _HOMES = {
     "join": "raflora.worker.trainer.custom.join",
     "Round": "raflora.worker.trainer.custom.join",
     "Site": "raflora.worker.trainer.custom.join",
+    "load": "raflora.cli.prediction.loading",
+    "Predictor": "raflora.worker.trainer.prediction.predictor",
+    "Prediction": "raflora.worker.trainer.prediction.results",
+    "Entity": "raflora.worker.trainer.prediction.results",
 }
 
 

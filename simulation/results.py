@@ -101,7 +101,7 @@ class GainRow:
     rank: int
     num_examples: int  # training examples
     num_test: int
-    alone: float  # local-only training from the original base model, for the same number of steps
+    alone: float  # local-only training from the original base model, the best of the attempts in baseline.py
     together: float  # the global adapter as the client receives it
     home: float  # the personalized adapter: `fine_tuned` or `class_prior`, as `personalization` says
     together_give_or_take: float  # half-width of the 95 % confidence interval of together - alone

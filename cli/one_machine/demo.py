@@ -130,7 +130,7 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
         screen.say(
             gains_table(stories[0].gains),
             "",
-            "local-only    trained for the same number of steps on the site's data only",
+            "local-only    trained on the site's data only, for longer than in the rounds",
             "global        the federation's adapter",
             "personalized  the global adapter, fine-tuned further on the site's data",
             "keeps         the personalized adapter, unless another scores clearly higher",

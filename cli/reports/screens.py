@@ -19,10 +19,14 @@ _PLOT_WIDTH, _PLOT_HEIGHT = 28, 7  # in Braille cells of 2 x 4 dots
 _BRAILLE, _DOTS = 0x2800, ((1, 2, 4, 64), (8, 16, 32, 128))
 
 
-def metrics_screen(report: pb.MetricsReport, *, is_brief: bool = False) -> Group:
+def metrics_screen(report: pb.MetricsReport, *, is_brief: bool = False, title: str = "") -> Group:
     """Render a report. The brief form, for a display that must fit the terminal, has only the summary."""
     text = text_of(report, max_classes=_MAX_CLASSES, max_matrix=_MAX_MATRIX)
-    parts: list[RenderableType] = [Text(), Text(text.title, style="bold"), *(Text(plain(s)) for s in text.summary)]
+    parts: list[RenderableType] = [
+        Text(),
+        Text(title or text.title, style="bold"),
+        *(Text(plain(s)) for s in text.summary),
+    ]
     parts += [Text(plain(note), style="yellow") for note in text.notes]
     if text.overall and text.classes and text.confusion and not is_brief:
         rows = tuple(row[:_CLASS_COLUMNS] for row in text.classes.rows)

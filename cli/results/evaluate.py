@@ -142,7 +142,7 @@ def _origin_of(folder: Path) -> Origin | None:
 
 def _base_of(folder: Path, origin: Origin | None, base: BaseModelOptions) -> str:
     """Return the base model's folder or Hub ID, or "" for a merged model. Raises ConfigError if it is unknown."""
-    if _is_merged(folder):
+    if is_merged(folder):
         if base.model or base.revision:
             raise ConfigError(f"{folder}: is a merged model and needs no base model; omit --model and --revision")
         return ""
@@ -163,7 +163,7 @@ def _base_of(folder: Path, origin: Origin | None, base: BaseModelOptions) -> str
     return named
 
 
-def _is_merged(folder: Path) -> bool:
+def is_merged(folder: Path) -> bool:
     """Return whether the folder is a merged model. Raises ConfigError if it is not an adapter either."""
     missing = [name for name in (CONFIG_FILE, WEIGHTS_FILE) if not (folder / name).is_file()]
     if len(missing) == 2 and (folder / _MODEL_CONFIG).is_file():

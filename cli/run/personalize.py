@@ -37,8 +37,8 @@ async def personalize(
     """Train a personalized adapter and measure the site's gain.
 
     Fine-tunes the latest global adapter for some steps on this site's data, which gives a first result. For a
-    classifier, also tries the global adapter with this site's class prior. Then trains a local-only baseline for as
-    long as the site has trained in the federation, and compares them. A running worker does this between rounds.
+    classifier, also tries the global adapter with this site's class prior. Then trains a local-only baseline, and
+    compares them by the federation's metric. A running worker does this between rounds.
     Nothing leaves the site. After Ctrl-C, run the same command to resume.
     """
     if (state is None) == (config is None):

@@ -75,7 +75,7 @@ def _names(config: CoordinatorConfig) -> list[str]:
 def _metrics_report(record: RoundRecord, names: Sequence[str], *, is_central: bool) -> pb.MetricsReport:
     report, pooled = pb.MetricsReport(), record.pooled_of(is_central=is_central)
     if pooled is not None and pooled.report_json:
-        report.CopyFrom(_parsed(pooled.report_json, tuple(names)))
+        report.CopyFrom(report_message(pooled.report_json, tuple(names)))
     report.round, report.central = record.number, is_central
     reasons: dict[str, list[str]] = {}
     for client_id, _, result in record.evaluations:
@@ -97,7 +97,8 @@ def _omission(result: Evaluation) -> str:
 
 
 @lru_cache(maxsize=4)
-def _parsed(report_json: str, names: tuple[str, ...]) -> pb.MetricsReport:
+def report_message(report_json: str, names: tuple[str, ...]) -> pb.MetricsReport:
+    """Convert a MetricsReport in JSON to its message. The result is shared, so callers must not change it."""
     fields = json.loads(report_json)
     fields["confusion"] = [{"actual": true, "predicted": guess, "count": n} for true, guess, n in fields["confusion"]]
     for name, one in zip(names, fields["classes"], strict=True):

@@ -117,7 +117,7 @@ def test_simulated_clients_try_the_class_prior_and_keep_a_closed_form_head_froze
 
     rows = gains_of(run.key, FinishedFederation(setup, computed, work.train_labels))
 
-    assert [task.plan.freezes_head for task in work.tasks] == [False] * 4 + [True] * 4  # local-only, then fine-tuning
+    assert [task.plan.freezes_head for task in work.tasks] == [False] * 8 + [True] * 4  # local-only, then fine-tuning
     assert sum(row.class_prior for row in rows) > sum(row.together for row in rows)
     for row in rows:
         assert row.home == (row.class_prior if row.personalization == "class-prior" else row.fine_tuned)

@@ -80,12 +80,13 @@ class CandidateEvaluator:
         plan = EvaluationPlan() if context.past.is_of_own_code else context.past.evaluation
         # The federation's limit bounds the cost of generating or ranking answers.
         limit = MAX_RECORDS if plan.method == LOSS else min(plan.max_examples or MAX_RECORDS, MAX_RECORDS)
+        most_tokens = min(plan.max_new_tokens, context.config.policy.max_new_tokens)
         order = Evaluate(
             slice_path=str(path),
             lora_rank=received.lora_rank,
             scaling=received.scaling,
             wire_dtype=DTYPE,
-            plan=replace(plan, max_examples=limit),
+            plan=replace(plan, max_examples=limit, max_new_tokens=most_tokens),
             remainder=None if kept is Kept.ALONE else received.remainder,
             by_record=True,
             trains_core=context.trains_core,

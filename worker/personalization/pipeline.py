@@ -181,7 +181,7 @@ def _gain(outcomes: Outcomes) -> Gain:
         alone=share(outcomes.alone),
         together=share(outcomes.together),
         home=share(outcomes.home),
-        give_or_take=outcomes.difference(federated, than=outcomes.alone).give_or_take,
+        give_or_take=min(1.0, outcomes.difference(federated, than=outcomes.alone).give_or_take),
         personalization=outcomes.personalization,
         metric=outcomes.metric,
     )

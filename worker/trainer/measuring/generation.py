@@ -8,17 +8,32 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
 
-from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.task import longest_input
 from raflora.worker.trainer.training import Report
 
 Tokens = Sequence[int]
+
+
+class LanguageModel(Protocol):
+    """A loaded language model, in training or from an export."""
+
+    @property
+    def live(self) -> Any:
+        """The model with its adapter."""
+
+    @property
+    def base(self) -> Any:
+        """The underlying transformers model."""
+
+    @property
+    def device(self) -> torch.device:
+        """The device that it computes on."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +54,7 @@ class PromptedAnswer:
 
 
 def generate(
-    model: AdaptedModel, prompts: Sequence[Tokens], *, writer: DecodingOptions, batch: int, report: Report
+    model: LanguageModel, prompts: Sequence[Tokens], *, writer: DecodingOptions, batch: int, report: Report
 ) -> list[str]:
     """Generate a text for each prompt by greedy decoding, up to a stop token or `max_new_tokens`.
 
@@ -77,7 +92,9 @@ def generate(
     return outputs
 
 
-def log_likelihoods(model: AdaptedModel, given: Sequence[PromptedAnswer], *, batch: int, report: Report) -> list[float]:
+def log_likelihoods(
+    model: LanguageModel, given: Sequence[PromptedAnswer], *, batch: int, report: Report
+) -> list[float]:
     """Return the natural log of each answer's probability given its prompt. `report` is called after every batch."""
     longest = longest_input(model.base)
     texts = [[*one.prompt, *one.answer][-longest:] for one in given]
@@ -119,7 +136,7 @@ def _default_generation_config(base: Any) -> Iterator[None]:
         base.generation_config = original
 
 
-def _end_tokens(model: AdaptedModel, writer: DecodingOptions) -> list[int]:
+def _end_tokens(model: LanguageModel, writer: DecodingOptions) -> list[int]:
     """Return the stop tokens: those used in training and those in the checkpoint's generation settings."""
     named = getattr(model.base.generation_config, "eos_token_id", None)
     named = named if isinstance(named, list) else [named]

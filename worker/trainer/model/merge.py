@@ -109,7 +109,7 @@ def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
         live = PeftModel.from_pretrained(base, str(order.adapter), torch_device="cpu")
     except (RuntimeError, ValueError, KeyError) as error:
         raise AdapterMismatch(f"{order.adapter}: PEFT cannot apply it to {order.model.path}: {error}") from None
-    _check_taken(live, order.adapter)
+    check_taken(live, order.adapter)
     try:
         merged: Any = live.merge_and_unload(safe_merge=True)
     except ValueError as error:  # the values overflow the dtype
@@ -172,7 +172,7 @@ def _check_untied(base: Any, folder: Path, order: MergeRequest) -> None:
             )
 
 
-def _check_taken(live: PeftModel, adapter: Path) -> None:
+def check_taken(live: PeftModel, adapter: Path) -> None:
     """Verify that PEFT adapted exactly the expected layers. It skips unknown ones, which would give a partial merge."""
     expected, _ = read_peft_folder(adapter)
     base = live.get_base_model()

@@ -1,0 +1,1 @@
+"""Predictions with an exported model: `raflora predict` and `raflora.load`."""

@@ -1,0 +1,187 @@
+"""`raflora.load`, and the reading of an export's base model and preprocessing that `raflora predict` shares with it."""
+
+import json
+import warnings
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from os import PathLike, fspath
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+
+from raflora.cli.results.card import is_hub_id
+from raflora.cli.results.evaluate import BaseModelOptions, is_merged
+from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
+from raflora.cli.support.formatting import plain
+from raflora.common.errors import ConfigError
+from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
+from raflora.worker.peft_format import CONFIG_FILE
+from raflora.worker.personalization.history import read_history
+
+if TYPE_CHECKING:
+    from raflora.worker.trainer.prediction.predictor import Inference, Predictor
+
+DEFAULT_BATCH_SIZE = 32
+_SECOND_TEXT, _CONTEXT = "text_pair", "context"  # the default columns for inputs that have none in [data]
+# The settings that an export of an earlier release does not record, by task.
+_UNRECORDED = {
+    "sequence-classification": ("max_length",),
+    "token-classification": ("max_length",),
+    "image-classification": ("image_size",),
+    "causal-lm": ("chat", "prompt_template"),
+}
+
+
+@dataclass(frozen=True)
+class Export:
+    """An exported folder, and the settings with which to prepare its input."""
+
+    folder: Path
+    origin: Origin
+    config: DataConfig
+    notes: tuple[str, ...]  # reasons why the input may not be prepared as in training
+
+
+def load(
+    adapter: str | PathLike[str],
+    *,
+    model: str | PathLike[str] | None = None,
+    revision: str | None = None,
+    device: str = "auto",
+    dtype: str = "auto",
+    batch_size: int = DEFAULT_BATCH_SIZE,
+    max_new_tokens: int | None = None,
+    data: Mapping[str, Any] | None = None,
+    offline: bool = False,
+) -> "Predictor":
+    """Load an exported model for predictions, with the preprocessing and the label names of its training.
+
+    Args:
+        adapter: A folder from `raflora export`, merged or not, or a site's personalized adapter.
+        model: The base model's folder or Hub ID. Default: the one that the export names.
+        revision: The base model's Hub revision.
+        device: "cpu", "cuda", "cuda:1" and so on. "auto" uses a GPU if there is one.
+        dtype: "float32", "bfloat16" or "float16". "auto" uses float32 on a CPU.
+        batch_size: The number of records per forward pass.
+        max_new_tokens: A language model's longest answer. Default: 256, or half of the model's length if that is less.
+        data: Keys of a worker's `[data]` section, such as `text_column`. They override the export's preprocessing.
+        offline: Whether to use only local files.
+
+    Returns:
+        The loaded model.
+
+    Raises:
+        ConfigError: The folder is not the export of a built-in task, or an argument is invalid.
+        ModelError: The base model cannot be loaded, or is not the one that the adapter was trained on.
+        AdapterMismatch: The adapter's files are damaged.
+
+    Example:
+        >>> model = raflora.load("adapter")
+        >>> model.predict("Chest pain on exertion").label
+        'cardiovascular'
+    """
+    if batch_size < 1 or (max_new_tokens is not None and max_new_tokens < 1):
+        raise ConfigError(f"batch_size {batch_size} and max_new_tokens {max_new_tokens}: each must be at least 1")
+    export = read_export(Path(adapter).expanduser(), data or {})
+    given: Any = dtype  # validated with the other settings
+    base = BaseModelOptions(None if model is None else fspath(model), revision, given, device, offline)
+    inference = inference_of(export, base, batch_size=batch_size, max_new_tokens=max_new_tokens)
+    for note in export.notes:
+        warnings.warn(note, stacklevel=2)
+    from raflora.worker.trainer.prediction.predictor import Predictor  # noqa: PLC0415 - needs torch
+
+    return Predictor(inference)
+
+
+def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
+    """Read an export's record and apply `overrides` of [data] to its preprocessing. Raises ConfigError."""
+    if not (folder / RECORD_FILE).is_file():
+        problem = f"has no {RECORD_FILE}" if folder.is_dir() else "is not a folder"
+        raise ConfigError(f"{folder}: {problem}; expected a folder from `raflora export` or `raflora personalize`")
+    origin = read_origin(folder)
+    if origin.task == CUSTOM:
+        raise ConfigError(f"{folder}: was trained by a custom script; load it with PEFT, as its README.md shows")
+    recorded = _recorded_settings(origin)
+    if overrides.get("chat"):
+        recorded.pop("prompt_template", None)
+    elif overrides.get("prompt_template", "{prompt}") != "{prompt}":
+        recorded.pop("chat", None)
+    try:
+        config = DataConfig.model_validate_json(json.dumps({**recorded, **overrides}, default=str))
+    except ValidationError as error:
+        found = error.errors()[0]
+        raise ConfigError(f"{'.'.join(map(str, ('data', *found['loc'])))}: {found['msg']}") from None
+    notes = []
+    unknown = _UNRECORDED.get(origin.task, ()) if origin.preprocessing is None and origin.asked is None else ()
+    if unknown and overrides.keys().isdisjoint(unknown):
+        notes.append(
+            f"{folder} does not record its preprocessing, so the defaults apply; if the sites set "
+            f"{' or '.join(f'data.{key}' for key in unknown)}, set the same here"
+        )
+    if origin.preprocessing_differs:
+        differing = plain(", ".join(origin.preprocessing_differs))
+        notes.append(f"the sites differ in {differing}; the export records the setting of the most training examples")
+    return Export(folder, origin, config, tuple(notes))
+
+
+def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> "Inference":
+    """Find and verify the export's base model, without loading it. Raises ConfigError or ModelError."""
+    folder, origin, merged = export.folder, export.origin, is_merged(export.folder)
+    if merged and (base.model or base.revision):
+        raise ConfigError(f"{folder}: is a merged model and needs no base model; omit --model and --revision")
+    path = str(folder) if merged else base.model or _named_base(folder, origin)
+    try:
+        config = ModelConfig(
+            path=path, revision=base.revision, dtype=base.dtype, device=base.device, offline=base.offline
+        )
+    except ValidationError as error:
+        found = error.errors()[0]
+        raise ConfigError(f"{'.'.join(map(str, found['loc'])) or 'model'}: {found['msg']}") from None
+    try:
+        from raflora.worker.trainer.prediction.model import ExportedModel  # noqa: PLC0415 - needs torch
+        from raflora.worker.trainer.prediction.predictor import Inference  # noqa: PLC0415
+    except ModuleNotFoundError as error:
+        raise ConfigError(f"predictions need {error.name}: pip install 'raflora[worker]'") from None
+    adapter = None if merged else folder
+    exported = ExportedModel(
+        config, adapter, origin.base_model_digest, origin.task, origin.labels, origin.modules_to_save
+    )
+    return Inference(exported, export.config, batch_size=batch_size, max_new_tokens=max_new_tokens)
+
+
+def _recorded_settings(origin: Origin) -> dict[str, Any]:
+    """Return the keys of [data] that reproduce the export's preprocessing."""
+    found: dict[str, Any] = {}
+    if origin.asked is not None:
+        found |= {"chat": True} if origin.asked.chat else {"prompt_template": origin.asked.prompt_template}
+    if (used := origin.preprocessing) is not None:
+        found |= {
+            "max_length": used.max_length if used.max_length >= 8 else 0,  # a lower limit is the model's own
+            "text_pair_column": used.text_pair and _SECOND_TEXT,
+            "context_column": used.has_context and _CONTEXT,
+            "image_size": used.image_size,
+            "image_range": used.image_range,
+        }
+    return {key: value for key, value in found.items() if value}
+
+
+def _named_base(folder: Path, origin: Origin) -> str:
+    """Return the local folder or else the Hub ID that the export names. Raises ConfigError if it names neither."""
+    names = [origin.base_model]
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        names.insert(0, str(json.loads((folder / CONFIG_FILE).read_bytes())["base_model_name_or_path"]))
+    if (past := read_history(folder.absolute().parent)) is not None:  # a personalized adapter in its state folder
+        names.insert(0, past.settings.model.path)
+    places = (
+        each for name in filter(None, names) for each in (Path(name).expanduser(), folder.absolute().parent / name)
+    )
+    if local := next((each for each in places if (each / "config.json").is_file()), None):
+        return str(local)
+    if is_hub_id(origin.base_model):
+        return origin.base_model
+    raise ConfigError(
+        f"{folder}: was trained on {plain(origin.base_model)!r}, which is neither a local folder nor a Hub ID; name "
+        "the base model with --model"
+    )

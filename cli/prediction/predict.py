@@ -1,0 +1,172 @@
+"""`raflora predict`: write an exported model's predictions for a file, and their metrics if the file has labels."""
+
+import json
+import tomllib
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+
+from cyclopts import Parameter
+from cyclopts.types import PositiveInt
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+from raflora.cli.prediction.loading import DEFAULT_BATCH_SIZE, inference_of, read_export
+from raflora.cli.prediction.writing import OutputColumns, check_output, writer_to
+from raflora.cli.reports.screens import metrics_screen
+from raflora.cli.results.evaluate import BaseModelOptions, is_merged
+from raflora.cli.support.formatting import counted, plain
+from raflora.cli.support.output import Format, print_screen, stderr_console, to_json
+from raflora.cli.support.roles import site_settings_of
+from raflora.common.errors import ConfigError
+from raflora.common.reports.counts import class_names
+from raflora.common.reports.report import report_of, wilson
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.coordinator.servicers.reports_view import report_message
+from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.prediction.tally import AnswerTally
+from raflora.worker.trainer.quiet import silence_libraries
+
+if TYPE_CHECKING:
+    from raflora.worker.trainer.prediction.predictor import Inference, Tally
+    from raflora.worker.trainer.prediction.records import Survey
+
+Item = TypeVar("Item")
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class PredictionOptions:
+    """Options for reading the records and running the model."""
+
+    config: Path | None = None
+    """A worker's settings file, whose [data] columns, preprocessing and base model are used."""
+    set_: Annotated[tuple[str, ...], Parameter(name="--set")] = ()
+    """A key of [data], such as data.text_column=note or data.label_column=diagnosis. Repeatable."""
+    batch_size: PositiveInt = DEFAULT_BATCH_SIZE
+    """The number of records per forward pass."""
+    max_new_tokens: PositiveInt | None = None
+    """A language model's longest answer. Default: 256, or half of the model's length if that is less."""
+    match: Literal["exact", "last-number"] = "exact"
+    """How a generated answer is compared with the reference, as in evaluation.match."""
+    no_metrics: bool = False
+    """Do not read the labels."""
+
+
+def predict(
+    adapter: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's personalized adapter.")],
+    file: Annotated[Path, Parameter(help="The records: any file that a worker reads, or a folder of images.")],
+    /,
+    *,
+    out: Annotated[Path, Parameter(help="The file to write: .csv, .tsv or .jsonl.")],
+    options: PredictionOptions = PredictionOptions(),
+    base: BaseModelOptions = BaseModelOptions(),
+    format: Annotated[Format, Parameter(help="The format of the summary and the metrics.")] = "table",
+) -> None:
+    """Predict the records of a file with an exported model.
+
+    Writes each record with its class probabilities, entities or generated answer. Records are read and prepared as in
+    training. If they have labels, the metrics are printed too. The base model and all records are checked first.
+    """
+    check_output(out, file)
+    if not file.exists():
+        raise ConfigError(f"{file}: there is no such file or folder")
+    given, site_data = _data_settings(options.set_), dict[str, Any]()
+    if options.config is not None:
+        site = site_settings_of(options.config, ())
+        site_data = site.data.model_dump(mode="json", exclude_defaults=True)
+        if base.model is None and not is_merged(adapter):
+            base = replace(base, model=site.model.path or None, revision=base.revision or site.model.revision)
+    export = read_export(adapter, site_data | given)
+    set_up_logs("text", "warning")
+    inference = inference_of(export, base, batch_size=options.batch_size, max_new_tokens=options.max_new_tokens)
+    silence_libraries()
+    survey = _checked(inference, file, given, reads_labels=not options.no_metrics)
+    for note in export.notes:
+        stderr_console().print(f"warning: {plain(note)}", soft_wrap=True)
+    tally = inference.new_tally(options.match) if survey.num_labeled else None
+    columns = _columns(inference, survey)
+    with writer_to(out, columns.names) as write:
+        results = _with_progress(inference.run(inference.rows_in(file), tally), "predicting", survey.num_records)
+        for number, (row, prediction) in enumerate(results, start=1):
+            write(columns.cells(number, row, prediction))
+    _report(inference, survey, tally, out, is_json=format == "json")
+
+
+def _data_settings(pairs: Sequence[str]) -> dict[str, Any]:
+    """Parse the values of --set. Raises ConfigError."""
+    found: dict[str, Any] = {}
+    for pair in pairs:
+        name, equals, text = pair.partition("=")
+        key = name.strip().removeprefix("data.")
+        if not equals or "." in key:
+            raise ConfigError(f"--set {pair}: expected data.KEY=VALUE")
+        try:
+            value = tomllib.loads(f"value = {text}")["value"]
+        except tomllib.TOMLDecodeError:
+            value = text
+        found[key] = text if key.endswith("_column") and not isinstance(value, str) else value
+    return found
+
+
+def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads_labels: bool) -> "Survey":
+    """Check all records. Raises DataError, also for a column that was named with --set but does not exist."""
+    from raflora.worker.trainer.prediction.records import survey_of  # noqa: PLC0415 - needs torch
+
+    rows = _with_progress(inference.rows_in(file), "checking", None)
+    survey = survey_of(rows, inference.records, reads_labels=reads_labels)
+    if not survey.num_records:
+        raise DataError(f"{file}: holds no records")
+    for key, name in given.items():
+        if key.endswith("_column") and name not in survey.columns:
+            raise DataError(f"data.{key}: {file} has no column {name!r}; the columns are {', '.join(survey.columns)}")
+    if (context := inference.config.context_column) and context not in survey.columns:
+        note = f"the model was trained with a context, but there is no column {context!r}; set data.context_column"
+        stderr_console().print(f"warning: {plain(note)}", soft_wrap=True)
+    return survey
+
+
+def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
+    config, task = inference.config, inference.task
+    if task == "feature-classification":
+        return OutputColumns(task, inference.labels, [name for name in survey.columns if name != config.feature_column])
+    bulky = config.image_column if task == "image-classification" else ""
+    return OutputColumns(task, inference.labels, survey.columns, bulky)
+
+
+def _with_progress(items: Iterable[Item], doing: str, total: int | None) -> Iterator[Item]:
+    """Yield the items, with a progress bar if standard error is a terminal."""
+    console = stderr_console()
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    if not console.is_terminal:
+        yield from items
+        return
+    with Progress(*columns, console=console, transient=True) as progress:
+        yield from progress.track(items, total=total, description=doing)
+
+
+def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out: Path, *, is_json: bool) -> None:
+    """Print what was written, and the metrics of the labeled records."""
+    skipped = f", {survey.num_skipped} of them empty and without a prediction" if survey.num_skipped else ""
+    lines, labeled = (
+        [f"Wrote {counted(survey.num_records, 'record')} to {plain(str(out))}{skipped}."],
+        survey.num_labeled,
+    )
+    summary: dict[str, Any] = {"out": str(out), **asdict(survey), "report": None}
+    screen = None
+    if isinstance(tally, AnswerTally):
+        found = wilson(tally.num_right, tally.num_answers)
+        summary["report"] = {"metrics": {"exact_match": asdict(found)}, "match": tally.match}
+        lines.append(
+            f"Exact match ({tally.match}) on {counted(labeled, 'reference answer')}: {100 * found.value:.1f} % "
+            f"[{100 * (found.low or 0):.1f}, {100 * (found.high or 0):.1f}] at 95 % confidence."
+        )
+    elif tally is not None and (counts := tally.counts()) is not None:
+        report = report_message(json.dumps(asdict(report_of(counts))), class_names(inference.task, inference.labels))
+        summary["report"] = to_json(report)
+        screen = metrics_screen(report, title=f"Results on {counted(labeled, 'labeled record')}")
+    else:
+        lines.append("No labels were read, so there are no metrics (`raflora docs predict`).")
+    print(json.dumps(summary, indent=2) if is_json else "\n".join(lines))
+    if screen is not None and not is_json:
+        print_screen(screen)

@@ -1,0 +1,125 @@
+"""The file of predictions: each input record with the model's output, as CSV, TSV or JSON Lines.
+
+The file appears only when it is complete.
+"""
+
+import csv
+import json
+import math
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from raflora.common.errors import ConfigError
+from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.prediction.results import Prediction
+
+_SEPARATORS = {".csv": ",", ".tsv": "\t", ".jsonl": ""}
+_FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # a spreadsheet evaluates a cell that starts so
+_SIGNED_NUMBER = re.compile(r"-[0-9]+([.,][0-9]+)?")
+_ROW = "row"
+_DIGITS = 6
+
+
+@dataclass(frozen=True)
+class OutputColumns:
+    """The columns of the file."""
+
+    task: str
+    labels: Sequence[str]
+    copied: Sequence[str]  # from the input
+    bulky: str = ""  # an input column of images or features, which is copied only where it holds a file name
+
+    @property
+    def predicted(self) -> Sequence[str]:
+        """The columns of the model's output."""
+        if self.task == "token-classification":
+            return ("entities",)
+        if self.task == "causal-lm":
+            return ("prediction",)
+        return ("prediction", "confidence", *(f"probability_{label}" for label in self.labels))
+
+    @property
+    def names(self) -> Sequence[str]:
+        """All columns. An input column with the name of another one gets the prefix `input_`."""
+        own, copied = {_ROW, *self.predicted}, list[str]()
+        for original in self.copied:
+            name = original
+            while name in own or (name != original and name in self.copied):
+                name = f"input_{name}"
+            copied.append(name)
+        return (_ROW, *copied, *self.predicted)
+
+    def cells(self, number: int, row: Row, prediction: Prediction | None) -> list[Any]:
+        """Return the values of one record. Those of the model are None if it was skipped."""
+        values = row.values
+        if self.bulky and not isinstance(cell := values.get(self.bulky), str):
+            values = {**values, self.bulky: cell.get("path") if isinstance(cell, Mapping) else None}
+        return [number, *map(values.get, self.copied), *self._output(prediction)]
+
+    def _output(self, prediction: Prediction | None) -> Sequence[Any]:
+        if prediction is None:
+            return [None] * len(self.predicted)
+        if self.task == "token-classification":
+            return [[asdict(each) | {"confidence": round(each.confidence, _DIGITS)} for each in prediction.entities]]
+        if self.task == "causal-lm":
+            return [prediction.text]
+        # Significant digits keep the ranking of small probabilities, which a rare class needs.
+        shares = [float(f"{share:.{_DIGITS + 2}g}") for share in prediction.probabilities.values()]
+        return [prediction.label, max(shares), *shares]
+
+
+def check_output(out: Path, source: Path) -> None:
+    """Raise ConfigError unless the predictions can be written to `out`."""
+    if out.suffix.lower() not in _SEPARATORS or out.is_dir():
+        raise ConfigError(f"--out {out}: expected a file that ends in {', '.join(_SEPARATORS)}")
+    if not out.parent.is_dir() or not os.access(out.parent, os.W_OK):
+        raise ConfigError(f"--out {out}: {out.parent} is not a folder that can be written to")
+    if out.exists() and source.exists() and out.samefile(source):
+        raise ConfigError(f"--out {out}: is the input file; choose another name")
+
+
+@contextmanager
+def writer_to(out: Path, names: Sequence[str]) -> Iterator[Callable[[Sequence[Any]], object]]:
+    """Yield a function that writes one record. `out` is replaced only if the block succeeds."""
+    separator, part = _SEPARATORS[out.suffix.lower()], out.with_name(f".{out.name}.{os.getpid()}.part")
+    # Without a byte-order mark, Excel reads UTF-8 as a legacy encoding.
+    encoding = "utf-8-sig" if separator else "utf-8"
+    try:
+        with part.open("w", encoding=encoding, errors="replace", newline="") as file:
+            if separator:
+                table = csv.writer(file, delimiter=separator, quoting=csv.QUOTE_NONNUMERIC)
+                csv.writer(file, delimiter=separator).writerow(map(spreadsheet_cell, names))
+                yield lambda cells: table.writerow(map(spreadsheet_cell, cells))
+            else:
+                yield lambda cells: file.write(_json(dict(zip(names, cells, strict=True))) + "\n")
+        part.replace(out)
+    finally:
+        part.unlink(missing_ok=True)
+
+
+def spreadsheet_cell(value: Any) -> str | float:
+    """Return a value as a CSV cell. A text that a spreadsheet would evaluate gets a leading apostrophe."""
+    if isinstance(value, int | float):
+        return "" if isinstance(value, float) and math.isnan(value) else value
+    if value is None or isinstance(value, bytes):
+        return ""
+    text = _json(value) if isinstance(value, list | tuple | Mapping) else str(value)
+    return f"'{text}" if _FORMULA.match(text) and not _SIGNED_NUMBER.fullmatch(text) else text
+
+
+def _json(value: Any) -> str:
+    return json.dumps(_plain(value), ensure_ascii=False, default=str)
+
+
+def _plain(value: Any) -> Any:
+    """Replace what JSON cannot hold, bytes and numbers that are not finite, with None."""
+    if isinstance(value, Mapping):
+        return {name: _plain(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(each) for each in value]
+    return None if isinstance(value, bytes) or (isinstance(value, float) and not math.isfinite(value)) else value

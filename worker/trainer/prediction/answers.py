@@ -1,0 +1,102 @@
+"""Inference with a language model: greedy generation from prompts that are formatted as in training."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from raflora.common.errors import ConfigError
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import Row, is_null, parse_literal
+from raflora.worker.trainer.measuring.generation import DecodingOptions, generate
+from raflora.worker.trainer.prediction.model import InferenceModel
+from raflora.worker.trainer.prediction.results import Prediction
+from raflora.worker.trainer.prediction.tally import AnswerTally
+from raflora.worker.trainer.tasks.language.answers import normalize_answer
+from raflora.worker.trainer.tasks.language.conversations import (
+    MESSAGES,
+    PROMPT_RESPONSE,
+    TEXT,
+    Conversation,
+    Instruction,
+    PlainText,
+    check_language_settings,
+    read_record,
+)
+from raflora.worker.trainer.tasks.language.tokens import Tokens
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.task import longest_input
+
+DEFAULT_NEW_TOKENS = 256
+_OPEN = "?"  # stands in for the answer, because the training code reads only answered records
+_INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: "text_column"}
+
+
+class AnswerRecords:
+    """The checks of a language model's records, which need the tokenizer but no weights."""
+
+    def __init__(self, tokens: Tokens, config: DataConfig, *, continues_text: bool) -> None:
+        """With `continues_text`, the model may have been trained on plain text, so a text column is a valid input."""
+        check_language_settings(config)
+        self.tokens, self.config = tokens, config
+        self._formats = (MESSAGES, PROMPT_RESPONSE, TEXT) if continues_text else (MESSAGES, PROMPT_RESPONSE)
+
+    def inputs(self, row: Row) -> Sequence[str]:
+        """See TaskRecords."""
+        return (_INPUTS[self._format(row)],)
+
+    def check(self, row: Row) -> None:
+        """See TaskRecords."""
+        self.prompt(row)
+
+    def reference(self, row: Row) -> str | None:
+        """See TaskRecords."""
+        record, is_answered = self._record(row)
+        return self.tokens.said(record, row.where) if is_answered else None
+
+    def prompt(self, row: Row) -> Sequence[int]:
+        """Return the tokens before the answer. Raises DataError."""
+        return self.tokens.of_prompt(self._record(row)[0], row.where)
+
+    def _format(self, row: Row) -> str:
+        if self.config.format != "auto":
+            return self.config.format
+        present = (kind for kind in self._formats if row.values.get(getattr(self.config, _INPUTS[kind])) is not None)
+        return next(present, PROMPT_RESPONSE)
+
+    def _record(self, row: Row) -> tuple[Instruction | Conversation, bool]:
+        """Return the record, and whether it has a reference answer."""
+        config, kind, values = self.config, self._format(row), row.values
+        if kind == MESSAGES and isinstance(turns := parse_literal(row[config.messages_column]), list) and turns:
+            added = {config.messages_column: [*turns, {"role": ASSISTANT, "content": _OPEN}]}
+            asked = read_record(replace(row, values={**values, **added}), config, kind)
+            if isinstance(asked, Conversation) and all(turn.role != ASSISTANT for turn in asked.messages[-2:-1]):
+                return asked, False
+        is_choice = values.get(config.choices_column) is not None and not is_null(values.get(config.answer_column))
+        is_open = kind == PROMPT_RESPONSE and is_null(values.get(config.response_column)) and not is_choice
+        record = read_record(
+            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row, config, kind
+        )
+        return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
+
+
+class AnswerWriter:
+    """A loaded language model."""
+
+    def __init__(self, model: InferenceModel, records: AnswerRecords, max_new_tokens: int | None) -> None:
+        """Raises ConfigError if the answers would leave no room for a prompt."""
+        longest = longest_input(model.base)
+        most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
+        if most >= longest:
+            raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
+        self._model, self._records = model, records
+        self._options = DecodingOptions(records.tokens.tokenizer, most, records.tokens.ends)
+
+    def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:
+        """See TaskModel."""
+        prompts = [self._records.prompt(row) for row in rows]
+        texts = generate(self._model, prompts, writer=self._options, batch=batch_size, report=lambda *_: None)
+        for row, text in zip(rows, texts, strict=True):
+            if tally is not None and (wanted := self._records.reference(row)) is not None:
+                expected = normalize_answer(tally.match, wanted)
+                tally.num_answers += 1
+                tally.num_right += expected is not None and normalize_answer(tally.match, text) == expected
+        return [Prediction(text=text) for text in texts]

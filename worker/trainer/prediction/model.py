@@ -1,0 +1,100 @@
+"""Loading of an exported adapter or merged model for inference. The base model must be the one that was trained on."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from peft import PeftModel
+from safetensors import SafetensorError
+from transformers import AutoConfig
+
+from raflora.common.errors import AdapterMismatch
+from raflora.worker.config import ModelConfig
+from raflora.worker.trainer.model.base_model import (
+    device_of,
+    digest_of_weights,
+    from_checkpoint,
+    is_quantized,
+    not_under,
+    resolve_folder,
+)
+from raflora.worker.trainer.model.merge import check_taken
+from raflora.worker.trainer.model.precision import with_gpu_dtype
+from raflora.worker.trainer.tasks.task import ModelError
+
+_SHOWN = 5  # names in an error message
+
+
+@dataclass(frozen=True)
+class ExportedModel:
+    """An export and the base model to apply it to."""
+
+    base: ModelConfig  # names the export's own folder if it is a merged model
+    adapter: Path | None  # None for a merged model
+    base_model_digest: str
+    task: str
+    labels: tuple[str, ...]  # empty for a language model, or if the labels are those of the checkpoint's head
+    modules_to_save: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class InferenceModel:
+    """A loaded model in evaluation mode."""
+
+    live: Any  # a transformers model, or a PEFT model around one
+    base: Any  # the transformers model
+    device: torch.device
+    folder: Path  # holds the tokenizer or the image processor
+
+
+def verified_folder(exported: ExportedModel) -> Path:
+    """Return the folder with the weights. Raises ModelError if they are not those that the adapter was trained on."""
+    device_of(exported.base)  # reports a missing GPU before anything is downloaded
+    try:
+        folder, wanted = resolve_folder(exported.base), exported.base_model_digest
+    except ModelError as error:
+        raise ModelError(f"base model {error}; name its folder or Hub ID with --model") from None
+    if exported.adapter is not None and wanted and (found := digest_of_weights(folder)) != wanted:
+        raise ModelError(
+            f"{exported.base.path}: is not the base model of {exported.adapter}: its weights have the digest {found}, "
+            f"but the federation trained on {wanted}; name exactly that model with --model and, on the Hub, --revision"
+        )
+    return folder
+
+
+def labels_of(exported: ExportedModel, folder: Path) -> tuple[str, ...]:
+    """Return the federation's labels, or else those of the checkpoint. Raises ModelError."""
+    if exported.labels or exported.task == "causal-lm":
+        return exported.labels
+    try:
+        found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label
+    except (OSError, ValueError, KeyError) as error:
+        raise ModelError(f"{folder}: its config.json cannot be used: {error}") from None
+    return tuple(str(found[number]) for number in sorted(found))
+
+
+def load_for_inference(exported: ExportedModel, folder: Path) -> InferenceModel:
+    """Load the model from its verified folder. Raises ModelError or AdapterMismatch."""
+    device = device_of(exported.base)
+    config = with_gpu_dtype(exported.base, folder, device, is_private=False)
+    dtype = "float32" if device.type == "cpu" and config.dtype == "auto" else config.dtype
+    base, new = from_checkpoint(folder, config, exported.task, exported.labels, dtype=dtype)
+    if missing := not_under(new, exported.modules_to_save if exported.adapter else ()):
+        raise ModelError(f"{config.path}: has no matching weights for {missing[:_SHOWN]}, and the export provides none")
+    live = base if exported.adapter is None else _with_adapter(base, exported.adapter)
+    if not is_quantized(base):
+        live.to(device)
+    return InferenceModel(live.eval(), base, device, folder)
+
+
+def _with_adapter(base: Any, adapter: Path) -> Any:
+    # `evaluation_mode` finds the device and the dtype through a trainable parameter, so there must be one.
+    try:
+        live = PeftModel.from_pretrained(base, str(adapter), torch_device="cpu", is_trainable=True)
+    except (RuntimeError, ValueError, KeyError, SafetensorError) as error:
+        raise AdapterMismatch(f"{adapter}: PEFT cannot apply it to the base model: {error}") from None
+    check_taken(live, adapter)
+    if is_quantized(base) or base.dtype != torch.float32:  # merging would round the adapter's changes away
+        return live
+    return live.merge_and_unload().requires_grad_()

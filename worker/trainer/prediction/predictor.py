@@ -1,0 +1,221 @@
+"""The predictor, which takes records through an exported model in windows of a fixed size."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import islice
+from os import PathLike, fspath
+from pathlib import Path
+from typing import Any, Protocol, overload
+
+import numpy as np
+from PIL import Image
+
+from raflora.common.errors import ConfigError
+from raflora.common.reports.counts import entity_types
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.names import Columns
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
+from raflora.worker.trainer.prediction.classes import Classifier, ClassRecords
+from raflora.worker.trainer.prediction.model import ExportedModel, labels_of, load_for_inference, verified_folder
+from raflora.worker.trainer.prediction.records import TaskRecords, check_record, is_skipped, rows_in
+from raflora.worker.trainer.prediction.results import Prediction
+from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, ENTITIES, FEATURES, IMAGES
+from raflora.worker.trainer.tasks.data import columns_of
+from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
+
+Tally = ClassTally | EntityTally | AnswerTally
+# Batches per window. A window is sorted by length, which saves padding. Images have one size and take much memory.
+_WINDOWS = {IMAGES: 1, CAUSAL_LM: 4}
+_TEXT_WINDOW = 32
+
+
+class TaskModel(Protocol):
+    """A loaded model of any task."""
+
+    def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
+        """Return a prediction for each record, and add those of the labeled records to the task's tally."""
+        ...
+
+
+class Inference:
+    """An export with verified weights, which are loaded on first use so that records can be checked before."""
+
+    def __init__(
+        self, exported: ExportedModel, config: DataConfig, *, batch_size: int, max_new_tokens: int | None = None
+    ) -> None:
+        """Raises ModelError if the base model is not the export's."""
+        self.task, self.config = task_named(exported.task).name, config
+        self._exported, self._batch_size, self._max_new_tokens = exported, batch_size, max_new_tokens
+        self._folder = verified_folder(exported)
+        self.labels = labels_of(exported, self._folder)
+
+    @cached_property
+    def records(self) -> TaskRecords:
+        """The task's view of a record. The modules of NER and of language models take seconds to import."""
+        if self.task == CAUSAL_LM:
+            from raflora.worker.trainer.prediction.answers import AnswerRecords  # noqa: PLC0415
+            from raflora.worker.trainer.tasks.language.tokens import Tokens  # noqa: PLC0415
+
+            is_plain = not self.config.chat and self.config.prompt_template == DataConfig().prompt_template
+            return AnswerRecords(Tokens(tokenizer_in(self._folder), self._folder), self.config, continues_text=is_plain)
+        if self.task == ENTITIES:
+            from raflora.worker.trainer.prediction.entities import EntityRecords  # noqa: PLC0415
+            from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation  # noqa: PLC0415
+
+            tokenizer, longest = tokenizer_in(self._folder), self.config.max_length
+            preparation = EntityPreparation(tokenizer, longest, Labels(self.labels), self.config)
+            return EntityRecords(preparation, self.labels, self.config)
+        return ClassRecords(self.task, self.labels, self.config)
+
+    @cached_property
+    def model(self) -> TaskModel:
+        """The loaded model. Raises ModelError, AdapterMismatch or ConfigError."""
+        records: Any = self.records
+        loaded = load_for_inference(self._exported, self._folder)
+        if self.task == CAUSAL_LM:
+            from raflora.worker.trainer.prediction.answers import AnswerWriter  # noqa: PLC0415
+
+            return AnswerWriter(loaded, records, self._max_new_tokens)
+        if self.task == ENTITIES:
+            from raflora.worker.trainer.prediction.entities import EntityFinder  # noqa: PLC0415
+
+            preparation: Any = task_named(self.task).prepare(self._folder, loaded.base, self.labels, self.config)
+            return EntityFinder(loaded, records, preparation)
+        return Classifier(loaded, records)
+
+    def rows_in(self, path: Path) -> Iterator[Row]:
+        """Yield the records of a file or a folder of images. Raises DataError."""
+        return rows_in(path, self.config, has_images=self.task == IMAGES)
+
+    def new_tally(self, match: str) -> Tally:
+        """Return an empty tally of the task's metrics."""
+        if isinstance(self.records, ClassRecords):
+            return ClassTally(self.records.reference)
+        return AnswerTally(match) if self.task == CAUSAL_LM else EntityTally(len(entity_types(self.labels)))
+
+    def run(self, rows: Iterable[Row], tally: Tally | None = None) -> Iterator[tuple[Row, Prediction | None]]:
+        """Yield each checked record with its prediction, or with None if it is skipped. Raises DataError."""
+        model, remaining = self.model, iter(rows)
+        while window := list(islice(remaining, self._batch_size * _WINDOWS.get(self.task, _TEXT_WINDOW))):
+            skips = [is_skipped(row, self.records) for row in window]
+            kept = [row for row, skip in zip(window, skips, strict=True) if not skip]
+            try:
+                found = iter(model.predict(kept, self._batch_size, tally) if kept else ())
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error):
+                    raise
+                raise ModelError(f"out of memory with batches of {self._batch_size}; lower the batch size") from None
+            yield from ((row, None if skip else next(found)) for row, skip in zip(window, skips, strict=True))
+
+
+class Predictor:
+    """An exported model that is ready to predict. `raflora.load` creates it.
+
+    Example:
+        >>> model = raflora.load("adapter")
+        >>> [each.label for each in model.predict(["Chest pain on exertion", "A rash on both arms"])]
+        ['cardiovascular', 'skin']
+    """
+
+    def __init__(self, inference: Inference) -> None:
+        self._inference = inference
+        self._columns = Columns(columns_of(inference.config))
+        _ = inference.model
+
+    @property
+    def task(self) -> str:
+        """The federation's task, such as "sequence-classification"."""
+        return self._inference.task
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The class names or NER tags. Empty for a language model."""
+        return self._inference.labels
+
+    @overload
+    def predict(self, inputs: str | bytes | Path | Image.Image | Mapping[str, Any]) -> Prediction: ...
+    @overload
+    def predict(self, inputs: Iterable[Any]) -> list[Prediction]: ...
+    def predict(self, inputs: Any) -> Prediction | list[Prediction]:
+        """Predict one input or many.
+
+        Args:
+            inputs: One text, image or record, or an iterable of inputs, or a pandas DataFrame. An input is a text or
+                a prompt, a pair of texts, a list of tokens, a list of chat messages, an image (a path, bytes, a
+                Pillow image or an array), a list of features, or a mapping with the columns of a data file.
+
+        Returns:
+            One prediction for a single text, image or record, and otherwise a list in the order of the inputs.
+
+        Raises:
+            DataError: An input is empty or does not fit the task.
+        """
+        if isinstance(inputs, str | bytes | PathLike | Image.Image | Mapping):
+            return next(self.stream([inputs]))
+        return list(self.stream(inputs))
+
+    def stream(self, inputs: Iterable[Any]) -> Iterator[Prediction]:
+        """Predict any number of inputs in constant memory.
+
+        Args:
+            inputs: An iterable of inputs as for `predict`. It is read a few batches ahead.
+
+        Returns:
+            An iterator over the predictions, in the order of the inputs.
+
+        Raises:
+            DataError: An input is empty or does not fit the task.
+        """
+        if isinstance(inputs, str | bytes | Mapping):
+            raise ConfigError("stream: expected an iterable of inputs; use predict for a single one")
+        items = inputs.to_dict("records") if hasattr(inputs, "iterrows") and hasattr(inputs, "to_dict") else inputs
+        return self._predictions(
+            Row(f"input {number}", Path(), self._values(item)) for number, item in enumerate(items)
+        )
+
+    def predict_file(self, path: str | PathLike[str]) -> Iterator[Prediction]:
+        """Predict the records of a file in constant memory.
+
+        Args:
+            path: A file in any format that a worker reads or, for an image model, a folder of images.
+
+        Returns:
+            An iterator over the predictions, in the order of the records.
+
+        Raises:
+            DataError: The file cannot be read, or a record is empty or does not fit the task.
+        """
+        return self._predictions(self._inference.rows_in(Path(path).expanduser()))
+
+    def _predictions(self, rows: Iterable[Row]) -> Iterator[Prediction]:
+        return (found or Prediction() for _, found in self._inference.run(map(self._checked, rows)))
+
+    def _checked(self, row: Row) -> Row:
+        if not is_skipped(row, self._inference.records):
+            check_record(row, self._inference.records)
+        return row
+
+    def _values(self, item: Any) -> Mapping[str, Any]:
+        """Return an input as the columns of a record."""
+        config, is_list = self._inference.config, isinstance(item, list | tuple)
+        if isinstance(item, Mapping):
+            return self._columns.record({str(name): value for name, value in item.items()})
+        if self.task == IMAGES:
+            image = Image.fromarray(item) if isinstance(item, np.ndarray) and item.dtype == np.uint8 else item
+            return {config.image_column: fspath(image) if isinstance(image, PathLike) else image}
+        if self.task == FEATURES:
+            return {config.feature_column: item}
+        if self.task == CAUSAL_LM:
+            plain = config.text_column if config.format == "text" else config.prompt_column
+            return {config.messages_column: list(item)} if is_list else {plain: item}
+        if self.task == ENTITIES:
+            return {config.tokens_column: list(item)} if is_list else {config.text_column: item}
+        if config.text_pair_column is None:
+            return {config.text_column: item}
+        if not is_list or len(item) != 2:
+            raise DataError(f"{item!r:.60}: this model reads two texts; a pair is expected")
+        return dict(zip((config.text_column, config.text_pair_column), item, strict=True))
