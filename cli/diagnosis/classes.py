@@ -10,6 +10,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import LabelColumn
 from raflora.worker.trainer.tasks.legacy_labels import read_with_legacy_labels
@@ -37,11 +38,13 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
     files = [path for path in paths if kind_of(path) in FILE_KINDS and path.is_file()]
 
     def read(names: Sequence[str]) -> None:
-        column = LabelColumn(data.label_column, names)
+        column = LabelColumn(data.label_column, names, one_hot=data.one_hot)
         for path in files:
-            for row in islice(read_rows(path, columns_of(data)), _MOST_ROWS):
-                if not is_rejected(row, label_column=data.label_column):
-                    column.number(row)
+            rows = islice(read_rows(path, columns_of(data)), _MOST_ROWS)
+            table = Table(task, names, [r for r in rows if not is_rejected(r, label_column=data.label_column)], data)
+            check_class_order(table)
+            for row in filled_records(table) if data.skip_empty else table.rows:
+                column.number(row)
 
     try:
         _, numbers = read_with_legacy_labels(read, labels, config.state_dir)

@@ -27,7 +27,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
 from raflora.worker.auth.identity import lock_state_dir
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.guard import policy, validation
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import HandshakeResult
@@ -37,6 +37,7 @@ from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.supervision.custom_script import check_script
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
+from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import LabelColumn
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
@@ -91,9 +92,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     draft = settings_of(
         WorkerConfig, None, overrides=(*initial, f"model.path={_toml_string(joining.model or '?')}", *set_)
     )
-    rows = _sample_rows(
-        joining.data, _explicit_columns(draft)
-    )  # read first, so that bad data does not use up the token
+    rows = _sample_rows(joining.data, draft.data)  # read first, so that bad data does not use up the token
     effective = with_policy_file(draft)
     welcome = await _fetch_welcome(effective)
     found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft), draft.data)
@@ -144,12 +143,12 @@ def _token_in(given: str) -> tuple[JoinToken, Path | None]:
     return parse_join_token(given), None
 
 
-def _sample_rows(data: Path, chosen: Mapping[str, str]) -> list[Row]:
+def _sample_rows(data: Path, config: DataConfig) -> list[Row]:
     """Return the first records, for column detection. Image folders and Hub datasets return no records."""
     if kind_of(data) not in FILE_KINDS:
         return []
     try:
-        rows = list(islice(read_rows(data.expanduser(), ("text", "label", "image", *chosen.values())), _SAMPLE_ROWS))
+        rows = list(islice(read_rows(data.expanduser(), columns_of(config)), _SAMPLE_ROWS))
     except DataError as error:
         raise ConfigError(str(error)) from None
     if not rows:

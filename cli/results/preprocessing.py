@@ -58,7 +58,7 @@ def preprocessing_warnings(origin: Origin) -> Iterator[str]:
             "the preprocessing of the most training examples, so it may not reproduce the other sites' metrics"
         )
     if origin.preprocessing is not None and origin.preprocessing.prompt_format in (TEMPLATE, PLAIN_TEXT):
-        yield "note: this model was not trained through a chat template; prompt it as the code above does, not as a chat"
+        yield "note: this model was not trained through a chat template; prompt it as the code above does"
 
 
 def write_into_merged(folder: Path, origin: Origin) -> None:

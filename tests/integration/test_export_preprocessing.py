@@ -141,7 +141,9 @@ async def test_an_export_reproduces_the_reported_loss(
         await work(site(tmp_path, "ada", address, case.data))
         status = (await observer.status.GetStatus(pb.GetStatusRequest())).status
         adapter = await asyncio.to_thread(exported, capsys, tmp_path / "adapter", "--coordinator", address, *base)
-    merged = exported(capsys, tmp_path / "merged", "--from", tmp_path / "adapter", "--merged", *base)
+    merged = await asyncio.to_thread(
+        exported, capsys, tmp_path / "merged", "--from", tmp_path / "adapter", "--merged", *base
+    )
 
     tested = [json.loads(line) for line in (tmp_path / "test.jsonl").read_text().splitlines()]
     for lines in (adapter, merged):

@@ -103,13 +103,24 @@ def test_unread_input_stops_a_join_and_warns_a_worker_until_either_advice_is_fol
         {"lung": [1, 0], "skin": [0, 1]},
         {"label_skin": [False, True], "label_lung": [True, False]},
         {"Lung": ["x", ""], "Skin": ["", "x"]},
-        {"is_lung": ["1", "0"]},
+        {"is_lung": ["1.0E+00", "0,0"]},
     ],
 )
 def test_a_column_for_each_class_is_read_by_its_name(marks: dict[str, list[Any]]) -> None:
     records = table(text=NOTES, **marks)
     assert joined(TEXTS, records).one_hot
     assert [LabelColumn("label", ORGANS, one_hot=True).number(row) for row in records] == [0, 1]
+
+
+def test_class_columns_with_other_names_get_no_flag_that_could_swap_the_classes() -> None:
+    with pytest.raises(ConfigError, match="pulmonary and dermal seem to mark one class each") as refused:
+        joined(TEXTS, table(text=NOTES, pulmonary=["1", "0"], dermal=["0", "1"]))
+    assert "--set" not in str(refused.value)
+
+
+def test_a_column_of_numbers_is_not_taken_for_the_text() -> None:
+    with pytest.raises(ConfigError, match="no column contains text"):
+        joined(TEXTS, table(id=["17", "18"], label=ORGANS))
 
 
 def test_several_classes_in_one_record_are_refused() -> None:

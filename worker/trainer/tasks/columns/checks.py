@@ -24,7 +24,13 @@ from raflora.worker.trainer.tasks.columns.contents import (
 )
 from raflora.worker.trainer.tasks.columns.one_hot import class_columns, indicator_columns, is_unmarked
 from raflora.worker.trainer.tasks.labels import Labels
-from raflora.worker.trainer.tasks.language.conversations import MESSAGES, PROMPT_RESPONSE, columns_not_read, format_of
+from raflora.worker.trainer.tasks.language.conversations import (
+    MESSAGES,
+    PROMPT_RESPONSE,
+    TEXT,
+    columns_not_read,
+    format_of,
+)
 
 TEXTS, IMAGES, CAUSAL_LM = "sequence-classification", "image-classification", "causal-lm"
 ENTITIES, FEATURES = "token-classification", "feature-classification"
@@ -197,8 +203,8 @@ def _repeats(table: Table, name: str) -> bool:
         own = " ".join(strings_in(row.values[name])).strip()
         others = [text.strip() for each in read for text in strings_in(row.values.get(each)) if text.strip()]
         is_rendering = table.task == CAUSAL_LM and len(others) > 1 and all(text in own for text in others[-2:])
-        is_turn = table.format == MESSAGES and any(own in text for text in others)
-        return own in others or is_rendering or is_turn or classes.named_by(own, may_be_place=False) is not None
+        is_part = table.format in (MESSAGES, TEXT) and any(own in text for text in others)
+        return own in others or is_rendering or is_part or classes.named_by(own, may_be_place=False) is not None
 
     return all(map(is_repeated, filled_rows(table.rows, name)))
 
@@ -212,7 +218,7 @@ def _advice_to_read(table: Table, texts: Sequence[str]) -> str:
         use = f"to read {first!r} after {config.text_column!r}: {flags}"
     elif table.format == PROMPT_RESPONSE and config.context_column is None:
         use = f"to append {first!r} to the prompt: {setting('context_column', first)}"
-    elif table.format and table.format not in (PROMPT_RESPONSE, MESSAGES):
+    elif table.format == TEXT:
         flags = f"{setting('prompt_column', config.text_column)} {setting('response_column', first)}"
         use = f"to train {first!r} as the response to {config.text_column!r}: {flags}"
     else:

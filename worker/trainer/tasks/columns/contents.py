@@ -75,6 +75,11 @@ def holds_strings(rows: Sequence[Row], name: str) -> bool:
     return 2 * sum(isinstance(cell, str) for cell in cells) > len(cells)
 
 
+def has_letters(rows: Sequence[Row], name: str) -> bool:
+    """Return whether a column holds any letter. In a CSV file, numbers are strings too."""
+    return any(char.isalpha() for row in filled_rows(rows, name) for char in str(row.values[name]))
+
+
 def strings_in(cell: Any, depth: int = 3) -> Iterator[str]:
     """Yield the strings in a cell, including those inside lists and objects."""
     if isinstance(cell, str):

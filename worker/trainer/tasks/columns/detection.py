@@ -22,7 +22,7 @@ from raflora.worker.trainer.tasks.columns.checks import (
     setting,
     unread_input,
 )
-from raflora.worker.trainer.tasks.columns.one_hot import indicator_columns, marked_class
+from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, indicator_columns, marked_class
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 
 _SAMPLE = 1000  # records from which settings are suggested
@@ -176,9 +176,7 @@ def _class_column(table: Table, names: Sequence[str]) -> str:
     if label and any(len({classes.named_by(row.values.get(n)) for n in (label, *found)}) > 1 for row in table.rows):
         found = [label, *found]
     if len(found) > 1:
-        indices = "" if set(found) <= set(by_name) else f" (numbers are read as {_index_meanings(table.labels)})"
-        choices = " or ".join(setting("label_column", name) for name in found)
-        raise ConfigError(f"data: columns {' and '.join(found)} each contain classes{indices}; choose one: {choices}")
+        raise ConfigError(_ambiguity(table, found, are_indices=not by_name, has_indices=not set(found) <= set(by_name)))
     rivals = [name for name in names if normalize_name(name) in contents.LABEL_WORDS and name not in by_index]
     if not by_name:
         _check_nearest(table, [name for name in names if name not in found])
@@ -193,6 +191,19 @@ def _class_column(table: Table, names: Sequence[str]) -> str:
             f"{classes}; correct them, or if {found[0]!r} is the label: {setting('label_column', found[0])}"
         )
     return found[0]
+
+
+def _ambiguity(table: Table, found: Sequence[str], *, are_indices: bool, has_indices: bool) -> str:
+    """Return the message for several columns that could hold the classes."""
+    listed = " and ".join(found)
+    if are_indices and are_exclusive(table.rows, found):  # any one of them, read as indices, could swap the classes
+        return (
+            f"data: columns {listed} seem to mark one class each; give them the names of the federation's classes "
+            f"({', '.join(table.labels)}) in the file's first row, or set data.label_column if one holds class indices"
+        )
+    indices = f" (numbers are read as {_index_meanings(table.labels)})" if has_indices else ""
+    choices = " or ".join(setting("label_column", name) for name in found)
+    return f"data: columns {listed} each contain classes{indices}; choose one: {choices}"
 
 
 def _class_candidates(table: Table, names: Sequence[str], *, by_index: bool) -> list[str]:
@@ -231,6 +242,7 @@ def _text_columns(table: Table, chosen: Mapping[str, str], names: Sequence[str])
         if first and second:
             return {"text_column": first, "text_pair_column": second}
     strings = [name for name in names if contents.holds_strings(table.rows, name)]
+    strings = [name for name in strings if contents.has_letters(table.rows, name)]
     texts = [name for name in strings if contents.holds_text(table.rows, name)] or strings
     if not (texts or _first_named(("text",), names)):
         raise ConfigError(f"data: no column contains text; the columns are {', '.join(names)}")

@@ -9,15 +9,21 @@ from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null
 
 _MARKS = {
-    **dict.fromkeys(("1", "1.0", "1,0", "1.00", "1,00", "true", "t", "yes", "y", "x", "wahr", "vrai"), True),
-    **dict.fromkeys(("0", "0.0", "0,0", "0.00", "0,00", "false", "f", "no", "n", "falsch", "faux"), False),
+    **dict.fromkeys(("true", "t", "yes", "y", "x", "wahr", "vrai"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "falsch", "faux"), False),
 }
 _NEGATIONS = frozenset({"no", "not", "non", "without"})
 
 
 def mark_in(cell: Any) -> bool | None:
     """Return whether a cell marks its class, or None if it holds something else. An empty cell marks nothing."""
-    return False if is_null(cell, may_lack=True) else _MARKS.get(normalize_name(str(cell)))
+    if is_null(cell, may_lack=True):
+        return False
+    text = normalize_name(str(cell))
+    try:
+        return {0.0: False, 1.0: True}.get(float(text.replace(",", ".")))
+    except ValueError:
+        return _MARKS.get(text)
 
 
 @lru_cache
@@ -41,6 +47,12 @@ def indicator_columns(rows: Sequence[Row], names: Iterable[str], labels: Sequenc
     columns = class_columns(tuple(names), tuple(labels))
     marks = [mark_in(row.values.get(name)) for row in rows for name in columns]
     return columns if any(marks) and 2 * marks.count(None) < len(marks) else {}
+
+
+def are_exclusive(rows: Sequence[Row], names: Sequence[str]) -> bool:
+    """Return whether these columns hold only marks, and most records mark exactly one of them."""
+    marks = [[mark_in(row.values.get(name)) for name in names] for row in rows]
+    return all(None not in each for each in marks) and 2 * sum(each.count(True) == 1 for each in marks) > len(marks)
 
 
 def marked_class(row: Row, labels: Sequence[str]) -> int:
