@@ -334,7 +334,7 @@ def test_a_model_whose_head_does_more_than_trl_knows_is_refused(llama: Path, mon
 
     def louder(*args: Any, labels: Any = None, **rest: Any) -> Any:
         found = own(*args, labels=labels, **rest)
-        found.loss = found.loss * 1.01
+        found.loss = None if found.loss is None else found.loss * 1.01
         return found
 
     monkeypatch.setattr(model, "forward", louder)

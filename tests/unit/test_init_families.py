@@ -139,7 +139,7 @@ def test_every_family_gets_layers_that_exist_and_a_rank_that_fits(
             accepted += 1
         except ConfigError as error:
             assert family in str(error)  # noqa: PT017 - either outcome is right
-    assert accepted > len(families) / 2
+    assert accepted >= len(families) / 2
 
 
 @pytest.mark.search

@@ -70,6 +70,11 @@ def is_rejected(row: Row, *, label_column: str = "") -> bool:
     )
 
 
+def is_review_status(row: Row, column: str) -> bool:
+    """Return whether the cell holds an annotation tool's verdict on the record."""
+    return _word_in(row, column) in _verdicts_in(column)
+
+
 def _verdicts_in(column: str) -> Mapping[str, bool]:
     return _TOOLS.get(normalize_name(column).rpartition(".")[2], {})
 

@@ -96,7 +96,7 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
         raise ModelError(
             f"{config.path}: cannot be built for {order.task} with the installed packages: {message}"
         ) from None
-    except (OSError, ValueError, KeyError, RuntimeError, TypeError) as error:
+    except (OSError, ValueError, KeyError, RuntimeError, TypeError, AttributeError, AssertionError) as error:
         if isinstance(error.__cause__, HFValidationError):
             raise ModelError(f"{config.path}: neither a folder nor a hub id: {not_found_hint(config.path)}") from None
         nowhere = "" if path.is_dir() else f"{not_found_hint(config.path)}; "

@@ -107,8 +107,9 @@ class Table:
 def unread_input(table: Table) -> str:
     """Return a message with advice about the unread columns that look like model input, or "" if there are none."""
     config, rows = table.config, table.rows
-    if table.task == FEATURES or (table.task == CAUSAL_LM and not table.format):
-        return ""  # features stand for the other columns, and records without a format are rejected
+    # Features stand for the other columns, a custom script reads its own, and records without a format are rejected.
+    if table.task not in (TEXTS, IMAGES, ENTITIES) and not table.format:
+        return ""
     ignored = set(map(normalize_name, config.ignore_columns))
     unread = [name for name in table.unread if normalize_name(name) not in ignored]
     media = [name for name in unread if holds_media(rows, name) and not _names_the_image(table, name)]

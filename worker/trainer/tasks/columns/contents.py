@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Any
 
 from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.review_status import is_review_status
 from raflora.worker.readers.rows import Row, is_null, unwrapped
 
 PROMPT_NAMES = ("prompt", "instruction", "question", "input", "query", "problem")
@@ -59,7 +60,8 @@ def holds_media(rows: Sequence[Row], name: str) -> bool:
 
 def holds_text(rows: Sequence[Row], name: str) -> bool:
     """Return whether a column holds free text, as opposed to identifiers, dates, categories or numbers."""
-    texts = [" ".join(strings_in(row.values[name]))[:_LOOKED_AT] for row in filled_rows(rows, name)]
+    filled = [row for row in filled_rows(rows, name) if not is_review_status(row, name)]
+    texts = [" ".join(strings_in(row.values[name]))[:_LOOKED_AT] for row in filled]
     num_words = sum(len(_WORD.findall(text)) for text in texts)
     if normalize_name(name) in _INPUT_NAMES:
         return num_words > 0

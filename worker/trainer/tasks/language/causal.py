@@ -278,11 +278,8 @@ def _check_looks_back(model: Any) -> None:
     if getattr(model, "is_quantized", False):
         return  # 8-bit layers choose their outliers over the whole sequence
     tokens, half = _tokens_to_try(model, 2 * _TRIED_TOKENS), _TRIED_TOKENS // 2
-    endings = (tokens[:, half:_TRIED_TOKENS], tokens[:, -half:])
-    one, other = (
-        model(input_ids=torch.cat([tokens[:, :half], ending], dim=1), use_cache=False).logits[:, :half].float()
-        for ending in endings
-    )
+    texts = (tokens[:, :_TRIED_TOKENS], torch.cat([tokens[:, :half], tokens[:, -half:]], dim=1))
+    one, other = (model(input_ids=ids, use_cache=False).logits[:, :half].float() for ids in texts)
     if float((one - other).abs().max()) > max(32 * torch.finfo(model.dtype).eps, _ROUNDING) * float(one.abs().max()):
         raise ModelError(
             f"{type(model).__name__}: this model attends in both directions, so it would see the later tokens that "
