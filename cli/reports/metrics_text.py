@@ -139,7 +139,8 @@ def _weakest_first(report: pb.MetricsReport) -> list[pb.ClassMetrics]:
 
 def _summary(report: pb.MetricsReport) -> Iterator[str]:
     unit = "entities" if report.of_entities else "test records"
-    yield f"Measured on {report.num_examples:,} {unit} from {report.reporting_sites} of {report.sites} sites."
+    sites = f" from {report.reporting_sites} of {report.sites} sites" if report.sites else ""
+    yield f"Measured on {report.num_examples:,} {unit}{sites}."
     is_binary = report.HasField("positive_class")
     chosen = [report.classes[report.positive_class]] if is_binary else _weakest_first(report)[:_MAX_SPELLED_OUT]
     for one in (one for one in chosen if "sensitivity" in one.metrics):
