@@ -17,10 +17,10 @@ class DashboardState:
     heard_at: float = field(default_factory=time.monotonic)  # when the last status arrived
     trouble: str = "The coordinator has not responded yet."  # why no updates arrive; empty while connected
     clients: Sequence[pb.ClientSummary] = ()
-    data: pb.DataReport | None = None  # None if the coordinator has no data report
     history: History = field(default_factory=History)
     past: str = ""  # identifies the history, and changes when the history is reset
     version: int = 0  # incremented on every change
+    data: pb.DataReport | None = None  # None if the coordinator has no data report
 
     def __post_init__(self) -> None:
         self.past = secrets.token_hex(4)
