@@ -349,6 +349,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             match=wanted.match,
             max_examples=wanted.max_examples,
             max_count_bytes=max_count_bytes(self._service.engine.state),
+            metric=wanted.metric_of(self._service.config.model.task),
         )
 
     def _message_of(self, task: Task) -> pb.Task:
@@ -362,7 +363,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             adapter=_reference(task.slice),
             remainder=None if task.remainder is None else _reference(task.remainder),
             plan=pb.TrainingPlan(**{name.lower(): value for name, value in asdict(task.plan).items()}),
-            evaluation=self._evaluation() if task.kind is Kind.EVALUATE else None,
+            evaluation=self._evaluation(),
             deadline_seconds=task.deadline_seconds,
             manifest_digest=self._service.foundation.known_manifest.digest,
             num_rounds=self._service.engine.state.known_rules.num_rounds,

@@ -15,7 +15,7 @@ import torch
 from transformers import EvalPrediction
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
-from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics
+from raflora.common.lora.head_statistics import HeadStatistics
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.telemetry.metric_names import SCORES, WHOLE_ANSWERS
 from raflora.simulation.clients.local_work import (
@@ -101,7 +101,7 @@ class TorchWork:
             task.layer,
             collator=self._examples.collator,
             batch_size=EvaluationOptions(None, _ignore_progress).batch,
-            min_records=MIN_CLASS_RECORDS,
+            min_records=task.min_records,
             report=_ignore_progress,
         )
 

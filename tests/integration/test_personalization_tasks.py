@@ -54,7 +54,9 @@ async def test_generated_answers_are_judged_by_exact_match(tmp_path: Path, capsy
     tiny_llama(tmp_path / "model")
     records = [{"prompt": "Who?", "response": f"How many does {name}"} for name in ["Ada", "Bob", "Cleo"] * 8]
     plan = {"evaluation__method": "generation", "evaluation__match": "exact", "evaluation__max_new_tokens": 8}
-    gain, metrics = await federated(tmp_path, records, model__task="causal-lm", model__labels=[], adapter__modules_to_save=[], **plan)
+    gain, metrics = await federated(
+        tmp_path, records, model__task="causal-lm", model__labels=[], adapter__modules_to_save=[], **plan
+    )
     assert gain.together == pytest.approx(metrics["exact_match"])
     assert max(gain.alone, gain.home) < 0.34 < metrics["token_accuracy"]
     assert "% exact match (" in gain.sentence

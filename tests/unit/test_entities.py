@@ -24,7 +24,7 @@ from raflora.worker.trainer import process
 from raflora.worker.trainer.measuring.dry_run import load_dry_run_setup, measure
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer.tasks.entities.recognition import TokenClassification, _Entities, as_iob2
+from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation, TokenClassification, as_iob2
 from raflora.worker.trainer.tasks.entities.spans import spans_in
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer_protocol import DryRun, Evaluate, Evaluated, Load, ModelOrder, Train, Trained, to_line
@@ -160,7 +160,7 @@ def learnt(vocabulary: Sequence[str], record: dict[str, Any]) -> list[tuple[str,
     """The tokens and labels of a record for a BERT with this vocabulary."""
     known = {sign: number for number, sign in enumerate(["[UNK]", *dict.fromkeys(vocabulary)])}
     tokenizer = BertTokenizer(vocab=known, do_lower_case=False)
-    entities = _Entities(tokenizer, 512, Labels(("O", "B-PER", "I-PER")), DataConfig(train="a.jsonl"))
+    entities = EntityPreparation(tokenizer, 512, Labels(("O", "B-PER", "I-PER")), DataConfig(train="a.jsonl"))
     example = next(entities._pieces(Row("line 1", Path(), record)))
     tokens = tokenizer.convert_ids_to_tokens(example["input_ids"])
     return [pair for pair in zip(tokens, example["labels"], strict=True) if pair[0] not in ("[CLS]", "[SEP]")]

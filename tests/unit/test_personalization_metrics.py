@@ -79,7 +79,11 @@ def test_the_own_head_learns_from_one_or_two_records_per_class(per_class: int, h
     train, test = (means[labels] + generator.normal(0, 0.3, (len(labels), 32)) for _ in range(2))
     marks = np.eye(77)[labels]
     statistics = HeadStatistics(marks.sum(axis=0), marks.T @ train, train.T @ train)
-    adapter = with_own_head(initial_adapter(AdapterSpec((ModuleShape("q", 2, 2),), ()), 1, 0), OutputLayer("head", 77, 32, has_bias), statistics)
+    adapter = with_own_head(
+        initial_adapter(AdapterSpec((ModuleShape("q", 2, 2),), ()), 1, 0),
+        OutputLayer("head", 77, 32, has_bias),
+        statistics,
+    )
     assert adapter is not None
     found = (test @ adapter.tensors["head.weight"].T + adapter.tensors.get("head.bias", 0)).argmax(axis=1)
     assert np.mean(found == labels) > 0.9

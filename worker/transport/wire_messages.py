@@ -189,6 +189,7 @@ def task_of(task: pb.Task) -> Task:
             max_new_tokens=task.evaluation.max_new_tokens,
             match=task.evaluation.match or "exact",
             max_examples=task.evaluation.max_examples,
+            metric=task.evaluation.metric,
         ),
         remainder=_blob_of(task.remainder) if task.HasField("remainder") else None,
         masked=_masked(task.masked) if task.HasField("masked") else None,

@@ -410,18 +410,20 @@ class MaskedMember(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., keys: _Optional[bytes] = ..., sealed: _Optional[bytes] = ..., has_arrived: bool = ...) -> None: ...
 
 class EvaluationPlan(_message.Message):
-    __slots__ = ("method", "max_new_tokens", "match", "max_examples", "max_count_bytes")
+    __slots__ = ("method", "max_new_tokens", "match", "max_examples", "max_count_bytes", "metric")
     METHOD_FIELD_NUMBER: _ClassVar[int]
     MAX_NEW_TOKENS_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     MAX_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     MAX_COUNT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    METRIC_FIELD_NUMBER: _ClassVar[int]
     method: str
     max_new_tokens: int
     match: str
     max_examples: int
     max_count_bytes: int
-    def __init__(self, method: _Optional[str] = ..., max_new_tokens: _Optional[int] = ..., match: _Optional[str] = ..., max_examples: _Optional[int] = ..., max_count_bytes: _Optional[int] = ...) -> None: ...
+    metric: str
+    def __init__(self, method: _Optional[str] = ..., max_new_tokens: _Optional[int] = ..., match: _Optional[str] = ..., max_examples: _Optional[int] = ..., max_count_bytes: _Optional[int] = ..., metric: _Optional[str] = ...) -> None: ...
 
 class BlobReference(_message.Message):
     __slots__ = ("digest", "size_bytes")

@@ -67,7 +67,7 @@ class TokenTrainer(ExactTrainer):
             return loss, None, labels
         model: Any = self.model
         names = [name for _, name in sorted(model.config.id2label.items())]
-        by_type = functional.one_hot(torch.tensor(_types_of_tags(names))).float()  # [tags, types + 1]
+        by_type = functional.one_hot(torch.tensor(types_of_tags(names))).float()  # [tags, types + 1]
         return loss, (logits.argmax(-1), logits.cpu().float().softmax(-1) @ by_type), labels
 
 
@@ -92,7 +92,7 @@ class TokenClassification:
             )
         pad_with_eos(tokenizer, model.config)
         pad_on_right(tokenizer, model)
-        return _Entities(tokenizer, longest_input(model), Labels(labels), config)
+        return EntityPreparation(tokenizer, longest_input(model), Labels(labels), config)
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return entity-level F1, precision and recall. A match needs the right type and exact boundaries."""
@@ -121,7 +121,7 @@ class TokenClassification:
         tags = np.asarray(prediction.label_ids)
         outputs: Any = prediction.predictions
         probabilities = np.asarray(outputs[1])[tags >= 0].clip(0, 1)
-        true_types = np.asarray(_types_of_tags(self._labels))[tags[tags >= 0]]
+        true_types = np.asarray(types_of_tags(self._labels))[tags[tags >= 0]]
         return count_entities(texts, len(places), limits, (probabilities, true_types))
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:
@@ -146,7 +146,7 @@ class TokenClassification:
         return torch.div(losses.sum(dim=1), labels.ne(IGNORE_INDEX).sum(dim=1).clamp_min(1))
 
 
-class _Entities:
+class EntityPreparation:
     """The preparation for NER. An example has `input_ids` and a label for the first token of every word."""
 
     def __init__(self, tokenizer: Any, longest: int, labels: Labels, config: DataConfig) -> None:
@@ -191,9 +191,13 @@ class _Entities:
         """See DescribesPreprocessing."""
         return Preprocessing(max_length=self._max_length)
 
-    def _pieces(self, row: Row) -> Iterator[Example]:
+    def tagged(self, row: Row) -> tuple[str, dict[int, int]]:
+        """Return the model's input text, and each word's tag index by its offset. Raises DataError."""
         text, words = self._read(row)
-        numbers = {begin: self._number(row, tag) for begin, tag in words}
+        return text, {begin: self._number(row, tag) for begin, tag in words}
+
+    def chunks(self, text: str) -> Iterator[tuple[Example, list[int]]]:
+        """Yield the model input for each chunk of a text, and its tokens' offsets, which are -1 for special tokens."""
         tokens = self._tokenizer(
             text,
             truncation=True,
@@ -202,14 +206,18 @@ class _Entities:
             return_offsets_mapping=True,
         )
         for place, ids in enumerate(tokens["input_ids"]):
-            begins = (_begin_of(text, *span) for span in tokens["offset_mapping"][place])
-            labels = [numbers.get(begin, IGNORE_INDEX) for begin in begins]
-            yield {"input_ids": ids, "attention_mask": tokens["attention_mask"][place], "labels": labels}
+            begins = [_begin_of(text, *span) for span in tokens["offset_mapping"][place]]
+            yield {"input_ids": ids, "attention_mask": tokens["attention_mask"][place]}, begins
+
+    def _pieces(self, row: Row) -> Iterator[Example]:
+        text, numbers = self.tagged(row)
+        for chunk, begins in self.chunks(text):
+            yield {**chunk, "labels": [numbers.get(begin, IGNORE_INDEX) for begin in begins]}
 
     def _read(self, row: Row) -> tuple[str, list[Word]]:
         """Return the text and its tagged words. Raises DataError."""
         config = self._config
-        if _is_a_text(row, config):
+        if is_a_text(row, config):
             text = row.text(config.text_column)
             return self._tagged_words(text, spans_in(row, text, config.spans_column))
         tokens, tags = parse_literal(row[config.tokens_column]), parse_literal(row[config.tags_column])
@@ -279,7 +287,7 @@ def _predicted_tags(prediction: EvalPrediction) -> Any:
     return np.asarray(found[0] if isinstance(found, tuple) else found)
 
 
-def _types_of_tags(tags: Sequence[str]) -> list[int]:
+def types_of_tags(tags: Sequence[str]) -> list[int]:
     """Return the index of each tag's entity type. The index after the last type means no entity."""
     kinds = entity_types(tags)
     return [len(kinds) if tag == OUTSIDE else kinds.index(tag[2:]) for tag in tags]
@@ -294,7 +302,7 @@ def _f1(found: set[Span], true: set[Span]) -> float:
     return 2 * len(found & true) / (len(found) + len(true)) if found or true else 1.0
 
 
-def _is_a_text(row: Row, config: DataConfig) -> bool:
+def is_a_text(row: Row, config: DataConfig) -> bool:
     """Return whether a record holds a raw text. Prodigy also exports the tokens, as objects without tags."""
     if config.text_column not in row.values:
         return False
