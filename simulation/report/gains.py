@@ -91,7 +91,7 @@ def gains_table(summaries: Sequence[GainSummary]) -> str:
         return ""
     caption = (
         "Does each client benefit? Accuracy on each client's own test split, mean over clients. Local-only: trained "
-        "from the original base model, at the client's rank, the best of up to three attempts. Selected: the adapter that "
+        "from the original base model, at the client's rank, the best of three attempts. Selected: the adapter that "
         "each client picks among the three on its validation split. Significantly worse: clients, over all seeds, "
         "whose selected adapter is worse than local-only by more than the 95 % confidence interval on their test split."
     )
