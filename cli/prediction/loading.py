@@ -74,13 +74,13 @@ def load(
 
     Raises:
         ConfigError: The folder is not the export of a built-in task, or an argument is invalid.
-        ModelError: The base model cannot be loaded, or is not the one that the adapter was trained on.
+        RafloraError: With the reason "model_error", if the base model cannot be loaded or is not the export's.
         AdapterMismatch: The adapter's files are damaged.
 
-    Example:
+    Examples:
         >>> model = raflora.load("adapter")
-        >>> model.predict("Chest pain on exertion").label
-        'cardiovascular'
+        >>> model.predict("a good film").label in model.labels
+        True
     """
     if batch_size < 1 or (max_new_tokens is not None and max_new_tokens < 1):
         raise ConfigError(f"batch_size {batch_size} and max_new_tokens {max_new_tokens}: each must be at least 1")

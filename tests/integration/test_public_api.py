@@ -17,10 +17,12 @@ from coordinators import serving
 from own_sites import EXAMPLES, Tiny, beside, custom_federation, fit, site_file, take_part
 from own_trainer import HEAD, trainer_of
 from peft import LoraConfig, get_peft_model
-from tiny_models import save_bert
+from random_exports import exported
+from tiny_models import MOODS, save_bert
 from transformers import PrinterCallback
 
 import raflora
+from raflora.common.reports.preprocessing import Preprocessing
 
 pytestmark = pytest.mark.torch
 
@@ -78,6 +80,7 @@ OFFLINE = with_examples("merge", "AdapterState", "MergedAdapter", "MergeReport",
 WITH_A_LOOP = with_examples("join", "Site", "Round")
 WITH_A_TRAINER = with_examples("federate")
 AFTER_TRAINING = with_examples("status", "Status")
+WITH_AN_EXPORT = with_examples("load", "Predictor", "Prediction", "Entity")
 
 
 @pytest.fixture(autouse=True)
@@ -97,7 +100,8 @@ def test_every_function_and_class_has_an_example(name: str) -> None:
 
 
 def test_every_example_is_run_by_a_test() -> None:
-    assert sorted(OFFLINE + WITH_A_LOOP + WITH_A_TRAINER + AFTER_TRAINING) == sorted(with_examples(*raflora.__all__))
+    tested = OFFLINE + WITH_A_LOOP + WITH_A_TRAINER + AFTER_TRAINING + WITH_AN_EXPORT
+    assert sorted(tested) == sorted(with_examples(*raflora.__all__))
 
 
 @pytest.mark.parametrize("name", PUBLIC)
@@ -138,6 +142,15 @@ def test_the_examples_without_a_coordinator_run(name: str) -> None:
     peft_model = saved_adapter("clinic-a/adapter", rank=8)
     saved_adapter("clinic-b/adapter", rank=4)
     run_example(name, peft_model=peft_model, base_model=base_model())
+
+
+def test_the_examples_with_an_export_run(tmp_path: Path) -> None:
+    for folder, task, labels in ((tmp_path, "sequence", MOODS), (tmp_path / "ner", "token", ("O", "B-A", "I-A"))):
+        save_bert(folder / "base")
+        exported(folder, f"{task}-classification", labels, Preprocessing(max_length=8))
+    (tmp_path / "reviews.csv").write_text("text\na good film\n")
+    for name in WITH_AN_EXPORT:
+        run_example(name)
 
 
 def train_step(model: torch.nn.Module, plan: Any) -> float:

@@ -115,10 +115,10 @@ class Inference:
 class Predictor:
     """An exported model that is ready to predict. `raflora.load` creates it.
 
-    Example:
+    Examples:
         >>> model = raflora.load("adapter")
-        >>> [each.label for each in model.predict(["Chest pain on exertion", "A rash on both arms"])]
-        ['cardiovascular', 'skin']
+        >>> model.task, model.labels
+        ('sequence-classification', ('sad', 'happy', 'neither'))
     """
 
     def __init__(self, inference: Inference) -> None:
@@ -152,7 +152,12 @@ class Predictor:
             One prediction for a single text, image or record, and otherwise a list in the order of the inputs.
 
         Raises:
-            DataError: An input is empty or does not fit the task.
+            RafloraError: With the reason "data_error", if an input is empty or does not fit the task.
+
+        Examples:
+            >>> model = raflora.load("adapter")
+            >>> len(model.predict(["a good film", {"text": "a bad book"}]))
+            2
         """
         if isinstance(inputs, str | bytes | PathLike | Image.Image | Mapping):
             return next(self.stream([inputs]))
@@ -168,7 +173,13 @@ class Predictor:
             An iterator over the predictions, in the order of the inputs.
 
         Raises:
-            DataError: An input is empty or does not fit the task.
+            ConfigError: `inputs` is a single input.
+            RafloraError: With the reason "data_error", if an input is empty or does not fit the task.
+
+        Examples:
+            >>> texts = ("a good film" for _ in range(100))
+            >>> len({each.label for each in raflora.load("adapter").stream(texts)})
+            1
         """
         if isinstance(inputs, str | bytes | Mapping):
             raise ConfigError("stream: expected an iterable of inputs; use predict for a single one")
@@ -187,7 +198,10 @@ class Predictor:
             An iterator over the predictions, in the order of the records.
 
         Raises:
-            DataError: The file cannot be read, or a record is empty or does not fit the task.
+            RafloraError: With the reason "data_error", if the file or a record cannot be used.
+
+        Examples:
+            >>> labels = [each.label for each in raflora.load("adapter").predict_file("reviews.csv")]
         """
         return self._predictions(self._inference.rows_in(Path(path).expanduser()))
 
