@@ -91,8 +91,9 @@ def solve_head(
         )
     layer = manifest.closed_form_layer
     assert layer is not None, "the federation has no closed-form head"  # noqa: S101
+    skew, of_tokens = skew_factor(site_impurities, total.counts), manifest.model.task == "token-classification"
     try:
-        adapter = with_closed_form_head(previous, layer, total, skew_factor(site_impurities, total.counts))
+        adapter = with_closed_form_head(previous, layer, total, skew, of_tokens=of_tokens)
         if adapter is None:
             known = np.count_nonzero(total.counts)
             raise NoHead(

@@ -20,6 +20,7 @@ from raflora.common.lora.core_matrix import (
     balanced,
     core_spec,
     initial_cores,
+    muon_step_factor,
     slice_and_core_spec,
 )
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_of
@@ -30,6 +31,7 @@ from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.text_files import read_text
+from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import (
     AdapterConfig,
@@ -186,7 +188,8 @@ class Manifest:
     def first_adapter(self) -> Adapter:
         """Return the initial adapter for round 1. Raises WrongRank if the global rank does not fit the layers."""
         begin = initial_cores if self.trains_core else initial_adapter
-        return begin(self.spec, self.adapter.global_rank, self.rounds.seed)
+        adapter, layer = begin(self.spec, self.adapter.global_rank, self.rounds.seed), self.closed_form_layer
+        return adapter if layer is None else with_identity_hidden_layers(adapter, layer)
 
     @cached_property
     def freezes_lora_A(self) -> bool:
@@ -283,6 +286,15 @@ class Manifest:
             local_epochs=training.local_epochs,
             batch_size=training.batch_size,
         )
+
+    def core_steps(self, num_examples: int) -> float:
+        """Return how many full Muon steps a site's round amounts to, or 1 if Muon is not used.
+
+        A large site has more weight and also moves further, so it would count twice and the small sites' data would
+        hardly be learned. Dividing its weight by the distance corrects that, as in FedNova (arXiv 2007.07481).
+        """
+        steps = max(1, self.steps(num_examples))
+        return steps * muon_step_factor(steps) if self.muon_ratio else 1.0
 
     def plan(
         self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1, head: Head | None = None

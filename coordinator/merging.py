@@ -179,6 +179,7 @@ def _aggregate_unmasked(
                 scaling=manifest.scaling(c.rank),
                 num_examples=c.update.num_examples,
                 steps=manifest.steps(c.update.num_examples),
+                core_steps=manifest.core_steps(c.update.num_examples),
             )
             for c in command.inputs
         ),

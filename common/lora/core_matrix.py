@@ -13,7 +13,7 @@ Prior work: in Fed-SB (arXiv 2502.15436), clients train an r x r matrix between 
 
 import hashlib
 from collections.abc import Iterable, Mapping, Set
-from math import ceil
+from math import ceil, sqrt
 
 import numpy as np
 from threadpoolctl import threadpool_limits
@@ -37,6 +37,12 @@ _MIN_COLUMN_NORM = np.float32(
 CORE_STEP = 5.0  # step size of a core matrix trained with a slice, relative to the factors; both use one learning rate
 MUON_STEP = 300.0  # the spectral norm of Muon's largest step, as a multiple of the learning rate
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
+_FULL_MUON_STEPS = 8  # a round with more steps takes shorter ones
+
+
+def muon_step_factor(steps: int) -> float:
+    """Return the factor by which Muon shortens each step of a round with this many steps."""
+    return min(1.0, sqrt(_FULL_MUON_STEPS / steps))
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:

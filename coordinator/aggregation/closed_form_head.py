@@ -21,15 +21,40 @@ from raflora.coordinator.aggregation.round import blas
 SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
 # A margin is the mean distance of the true class's logit above the mean logit.
 MAX_MARGIN = 2.5  # of the published head, without label skew
+# The more classes, the more the adapter has to learn, and the less confidence the head keeps.
+_CLASSES, _MARGINS = (10, 50), (MAX_MARGIN, 1.5)
+MAX_TOKEN_MARGIN = 4.0  # for NER, where the frequent class O takes up most of the margin
 _CALIBRATED_MARGIN = 11.0  # the limit for t; real classes have heavier tails than Gaussians
 _MIXED = 0.7, 0.9  # the sites' label impurity over the overall one, between which the skew factor rises to 1
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 _SAMPLES = 4096  # simulated records on which the temperature is fitted
 _SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
+# A hidden layer computes _GAIN x + _OFFSET, where ReLU, GELU and tanh are all nearly linear. Both are about as large as
+# in a random layer, so the head can still be trained if the statistics determine none.
+_GAIN, _OFFSET = 0.5, 0.25
+
+
+def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer) -> Adapter:
+    """Return the adapter with the head's square hidden layers and normalization layers set to pass their input on.
+
+    These layers stay frozen, and a random one would lose part of what the base model's features say about the class.
+    """
+    tensors = dict(adapter.tensors)
+    for name, tensor in adapter.tensors.items():
+        module, _, kind = name.rpartition(".")
+        if kind != "weight" or module == layer.name:
+            continue
+        if tensor.ndim == 1:
+            tensors[name] = np.ones_like(tensor)
+        elif tensor.shape == (layer.width, layer.width):
+            tensors[name] = np.float32(_GAIN) * np.eye(layer.width, dtype=np.float32)
+            if f"{module}.bias" in tensors:
+                tensors[f"{module}.bias"] = np.full(layer.width, _OFFSET, np.float32)
+    return Adapter(adapter.modules, tensors)
 
 
 def with_closed_form_head(
-    adapter: Adapter, layer: OutputLayer, statistics: HeadStatistics, skew: float = 1.0
+    adapter: Adapter, layer: OutputLayer, statistics: HeadStatistics, skew: float = 1.0, *, of_tokens: bool = False
 ) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the statistics do not determine one.
 
@@ -39,8 +64,9 @@ def with_closed_form_head(
     counts = statistics.counts
     if np.count_nonzero(counts) < 2 or counts.sum() <= np.count_nonzero(counts):
         return None
+    margin = MAX_TOKEN_MARGIN if of_tokens else float(np.interp(layer.num_classes, _CLASSES, _MARGINS))
     with blas().limit(limits=1):
-        found = _discriminant(statistics, max_margin=MAX_MARGIN / skew**0.5)
+        found = _discriminant(statistics, max_margin=margin / skew**0.5)
         if found is None:
             return None
         weight, bias = found

@@ -71,6 +71,7 @@ class AggregationInput:
     scaling: float  # the factor by which the client multiplied lora_B @ lora_A
     num_examples: int
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
+    core_steps: float = 1.0  # the core matrices are weighted by num_examples / core_steps; see Manifest.core_steps
 
 
 @dataclass(frozen=True)
@@ -113,6 +114,7 @@ class EffectiveUpdate:
     num_examples: int
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
     scaling: float = 1.0  # the scaling that is folded in; used by a ChangeRule
+    core_steps: float = 1.0  # as in AggregationInput
 
 
 @dataclass(frozen=True)
@@ -189,8 +191,9 @@ def aggregate_adapters(
             raise AdapterMismatch(f"{update.client_id}: its modules or tensors differ from the global adapter's")
     with blas().limit(limits=1):
         updates, clipping = _clipped(started, updates, rule)
+        cores = slice_core_names(previous.modules, started.tensors)
         tensors = {
-            name: _average((update.adapter.tensors[name] for update in updates), cohort.num_examples)
+            name: _average((update.adapter.tensors[name] for update in updates), _weights(updates, name in cores))
             for name in started.tensors
         }
         held = [
@@ -320,7 +323,7 @@ def _average_stored(job: AggregationJob, kept: KeptFractions, name: str) -> Arra
         previous = _previous_tensor(job, name)
         shares = [kept.beside.get(entry.client_id) for entry in job.inputs]
         values = (v if s is None else scale_change(v, previous, s) for v, s in zip(values, shares, strict=True))
-    return _average(values, [entry.num_examples for entry in job.inputs])
+    return _average(values, _weights(job.inputs, name in job.cores))
 
 
 def _parts(job: AggregationJob, name: str) -> list[StoredPart]:
@@ -399,10 +402,14 @@ def _size_of(updates: Sequence[Factors], index: int) -> float:
     return size if np.isfinite(size) else np.inf  # NaN never compares as larger, but it marks the faulty update
 
 
-def _average(values: Iterable[Array], num_examples: Sequence[int]) -> Array:
-    """Return the mean weighted by num_examples, accumulated in float64 in client order, one array at a time."""
-    total = sum(num_examples)
-    mean = sum(value.astype(np.float64) * (n / total) for value, n in zip(values, num_examples, strict=True))
+def _weights(updates: Sequence[AggregationInput] | Sequence[EffectiveUpdate], is_core: bool) -> list[float]:
+    return [each.num_examples / (each.core_steps if is_core else 1.0) for each in updates]
+
+
+def _average(values: Iterable[Array], weights: Sequence[float]) -> Array:
+    """Return the weighted mean, accumulated in float64 in client order, one array at a time."""
+    total = sum(weights)
+    mean = sum(value.astype(np.float64) * (weight / total) for value, weight in zip(values, weights, strict=True))
     return np.asarray(mean).astype(np.float32)
 
 

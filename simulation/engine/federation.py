@@ -348,9 +348,8 @@ class _FederationDriver:
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
         examples, scaling = task.client.num_examples, task.scaling
-        return EffectiveUpdate(
-            client_id, effective(received, scaling=scaling), examples, manifest.steps(examples), scaling
-        )
+        steps, core_steps = manifest.steps(examples), manifest.core_steps(examples)
+        return EffectiveUpdate(client_id, effective(received, scaling=scaling), examples, steps, scaling, core_steps)
 
     def _is_open(self, opened: OpenRound) -> bool:
         now_open = self.standing.state.open

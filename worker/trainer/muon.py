@@ -3,7 +3,7 @@
 A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
 fast as the strong ones. With the orthogonalized momentum O, the gradient G and S steps in the round:
 
-    K -= muon_step  min(1, MAX_SLOPE / slope, slope / MIN_SLOPE)  min(1, sqrt(FULL_STEPS / S))  O
+    K -= muon_step  min(1, MAX_SLOPE / slope, slope / MIN_SLOPE)  min(1, sqrt(8 / S))  O
 
 The slope, the sum of <G, O> over the cores, is the fall of the loss per unit step. It grows with the number of adapted
 layers and differs tenfold between models, so bounding it lets one setting serve all. It vanishes once the records are
@@ -20,19 +20,17 @@ bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matri
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from math import sqrt
 from typing import Any
 
 import torch
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
-from raflora.common.lora.core_matrix import CORE_STEP
+from raflora.common.lora.core_matrix import CORE_STEP, muon_step_factor
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.model.core_with_slice import core_parameters
 
 MOMENTUM = 0.8  # lower than Muon's usual 0.95, because a round may have only a few steps
 MIN_SLOPE, MAX_SLOPE = 1.0, 4.0
-FULL_STEPS = 8
 _SLOPE_DECAY = 0.95  # per step; the slope is a decaying maximum, so that one easy batch does not get a large step
 _ITERATIONS = 5
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
@@ -103,7 +101,7 @@ class _Muon(TrainerCallback):
         directions = orthogonalized(gradients.add(self._velocity, alpha=MOMENTUM))
         self._slope = torch.maximum(_SLOPE_DECAY * self._slope, (gradients * directions).sum())
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
-        size = self._step_size * warmed_up * min(1.0, sqrt(FULL_STEPS / state.max_steps))
+        size = self._step_size * warmed_up * muon_step_factor(state.max_steps)
         unfitted = self._unfitted()
         for group in given["optimizer"].param_groups if unfitted < 1 else ():
             group["lr"] *= unfitted  # the scheduler sets it again after the step
