@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from raflora.common.reports.report import beats_baseline, deciding_metric
+from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric
 from raflora.v1 import status_pb2 as pb
 
 NOT_MEASURED = "not measured"
@@ -88,6 +88,13 @@ def text_of(report: pb.MetricsReport, *, max_classes: int, max_matrix: int = MAX
         )
     if report.of_entities:
         notes.append("Specificity, AUROC, PR-AUC and the calibration error count words; the rest counts entities.")
+    if report.is_reduced:
+        notes.append(
+            "Figures and intervals are approximate: the intervals do not allow for withheld classes or rounded counts. "
+            "Small error counts are rounded up, so the model can look worse than it is."
+        )
+    if coverage := _coverage(report):
+        notes.append(f"The averages and the comparison with the baseline are {coverage}; the model may miss the rest.")
     is_matrix = len(report.classes) <= max_matrix
     return MetricsText(
         title=title,
@@ -108,9 +115,18 @@ def baseline_verdict(report: pb.MetricsReport) -> str:
     if name not in report.metrics or beats_baseline(report.metrics[name].low, report.baseline.get(name, 0.0)):
         return ""
     return (
-        f"This model is no better than the baseline. {_OVERALL[name]}: {_estimate(report.metrics, name)} against "
-        f"{_number(name, report.baseline.get(name, 0.0))}."
+        f"This model is no better than the baseline. {_heading(report, name)}: {_estimate(report.metrics, name)} "
+        f"against {_number(name, report.baseline.get(name, 0.0))}."
     )
+
+
+def _coverage(report: pb.MetricsReport) -> str:
+    return class_coverage([one.support for one in report.classes], is_reduced=report.is_reduced)
+
+
+def _heading(report: pb.MetricsReport, name: str) -> str:
+    coverage = _coverage(report) if name in ("balanced_accuracy", "macro_f1") else ""
+    return f"{_OVERALL[name]} {coverage}".rstrip()
 
 
 def _number(name: str, value: float) -> str:
@@ -161,15 +177,16 @@ def _overall(report: pb.MetricsReport) -> TextTable:
     positive = f' of "{report.classes[report.positive_class].name}"' if report.HasField("positive_class") else ""
     rows = tuple(
         (
-            heading + (positive or ", macro" if name in ("auroc", "pr_auc") else ""),
+            _heading(report, name) + (positive or ", macro" if name in ("auroc", "pr_auc") else ""),
             _estimate(report.metrics, name),
             _number(name, report.baseline[name]) if name in report.baseline else "-",
         )
-        for name, heading in _OVERALL.items()
+        for name in _OVERALL
         if name not in inapplicable
     )
     answer = "no entity" if report.of_entities else f'"{report.classes[report.majority_class].name}"'
-    return TextTable("Overall", ("Metric", "Model (95 % interval)", f"Baseline: always {answer}"), rows)
+    model = "Model (approximate interval)" if report.is_reduced else "Model (95 % interval)"
+    return TextTable("Overall", ("Metric", model, f"Baseline: always {answer}"), rows)
 
 
 def _classes(report: pb.MetricsReport, most: int) -> TextTable:

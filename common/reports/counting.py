@@ -55,7 +55,10 @@ def count_predictions(probabilities: ArrayLike, labels: ArrayLike, limits: Count
         scores, true = scores[is_kept], true[is_kept]
     exact = Counter(zip(true.tolist(), scores.argmax(axis=1).tolist(), strict=True))
     confusion = _round_small_cells(exact, limits.min_cell_size)
-    bare = ClassCounts(num_classes, confusion, is_reduced=bool(hidden) or confusion != exact)
+    if sum(confusion.values()) > 2 * len(true):  # more than a coordinator accepts
+        confusion = _round_small_cells(_merge_small_errors(exact, limits.min_cell_size), limits.min_cell_size)
+    # The flag does not depend on the predictions, so that it is the same in every round.
+    bare = ClassCounts(num_classes, confusion, is_reduced=bool(hidden) or limits.min_cell_size > 1)
     if not len(true):
         return bare
     scored = replace(bare, calibration=_calibration(scores, true, limits.min_cell_size), num_scored=len(true))
@@ -91,9 +94,14 @@ def count_entities(
         support[true_type] += count
     # The total number of entities is not reported elsewhere, so no further type has to be withheld.
     minimum = max(limits.min_class_records, limits.min_cell_size)
-    kept = {cell: count for cell, count in cells.items() if cell[0] == num_types or support[cell[0]] >= minimum}
+    # A withheld type becomes "no entity", both as the true and as the predicted type.
+    hidden = {index: num_types for index in range(num_types) if 0 < support[index] < minimum}
+    kept = Counter[tuple[int, int]]()
+    for (true_type, predicted), count in cells.items():
+        kept[hidden.get(true_type, true_type), hidden.get(predicted, predicted)] += count
+    del kept[num_types, num_types]
     confusion = _round_small_cells(kept, limits.min_cell_size)
-    counts = ClassCounts(num_types, confusion, of_entities=True, is_reduced=confusion != cells)
+    counts = ClassCounts(num_types, confusion, of_entities=True, is_reduced=bool(hidden) or limits.min_cell_size > 1)
     if words is None:
         return counts
     scores, true = _checked(*words)
@@ -129,8 +137,17 @@ def _checked(probabilities: ArrayLike, labels: ArrayLike) -> tuple[Probabilities
 
 
 def _round_small_cells(cells: Mapping[tuple[int, int], int], minimum: int) -> dict[tuple[int, int], int]:
-    """Round each cell below the minimum to the nearer of 0 and the minimum."""
-    return {cell: max(count, minimum) for cell, count in cells.items() if 2 * count >= minimum}
+    """Round small error cells up to the minimum, and small correct cells to the nearer of 0 and the minimum."""
+    return {cell: max(count, minimum) for cell, count in cells.items() if cell[0] != cell[1] or 2 * count >= minimum}
+
+
+def _merge_small_errors(cells: Mapping[tuple[int, int], int], minimum: int) -> Counter[tuple[int, int]]:
+    """Add each class's small error cells to the largest of them, after which rounding at most doubles the class."""
+    merged, targets = Counter[tuple[int, int]](), dict[int, int]()
+    for (true, predicted), count in sorted(cells.items(), key=lambda cell: (-cell[1], cell[0])):
+        is_small_error = true != predicted and count < minimum
+        merged[true, targets.setdefault(true, predicted) if is_small_error else predicted] += count
+    return merged
 
 
 def _calibration(scores: Probabilities, true: Integers, minimum: int) -> tuple[int, ...]:

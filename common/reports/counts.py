@@ -72,7 +72,7 @@ class ClassCounts:
     of_entities: bool = False  # `confusion` counts entities, and the index `num_classes` stands for "no entity"
     # With entities, the scores are those of words. By type: the words outside such entities that were given the type.
     false_words: Mapping[int, int] = field(default_factory=dict)
-    is_reduced: bool = False  # CountLimits left out records or rounded cells
+    is_reduced: bool = False  # CountLimits left out records, or rounds small cells
 
     @property
     def total(self) -> int:

@@ -82,6 +82,12 @@ def report_of(counts: ClassCounts) -> MetricsReport:
     )
 
 
+def class_coverage(supports: Sequence[int], *, is_reduced: bool) -> str:
+    """Return a label such as "over 2 of 4 classes" if whole classes may have been withheld, or else ""."""
+    measured = sum(support > 0 for support in supports)
+    return f"over {measured} of {len(supports)} classes" if is_reduced and measured < len(supports) else ""
+
+
 def deciding_metric(*, of_entities: bool) -> str:
     """Return the name of the metric by which a model is compared with the baseline."""
     return "f1" if of_entities else "balanced_accuracy"

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 
 from raflora.common.reports.counts import MAX_COUNT_BYTES, add_counts, decode_counts
-from raflora.common.reports.report import report_of
+from raflora.common.reports.report import class_coverage, report_of
+from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord
 from raflora.coordinator.federation.state import State
 
@@ -48,6 +49,9 @@ def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
             if report.is_reduced or len(parts) < len(own):
                 # A metric that the clients report themselves covers more records than these counts do.
                 metrics = {name: value for name, value in metrics.items() if all(name not in r.metrics for r in own)}
+            if class_coverage([one.support for one in report.classes], is_reduced=report.is_reduced):
+                # These would ignore the withheld classes. Without them, the loss selects the best adapter.
+                metrics = {name: value for name, value in metrics.items() if name not in POOLED}
             num_examples = sum(result.num_examples for result in own if result.counts)
             pooled.append(Pooled(is_central, num_examples, metrics, json.dumps(asdict(report), separators=(",", ":"))))
     return tuple(pooled)

@@ -21,7 +21,7 @@ def with_counts(evaluation: Evaluation, content: bytes, status: str, config: Coo
         raise InvalidRequest(f"class counts: found {counts.num_classes} classes; this {task} task has {num_classes}")
     most = evaluation.num_examples * (_MAX_WORDS if counts.of_entities else 1)
     sizes = (sum(n for _, _, n in bins) for side in (counts.positives, counts.negatives) for bins in side.values())
-    # Rounding a small cell up can double it.
+    # Sites round small cells up, to at most twice their records in total.
     is_total_right = counts.total <= 2 * most if counts.is_reduced or counts.of_entities else counts.total == most
     if not is_total_right or not max(sizes, default=0) <= counts.num_scored <= most:
         raise InvalidRequest(

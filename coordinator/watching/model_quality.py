@@ -5,7 +5,7 @@ from functools import lru_cache
 from itertools import zip_longest
 
 from raflora.common.reports.data_summary import WITHHELD
-from raflora.common.reports.report import beats_baseline, deciding_metric, wilson
+from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric, wilson
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
 
@@ -26,7 +26,7 @@ def _accuracy_shortfall(state: State, record: RoundRecord) -> str:
     for client_id, _, result in record.evaluations:
         data = state.clients[client_id].profile.data if client_id in state.clients else None
         if data is None or not any(data.class_counts) or WITHHELD in data.class_counts:
-            return ""
+            continue
         if "accuracy" in result.metrics and not result.is_copy:
             right += result.metrics["accuracy"] * result.num_examples
             scale = result.num_examples / sum(data.class_counts)
@@ -52,7 +52,10 @@ def _shortfall(report_json: str) -> str:
     if report["of_entities"]:
         return "it finds no entity"
     value, low, high, chance = (f"{100 * share:.1f}" for share in (*estimate.values(), baseline))
+    coverage = class_coverage([one["support"] for one in report["classes"]], is_reduced=report["is_reduced"])
+    figure = f"{value} % {coverage}".rstrip()
+    interval = "approximate interval" if report["is_reduced"] else "95 % interval"
     return (
-        f"its balanced accuracy is {value} % (95 % interval {low} to {high}), and always predicting the most frequent "
+        f"its balanced accuracy is {figure} ({interval} {low} to {high}), and always predicting the most frequent "
         f"class gets {chance} %"
     )
