@@ -1,6 +1,6 @@
 """The total of the sites' data summaries, and the problems that they reveal before training. All functions are pure.
 
-A withheld count is unknown, so nothing is concluded from it.
+A withheld count is unknown, so it is reported as withheld, not as small.
 """
 
 from collections import defaultdict
@@ -76,8 +76,9 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _class_findings(sites: Sequence[SiteData], names: Sequence[str]) -> Iterator[str]:
-    known = {site.client_id: site.summary.class_counts for site in sites if site.summary.class_counts}
-    if not known:
+    # A stored summary can have fewer counts than there are classes.
+    known = {s.client_id: s.summary.class_counts for s in sites if len(s.summary.class_counts) == len(names)}
+    if not (known and names):
         return
     site = "site" if len(known) == len(sites) else "reporting site"
     holders = [[who for who, counts in known.items() if counts[index]] for index in range(len(names))]
@@ -93,12 +94,24 @@ def _class_findings(sites: Sequence[SiteData], names: Sequence[str]) -> Iterator
     pairs = zip(names, total.class_counts, strict=True)
     if rare := [f"{name} ({count / num_all:.1%})" for name, count in pairs if 0 < count < _RARE * largest]:
         yield f"rare classes: {_listed(rare)}; judge the model by their sensitivity and precision, not by accuracy"
+    untold = _withheld([one.summary.test_class_counts for one in sites], names)
+    for split, withheld in (("training", _withheld(list(known.values()), names)), ("test", untold)):
+        if withheld:
+            yield (
+                f"the {split} counts of {_listed(withheld)} are withheld by a site's policy; at least one of these "
+                "classes has very few examples there"
+            )
     tested = zip(names, total.test_class_counts, holders, strict=False)
-    if few := [name for name, count, found in tested if found and count < _FEW_TEST_EXAMPLES]:
+    if few := [name for name, count, found in tested if found and count < _FEW_TEST_EXAMPLES and name not in untold]:
         yield (
             f"fewer than {_FEW_TEST_EXAMPLES} test examples are reported for {_listed(few)}, too few to measure "
             "sensitivity; raise data.holdout or add test records"
         )
+
+
+def _withheld(rows: Sequence[tuple[int, ...]], names: Sequence[str]) -> list[str]:
+    places = {place for row in rows for place, count in enumerate(row) if count == WITHHELD}
+    return [name for place, name in enumerate(names) if place in places]
 
 
 def _copies(sites: Sequence[SiteData]) -> Iterator[str]:

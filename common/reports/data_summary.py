@@ -78,9 +78,10 @@ def disclosed(summary: DataSummary, limits: CountLimits, class_status: CountsSta
 def check_summary(summary: DataSummary, num_classes: int) -> None:
     """Raise InvalidRequest unless a summary from a site fits a federation with this many classes."""
     sizes = (len(summary.class_counts), len(summary.test_class_counts))
-    if not set(sizes) <= {0, min(num_classes, MAX_CLASSES)} or len(summary.lengths) not in (0, len(LENGTH_EDGES) + 1):
+    expected = num_classes if num_classes <= MAX_CLASSES else 0
+    if not set(sizes) <= {0, expected} or len(summary.lengths) not in (0, len(LENGTH_EDGES) + 1):
         raise InvalidRequest(
-            f"data summary: {max(sizes)} classes and {len(summary.lengths)} length bins; expected {num_classes} and "
+            f"data summary: {max(sizes)} classes and {len(summary.lengths)} length bins; expected {expected} and "
             f"{len(LENGTH_EDGES) + 1}, or none"
         )
     of_records = (*summary.lengths, summary.num_truncated, summary.num_empty, summary.num_duplicates)
