@@ -13,6 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from raflora.cli.prediction.loading import DEFAULT_BATCH_SIZE, inference_of, read_export
 from raflora.cli.prediction.writing import OutputColumns, check_output, writer_to
+from raflora.cli.reports.metrics_text import baseline_verdict
 from raflora.cli.reports.screens import metrics_screen
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.support.formatting import counted, plain
@@ -153,7 +154,7 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
         survey.num_labeled,
     )
     summary: dict[str, Any] = {"out": str(out), **asdict(survey), "report": None}
-    screen = None
+    screen, verdict = None, ""
     if isinstance(tally, AnswerTally):
         found = wilson(tally.num_right, tally.num_answers)
         summary["report"] = {"metrics": {"exact_match": asdict(found)}, "match": tally.match}
@@ -165,8 +166,11 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
         report = report_message(json.dumps(asdict(report_of(counts))), class_names(inference.task, inference.labels))
         summary["report"] = to_json(report)
         screen = metrics_screen(report, title=f"Results on {counted(labeled, 'labeled record')}")
+        verdict = baseline_verdict(report)
     else:
         lines.append("No labels were read, so there are no metrics (`raflora docs predict`).")
     print(json.dumps(summary, indent=2) if is_json else "\n".join(lines))
     if screen is not None and not is_json:
         print_screen(screen)
+    if verdict:
+        stderr_console().print(f"warning: {verdict}", soft_wrap=True)

@@ -93,7 +93,7 @@ def writer_to(out: Path, names: Sequence[str]) -> Iterator[Callable[[Sequence[An
         with part.open("w", encoding=encoding, errors="replace", newline="") as file:
             if separator:
                 table = csv.writer(file, delimiter=separator, quoting=csv.QUOTE_NONNUMERIC)
-                csv.writer(file, delimiter=separator).writerow(map(spreadsheet_cell, names))
+                table.writerow(map(spreadsheet_cell, names))
                 yield lambda cells: table.writerow(map(spreadsheet_cell, cells))
             else:
                 yield lambda cells: file.write(_json(dict(zip(names, cells, strict=True))) + "\n")
