@@ -218,6 +218,7 @@ class Evaluated:
     counts: str = ""  # the encoded class counts in Base64, if they were requested and the task has classes
     metric: str = ""  # the name of the mean of `outcomes`; empty if a custom script defines it
     missed_classes: tuple[int, ...] = ()  # with `outcomes`: the classes that occur but are never found
+    record_weight: float = 0.0  # how far one record can move the sum of `outcomes`; 0: not known
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from raflora.worker.personalization.selection import (
     FEW_RECORDS,
     Outcomes,
     Personalization,
-    share,
+    is_better_baseline,
     with_better_personalization,
 )
 from raflora.worker.personalization.selection import Adapter as Kept
@@ -50,7 +50,7 @@ class CandidateEvaluator:
     async def see_other_baseline(self, path: Path) -> bool:
         """Evaluate another local-only adapter, and return whether it replaces the best one so far."""
         found = await self._evaluate(Kept.ALONE, path)
-        is_better = share(found.outcomes) > share(self._found[Kept.ALONE].outcomes)
+        is_better = is_better_baseline(self.outcomes, found.outcomes)
         if is_better:
             self._found[Kept.ALONE] = found
         return is_better
@@ -72,7 +72,7 @@ class CandidateEvaluator:
             return custom_script_outcomes(self._found)
         outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
         first = next(iter(self._found.values()))
-        outcomes = replace(outcomes, num_classes=first.num_classes, metric=first.metric)
+        outcomes = replace(outcomes, num_classes=first.num_classes, metric=first.metric, record_weight=first.record_weight)
         return with_better_personalization(outcomes, self._class_prior.outcomes if self._class_prior else ())
 
     async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:

@@ -43,6 +43,7 @@ class Outcomes:
     untold: str = ""  # the reason why there are no scores, if any
     personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
     metric: str = ""  # empty if a custom script defines the scores
+    record_weight: float = 0.0  # how far one record can move the sum of the scores; 0: not known
 
     def of(self, adapter: Adapter) -> Sequence[float]:
         """Return the scores of one candidate."""
@@ -55,7 +56,9 @@ class Outcomes:
 
     def difference(self, outcomes: Sequence[float], than: Sequence[float]) -> "Difference":
         """Return the lead of `outcomes` over `than`, using a paired comparison if possible."""
-        return (difference if self.is_paired else difference_of_counts)(outcomes, than)
+        if self.is_paired:
+            return difference(outcomes, than, self.record_weight)
+        return difference_of_counts(outcomes, than)
 
 
 @dataclass(frozen=True)
@@ -81,14 +84,15 @@ def share(outcomes: Sequence[float]) -> float:
     return math.fsum(outcomes) / len(outcomes)
 
 
-def difference(outcomes: Sequence[float], than: Sequence[float]) -> Difference:
+def difference(outcomes: Sequence[float], than: Sequence[float], record_weight: float = 0.0) -> Difference:
     """Return the paired difference, in which records that are equally hard for both adapters add no variance.
 
     Uses the Bonett-Price interval for paired proportions. It adds two pseudo-records, one in favor of each adapter, so
-    that adapters which agree on a small sample do not get an interval of zero width.
+    that adapters which agree on a small sample do not get an interval of zero width. They weigh at least
+    `record_weight`, because the scores of a class that is always or never found show no variance.
     """
     pairs = [one - other for one, other in zip(outcomes, than, strict=True)]
-    largest = max(map(abs, pairs), default=0.0) or 1.0
+    largest = max(max(map(abs, pairs), default=0.0) or 1.0, record_weight)
     count = len(pairs) + 2
     total, squares = math.fsum(pairs), math.fsum(pair * pair for pair in pairs) + 2 * largest**2
     variance = squares / count - (total / count) ** 2
@@ -113,6 +117,15 @@ def with_better_personalization(outcomes: Outcomes, class_prior: Sequence[float]
     if not (class_prior and outcomes.tell_something and share(class_prior) > share(outcomes.home)):
         return outcomes
     return replace(outcomes, home=class_prior, personalization=Personalization.CLASS_PRIOR)
+
+
+def is_better_baseline(outcomes: Outcomes, attempt: Sequence[float]) -> bool:
+    """Return whether another local-only attempt leads by more than one standard error.
+
+    The same records give the gain, so taking the highest score would favor the baseline by chance.
+    """
+    lead = outcomes.difference(attempt, than=outcomes.alone)
+    return lead.mean > lead.standard_error
 
 
 def choose(outcomes: Outcomes) -> Adapter:

@@ -160,6 +160,7 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
         num_classes=model.task.num_classes(seen[0]),
         metric=found.metric,
         missed_classes=found.missed_classes,
+        record_weight=found.record_weight,
     )
 
 

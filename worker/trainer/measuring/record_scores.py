@@ -30,6 +30,7 @@ class RecordScores:
     scores: Numbers
     others: dict[str, float] = field(default_factory=dict)  # figures that qualify the metric
     missed_classes: tuple[int, ...] = ()  # the classes or entity types that occur but are never found
+    record_weight: float = 0.0  # how far one case of the rarest class moves the sum of the scores; 0: not known
 
 
 def linearized(numerators: Numbers, denominators: Numbers) -> Numbers:
@@ -40,6 +41,13 @@ def linearized(numerators: Numbers, denominators: Numbers) -> Numbers:
     above, below = numerators[:, is_counted], denominators[:, is_counted]
     ratios = above.sum(axis=0) / below.sum(axis=0)
     return np.asarray((ratios + (above - ratios * below) / below.mean(axis=0)).mean(axis=1), np.float64)
+
+
+def _record_weight(true: Numbers) -> float:
+    """Return n / (classes * smallest support) for the true cases [records, classes], or 0 without any."""
+    supports = true.sum(axis=0)
+    supports = supports[supports > 0]
+    return len(true) / (len(supports) * float(supports.min())) if len(supports) else 0.0
 
 
 def class_scores(predicted: NDArray[np.int64], labels: NDArray[np.int64], metric: str) -> RecordScores:
@@ -55,7 +63,8 @@ def class_scores(predicted: NDArray[np.int64], labels: NDArray[np.int64], metric
     name = "balanced_accuracy" if metric in _CLASS_AWARE else metric if metric in scores else "accuracy"
     others = {each: float(values.mean()) for each, values in scores.items()}
     others["majority_accuracy"] = float(true.mean(axis=0).max())
-    return RecordScores(name, scores[name], others, tuple(classes[~hits.any(axis=0)].tolist()))
+    weight = 1.0 if name == "accuracy" else _record_weight(true)
+    return RecordScores(name, scores[name], others, tuple(classes[~hits.any(axis=0)].tolist()), weight)
 
 
 def entities_in(tags: Sequence[int], labels: Sequence[str]) -> list[Entity]:
@@ -82,9 +91,10 @@ def entity_scores(
     occurs = true.any(axis=0)
     missed = tuple(np.flatnonzero(occurs & ~hits.any(axis=0)).tolist())
     if metric == "macro_f1":
-        return RecordScores(metric, linearized(2 * hits[:, occurs], (true + found)[:, occurs]), {}, missed)
+        scores = linearized(2 * hits[:, occurs], (true + found)[:, occurs])
+        return RecordScores(metric, scores, {}, missed, _record_weight(true))
     above, below = (each.sum(axis=1, keepdims=True) for each in (2 * hits, true + found))
-    return RecordScores("f1", linearized(above, below), {}, missed)
+    return RecordScores("f1", linearized(above, below), {}, missed, _record_weight(true.sum(axis=1, keepdims=True)))
 
 
 def token_scores(right: Numbers, lengths: Numbers, metric: str) -> RecordScores:
