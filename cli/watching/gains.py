@@ -14,7 +14,7 @@ _KEPT = {"alone": "local-only", "together": "global", "home": "personalized"}  #
 
 
 def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
-    """Render "Gain over local-only training: +4.1 points; 7 of 10 sites better, 1 worse, 2 inconclusive".
+    """Render "Gain over local-only training: +4.1 points of accuracy; 7 of 10 sites better, 3 inconclusive".
 
     `silent` is the number of sites that report no gain.
     """
@@ -26,8 +26,16 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
         *([f"{silent} more did not report"] if silent else []),
     ]
     return Text.assemble(
-        ("Gain over local-only training: ", "dim"), (f"{100 * gains.mean:+.1f} points", "bold"), f"; {', '.join(parts)}"
+        ("Gain over local-only training: ", "dim"),
+        (f"{100 * gains.mean:+.1f} points", "bold"),
+        f"{mean_scope(gains)}; {', '.join(parts)}",
     )
+
+
+def mean_scope(gains: status_pb2.GainsSummary) -> str:
+    """Return the words that follow "points", such as " of accuracy at 2 sites". An older coordinator gives none."""
+    where = f" at {counted(gains.mean_sites, 'site')}" if 0 < gains.mean_sites < gains.sites else ""
+    return f" of {plain(gains.metric_name)}{where}" if gains.metric_name else ""
 
 
 class SiteGain(Protocol):
@@ -35,7 +43,7 @@ class SiteGain(Protocol):
 
     @property
     def alone(self) -> float:
-        """The local-only baseline's score, as a fraction of the site's test records."""
+        """The local-only baseline's score, from 0 to 1, on the site's test records."""
         ...
 
     @property
@@ -68,7 +76,9 @@ def format_gain(gain: SiteGain) -> str:
 
 def gain_of(client: status_pb2.ClientSummary) -> str:
     """Format a client's gain, or return "-" if the site does not report one."""
-    return format_gain(client.gain) if client.HasField("gain") else NOTHING
+    if not client.HasField("gain"):
+        return NOTHING
+    return f"{format_gain(client.gain)} {plain(client.gain.metric_name)}".rstrip()
 
 
 def gains_table(gains: Mapping[str, SiteGain]) -> Table:

@@ -12,6 +12,7 @@ from typing import Any
 from raflora.cli.reports.metrics_text import baseline_verdict, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains
+from raflora.cli.watching.gains import mean_scope
 from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
@@ -141,6 +142,7 @@ def _gains(status: pb.FederationStatus) -> dict[str, Any] | None:
         "worse": gains.worse,
         "silent": count_unreported_gains(status),
         "mean": json_number(gains.mean),
+        "scope": mean_scope(gains),
     }
 
 

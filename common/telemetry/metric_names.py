@@ -10,4 +10,8 @@ SCORES = ("accuracy", "exact_match", "f1")
 """Candidates for an adapter's overall score. The first one that was measured is used."""
 POOLED = frozenset({"balanced_accuracy", "macro_f1", "auroc", "pr_auc", "calibration_error"})
 """Metrics that the coordinator computes from the sites' class counts."""
+CUSTOM_SCORE = "custom_score"
+"""The name of the per-record scores that a custom script defines."""
+GAIN_METRICS = SHARES | {"balanced_accuracy", "macro_f1", CUSTOM_SCORE}
+"""Metrics in which a site can report its gain."""
 LOSS = "eval_loss"

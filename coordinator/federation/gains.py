@@ -1,23 +1,26 @@
 """The gains over local-only training that sites report, and their summary across sites."""
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import isfinite
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.telemetry.metric_names import GAIN_METRICS
 
 KEPT = ("alone", "together", "home")
 
 
 @dataclass(frozen=True)
 class Gain:
-    """A site's test accuracy with local-only training (`alone`), federated (`together`) and personalized (`home`)."""
+    """A site's test score with local-only training (`alone`), federated (`together`) and personalized (`home`)."""
 
     alone: float
     together: float
     home: float
     give_or_take: float  # half-width of the 95% confidence interval of `difference`
     kept: str  # one of KEPT: the adapter that the site keeps
+    metric_name: str = ""  # one of GAIN_METRICS; empty from an earlier release, which measures accuracy
 
     @property
     def difference(self) -> float:
@@ -40,16 +43,21 @@ class Gains:
     sites: int
     better: int  # sites whose confidence interval lies above 0
     worse: int  # sites whose confidence interval lies below 0
-    mean: float
+    mean: float  # over the sites that report `metric_name`
+    metric_name: str = ""  # the most common metric
+    mean_sites: int = 0  # the sites behind `mean`
 
 
 def check_gain(gain: Gain, client_id: str) -> None:
-    """Raise InvalidRequest unless all values are fractions from 0 to 1 and `kept` is valid."""
+    """Raise InvalidRequest unless all values are fractions from 0 to 1 and the names are known."""
     shares = (gain.alone, gain.together, gain.home, gain.give_or_take)
     if not all(isfinite(share) and 0 <= share <= 1 for share in shares):
         raise InvalidRequest(f"client {client_id!r}: a gain of {shares}; expected fractions from 0 to 1, not percent")
     if gain.kept not in KEPT:
         raise InvalidRequest(f"client {client_id!r}: kept {gain.kept[:20]!r}; one of {', '.join(KEPT)} is expected")
+    if gain.metric_name and gain.metric_name not in GAIN_METRICS:
+        known = ", ".join(sorted(GAIN_METRICS))
+        raise InvalidRequest(f"client {client_id!r}: a gain in {gain.metric_name[:20]!r}; one of {known} is expected")
 
 
 def gains_of(gains: Iterable[Gain]) -> Gains | None:
@@ -59,5 +67,7 @@ def gains_of(gains: Iterable[Gain]) -> Gains | None:
         return None
     clear = [gain.difference for gain in reported if abs(gain.difference) > gain.give_or_take]
     better = sum(difference > 0 for difference in clear)
-    mean = sum(gain.difference for gain in reported) / len(reported)
-    return Gains(len(reported), better, len(clear) - better, mean)
+    names = [gain.metric_name or "accuracy" for gain in reported]
+    name, count = Counter(sorted(names)).most_common(1)[0]
+    mean = sum(gain.difference for gain, own in zip(reported, names, strict=True) if own == name) / count
+    return Gains(len(reported), better, len(clear) - better, mean, name, count)

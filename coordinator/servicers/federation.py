@@ -294,7 +294,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
     async def ReportGain(self, request: pb.ReportGainRequest, context: _Context) -> pb.ReportGainResponse:
         """Record a site's gain over local-only training."""
         await self._service.known_member(request.client_id, request.enrol_key)
-        gain = Gain(request.alone, request.together, request.home, request.give_or_take, request.kept)
+        gain = Gain(
+            request.alone, request.together, request.home, request.give_or_take, request.kept, request.metric_name
+        )
         await self._service.change(ReportGain(request.client_id, gain))
         return pb.ReportGainResponse()
 

@@ -36,6 +36,7 @@ _OMITTED_DEFAULTS = (
     ',"data":null',
     ',"preprocessing":null',
     ',"fallback_metric":""',
+    ',"metric_name":""',  # of a gain
 )
 
 

@@ -11,9 +11,10 @@ from raflora.cli.watching.gains import gain_of, gains_line
 from raflora.cli.watching.screens import clients_table, status_screen
 from raflora.cli.web.overview import build_overview
 from raflora.common.errors import InvalidRequest, UnknownClient
-from raflora.coordinator.federation.gains import Gain, Gains, gains_of
+from raflora.coordinator.federation.gains import Gain, GainReported, Gains, gains_of
 from raflora.coordinator.federation.requests import ReportGain
 from raflora.coordinator.servicers.metrics import readings_of
+from raflora.coordinator.stores.event_codec import entry_of, event_of
 from raflora.v1 import status_pb2 as pb
 
 GAIN = Gain(alone=0.80, together=0.84, home=0.90, give_or_take=0.05, kept="home")
@@ -38,7 +39,15 @@ def test_a_repeated_report_records_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"alone": math.nan}, {"home": 90.0}, {"together": -0.1}, {"give_or_take": math.inf}, {"kept": "mine"}]
+    "wrong",
+    [
+        {"alone": math.nan},
+        {"home": 90.0},
+        {"together": -0.1},
+        {"give_or_take": math.inf},
+        {"kept": "mine"},
+        {"metric_name": "x"},
+    ],
 )
 def test_an_invalid_gain_is_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(InvalidRequest, match="expected"):
@@ -54,8 +63,20 @@ def test_only_a_significant_difference_counts_as_better_or_worse() -> None:
     worse = replace(GAIN, alone=0.97, kept="alone")
     unclear = replace(GAIN, together=0.82, kept="together")
     found = gains_of([GAIN, worse, unclear])
-    assert found == Gains(sites=3, better=1, worse=1, mean=pytest.approx((0.10 - 0.07 + 0.02) / 3))
+    assert found == Gains(
+        sites=3, better=1, worse=1, mean=pytest.approx((0.10 - 0.07 + 0.02) / 3), metric_name="accuracy", mean_sites=3
+    )
     assert gains_of([]) is None
+
+
+def test_only_gains_in_the_same_metric_are_averaged() -> None:
+    balanced = replace(GAIN, alone=0.5, metric_name="balanced_accuracy")
+    found = gains_of([GAIN, balanced, balanced])
+    assert found is not None
+    line = str(gains_line(pb.GainsSummary(**asdict(found))))
+    assert "+40.0 points of balanced_accuracy at 2 sites; 3 of 3 sites better" in line
+    assert "metric_name" not in repr(entry_of(GainReported(ADA, GAIN), 1, 0.0))
+    assert event_of(entry_of(GainReported(ADA, balanced), 1, 0.0)) == GainReported(ADA, balanced)
 
 
 def test_screens_and_metrics_show_the_gains() -> None:
@@ -69,7 +90,14 @@ def test_screens_and_metrics_show_the_gains() -> None:
     readings = {reading.name: reading for reading in readings_of(status)}
     assert readings["raflora_gain_clients"].values == {("better",): 1, ("worse",): 1, ("unclear",): 1}
 
-    assert build_overview(status, ())["gains"] == {"sites": 3, "better": 1, "worse": 1, "silent": 5, "mean": 0.0167}
+    assert build_overview(status, ())["gains"] == {
+        "sites": 3,
+        "better": 1,
+        "worse": 1,
+        "silent": 5,
+        "mean": 0.0167,
+        "scope": "",
+    }
     assert build_overview(pb.FederationStatus(), ())["gains"] is None
 
     told, silent = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN))), pb.ClientSummary(client_id="bob")

@@ -72,7 +72,9 @@ class CandidateEvaluator:
             return custom_script_outcomes(self._found)
         outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
         first = next(iter(self._found.values()))
-        outcomes = replace(outcomes, num_classes=first.num_classes, metric=first.metric, record_weight=first.record_weight)
+        outcomes = replace(
+            outcomes, num_classes=first.num_classes, metric=first.metric, record_weight=first.record_weight
+        )
         return with_better_personalization(outcomes, self._class_prior.outcomes if self._class_prior else ())
 
     async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:

@@ -11,6 +11,7 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.telemetry.metric_names import CUSTOM_SCORE
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
 from raflora.worker.gpu_sharing.scheduler import POLL_SECONDS
 from raflora.worker.guard.egress import EgressEntry
@@ -123,9 +124,11 @@ class PersonalizationScheduler:
         shares = reported_metrics(policy, {name: getattr(gain, name) for name in names})
         if not (policy.may_send_gain and shares and gain.num_records):
             return
-        await record_egress(self._worker, EgressEntry("gain", metrics=shares))
+        # Without a custom script, only a result stored by an earlier release has no metric.
+        metric = gain.metric or (CUSTOM_SCORE if self._is_custom_script else "")
+        await record_egress(self._worker, EgressEntry("gain", metrics=shares, words=metric))
         try:
-            await self._worker.client.report_gain(shares, gain.kept.value)
+            await self._worker.client.report_gain(shares, gain.kept.value, metric)
         except RafloraError as error:
             log.info("the coordinator was not told of it", why=str(error))
 

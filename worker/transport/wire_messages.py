@@ -217,9 +217,10 @@ def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepReq
     )
 
 
-def gain_request(shares: Mapping[str, float], kept: str) -> pb.ReportGainRequest:
+def gain_request(shares: Mapping[str, float], kept: str, metric_name: str = "") -> pb.ReportGainRequest:
     """Build a gain report. The caller adds the client's identity."""
     return pb.ReportGainRequest(
+        metric_name=metric_name,
         alone=shares["alone"],
         together=shares["together"],
         home=shares["home"],

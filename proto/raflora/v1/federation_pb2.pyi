@@ -730,7 +730,7 @@ class FailTaskResponse(_message.Message):
     def __init__(self, will_retry: bool = ...) -> None: ...
 
 class ReportGainRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "alone", "together", "home", "give_or_take", "kept")
+    __slots__ = ("client_id", "enrol_key", "alone", "together", "home", "give_or_take", "kept", "metric_name")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ENROL_KEY_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
@@ -738,6 +738,7 @@ class ReportGainRequest(_message.Message):
     HOME_FIELD_NUMBER: _ClassVar[int]
     GIVE_OR_TAKE_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
+    METRIC_NAME_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     alone: float
@@ -745,7 +746,8 @@ class ReportGainRequest(_message.Message):
     home: float
     give_or_take: float
     kept: str
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ...) -> None: ...
+    metric_name: str
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ...) -> None: ...
 
 class ReportGainResponse(_message.Message):
     __slots__ = ()
