@@ -133,6 +133,8 @@ async def test_the_data_report_is_there_before_round_1_and_concludes_nothing_fro
     assert list(report.findings) == [
         "no site has training examples of perhaps, so the model cannot learn to find them",
         "cyd has no training examples of no",
+        "the training counts of no, yes are withheld by a site's policy; at least one of these classes has very few "
+        "examples there",
         "the class shares of cyd are far from those of every other site",
         "bob: 30% of the records are duplicates, which inflate the site's weight",
     ]
