@@ -222,7 +222,7 @@ class Publisher:
             adapter = await foundation.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
             num_rounds = foundation.engine.state.known_rules.num_rounds
-            used, differs = trained_preprocessing(foundation.engine.state)
+            used, differs = trained_preprocessing(foundation.engine.state, prefers_chat=manifest.model.prefer_chat)
             await foundation.on_disk(export, PublishedAdapter(adapter, manifest, number, num_rounds, used, differs))
             reach("adapter.exported")
         except StorageFailed:

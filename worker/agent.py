@@ -405,7 +405,7 @@ def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
     more += OFFERED if profile.sends_statistics else ""
     more += offers
     if enrolment.preprocessing is not None:
-        settings = (f"{name} {value!r:.200}" for name, value in vars(enrolment.preprocessing).items() if value)
+        settings = (f"{name} {value!r}" for name, value in vars(enrolment.preprocessing).items() if value)
         more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
     more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""

@@ -99,7 +99,7 @@ class ModelConfig(Section):
     their outputs in memory. Training is several times faster if only the last layers are adapted."""
     device: Device = "auto"
     """Training device: `cpu`, `cuda`, or a specific GPU such as `cuda:1`. `mps` (Apple) and `xpu` (Intel) are
-    untested. `auto`: a GPU if one is available, otherwise the CPU."""
+    untested and must be set explicitly. `auto`: `cuda` if it is available, otherwise `cpu`."""
     offline: bool = False
     """Offline mode: load the base model and the data without network access."""
 
@@ -285,9 +285,9 @@ class SitePolicy(Section):
     """Whether to send the data summary that `raflora data` shows. A site with `privacy` never sends it. Unset: true,
     unless `may_send_metrics` is false or this worker has already joined without sending it."""
     may_send_preprocessing: bool | None = None
-    """Whether to send the preprocessing settings that exports record: maximum length, prompt format and template, and
-    image size and range. A site with `privacy` sends no range that it measured. Unset: true, unless this worker has
-    already joined without sending them."""
+    """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template, and
+    image size and range. A measured range is withheld with `privacy`, or if `may_send_metrics` or
+    `may_send_data_summary` is false. Unset: true, unless this worker has already joined without sending them."""
     min_cell_size: int = Field(default=1, ge=1)
     """Minimum number of records behind any count in the class counts and the data summary. Smaller cells of the
     confusion matrix are rounded to 0 or to this value, smaller score bins are merged, and other small counts are

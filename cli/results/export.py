@@ -9,7 +9,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -55,7 +55,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
-from raflora.common.reports.preprocessing import CHAT, TEMPLATE
+from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -63,7 +63,7 @@ from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_first
-from raflora.worker.trainer.tasks.language.conversations import format_of, is_chat
+from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, format_of, is_chat
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 _READ_BYTES = 1 << 20
@@ -363,22 +363,27 @@ def _digest_of_file(path: Path) -> str:
 
 def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
     """Return the record with the prompt format of the site with this settings file."""
-    asked, used = read_prompt_format(worker, origin.asked), origin.preprocessing
+    used = origin.preprocessing
+    asked = read_prompt_format(worker, None if used is None else origin.asked, origin.preprocessing_differs)
     if used is not None and asked != origin.asked:
         template = "" if asked.chat else asked.prompt_template
         used = replace(used, prompt_format=CHAT if asked.chat else TEMPLATE, prompt_template=template)
     return replace(origin, asked=asked, preprocessing=used)
 
 
-def read_prompt_format(worker: Path, recorded: PromptFormat | None = None) -> PromptFormat:
+def read_prompt_format(
+    worker: Path, recorded: PromptFormat | None = None, differs: Collection[str] = ()
+) -> PromptFormat:
     """Return the prompt format of the site with this settings file. Raises ConfigError if it cannot be determined.
 
-    Where the site leaves `data.chat` to the federation, the format that the export has `recorded` decides.
+    Where the site leaves `data.chat` to the federation, the `recorded` format decides if all sites reported it.
+    Otherwise the chat template is off, as in earlier releases, unless `differs` says that the federation prefers it.
     """
     # Environment overrides are meant for a worker on this machine, not for that site.
     config = settings_of(WorkerConfig, worker, environ={})
     data = config.data
-    if recorded is not None and data.chat is None and data.prompt_template == "{prompt}":
+    is_unset = data.chat is None and data.prompt_template == "{prompt}"
+    if is_unset and recorded is not None and {PROMPT_FORMAT, UNREPORTED, CHANGED}.isdisjoint(differs):
         data = data.model_copy(update={"chat": recorded.chat})
     kind: str = data.format
     if kind == "auto" and not data.chat:
@@ -386,6 +391,12 @@ def read_prompt_format(worker: Path, recorded: PromptFormat | None = None) -> Pr
             kind = format_of(read_first(data, offline=config.model.offline), data)
         except DataError as error:
             raise ConfigError(f"--worker {worker}: data.format is not set and cannot be detected: {error}") from None
+    if is_unset and kind == PROMPT_RESPONSE and CHAT_DEFAULT in differs:
+        raise ConfigError(
+            f"--worker {worker}: data.chat is not set, and the sites' reports do not show whether this site used the "
+            "chat template; set data.chat in a copy of the file: true if the site's tokenizer has a chat template and "
+            "its worker supports model.prefer_chat, otherwise false"
+        )
     return PromptFormat(chat=is_chat(kind, data), prompt_template=data.prompt_template)
 
 

@@ -32,6 +32,7 @@ def encoding_lines(origin: Origin) -> list[str]:
             f"def chunks(text): return tokenizer(text, {options}, return_overflowing_tokens=True, padding=True)",
             "def encode(text): return {k: v for k, v in chunks(text).items() if k in ('input_ids', 'attention_mask')}",
             "# encode gives one row per chunk of a long text; a word has the tag of its first token",
+            "# unlike training, encode does not rewrite text without spaces or unknown tokens; raflora predict does",
         ]
     texts = "text, text_pair" if used.text_pair else "text"
     return [f"def encode({texts}): return tokenizer({texts}, {options})"] if origin.task == _TEXTS else []
@@ -54,8 +55,9 @@ def preprocessing_warnings(origin: Origin) -> Iterator[str]:
     """Yield what a user must know to give the model the input that it was trained on."""
     if origin.preprocessing_differs:
         yield (
-            f"warning: the sites differ in {plain(', '.join(origin.preprocessing_differs))}; the code above uses "
-            "the preprocessing of the most training examples, so it may not reproduce the other sites' metrics"
+            f"warning: the sites differ in {', '.join(map(plain, origin.preprocessing_differs))}; an export has at "
+            "most one value per setting (the one last reported for the most training examples, or the prompt format "
+            "from --worker), so it may not reproduce every site's metrics"
         )
     if origin.preprocessing is not None and origin.preprocessing.prompt_format in (TEMPLATE, PLAIN_TEXT):
         yield "note: this model was not trained through a chat template; prompt it as the code above does"

@@ -14,6 +14,11 @@ from raflora.common.errors import InvalidRequest
 
 CHAT, TEMPLATE, PLAIN_TEXT = "chat", "template", "text"
 MAX_TEMPLATE_CHARACTERS = 16_384
+# Differences between sites. Exports store them, and messages show them after "the sites differ in".
+PROMPT_FORMAT = "prompt format (data.format, data.chat, data.prompt_template)"
+UNREPORTED = "unknown settings (sites that did not report their preprocessing)"
+CHANGED = "earlier settings (sites that changed their preprocessing after contributing)"
+CHAT_DEFAULT = "what an unset data.chat may mean (model.prefer_chat)"
 _DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
 
 
@@ -38,9 +43,8 @@ class Preprocessing:
 _COMPARED: Mapping[str, Callable[[Preprocessing], object]] = {
     "data.max_length": lambda each: each.max_length or None,
     "data.text_pair_column": lambda each: each.text_pair,
-    "prompt format (data.format, data.chat, data.prompt_template)": (
-        lambda each: (each.prompt_format, each.prompt_template)
-    ),
+    "data.context_column": lambda each: each.has_context,
+    PROMPT_FORMAT: lambda each: (each.prompt_format, each.prompt_template),
     "data.image_size": lambda each: each.image_size,
     "data.image_range": lambda each: each.image_range or None,
 }
@@ -74,6 +78,13 @@ def settings_by_site(sites: Mapping[str, Preprocessing]) -> Iterator[tuple[str, 
         values = {site: value for site, each in sites.items() if (value := read(each)) is not None}
         if len(set(values.values())) > 1:
             yield name, values
+
+
+def has_changed(before: Preprocessing | None, now: Preprocessing | None) -> bool:
+    """Return whether a site's two reports differ in a setting, or only one of them exists."""
+    if before is None or now is None:
+        return before != now
+    return any(settings_by_site({"before": before, "now": now}))
 
 
 def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing | None:

@@ -18,8 +18,9 @@ TECHNICAL = (
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"
 )
 PREPROCESSING = (
-    "the preprocessing settings, which exports record: maximum length, prompt format and template, image size, and "
-    "the intensity range of images of more than 8 bits"
+    "the preprocessing settings, which exports publish: maximum length, prompt format, the full prompt template, "
+    "image size, and the intensity range of images of more than 8 bits, which is measured from the images unless "
+    "data.image_range is set"
 )
 MASKING = "for secure aggregation, public keys and encrypted shares of each round's secrets"
 

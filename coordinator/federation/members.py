@@ -4,6 +4,7 @@ import hashlib
 import hmac
 
 from raflora.common.errors import Evicted, IdentityConflict, InvalidRequest, TooBusy, UnknownClient
+from raflora.common.reports.preprocessing import has_changed
 from raflora.coordinator.federation.ranks import grant_rank, keep_rank
 from raflora.coordinator.federation.requests import Join, check_join
 from raflora.coordinator.federation.state import Client, Membership, State
@@ -69,7 +70,14 @@ def enrolled(state: State, request: Join) -> Client:
         rounds_contributed=known.rounds_contributed if known else 0,
         last_failure=known.last_failure if known and not known.is_shut_out else "",
         gain=known.gain if known else None,
+        changed_preprocessing=known is not None and _changes_preprocessing(known, request),
     )
+
+
+def _changes_preprocessing(known: Client, request: Join) -> bool:
+    """Return whether the client has contributed with other preprocessing than it reports now."""
+    is_other = has_changed(known.profile.preprocessing, request.profile.preprocessing)
+    return known.changed_preprocessing or (is_other and known.rounds_contributed > 0)
 
 
 def _reject_role_change(state: State, known: Client, request: Join) -> None:

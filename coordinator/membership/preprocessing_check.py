@@ -8,7 +8,15 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 
-from raflora.common.reports.preprocessing import Preprocessing, prevailing, settings_by_site
+from raflora.common.reports.preprocessing import (
+    CHANGED,
+    CHAT_DEFAULT,
+    PROMPT_FORMAT,
+    UNREPORTED,
+    Preprocessing,
+    prevailing,
+    settings_by_site,
+)
 from raflora.common.text.formatting import plain
 from raflora.coordinator.federation.state import State
 
@@ -68,13 +76,23 @@ def differing_settings(state: State, client_id: str = "") -> Iterator[str]:
         yield f"{setting} differs between {same} and {others}: an export records one value, so agree on it"
 
 
-def trained_preprocessing(state: State) -> tuple[Preprocessing | None, tuple[str, ...]]:
-    """Return the preprocessing of the most training examples, and the settings in which the training sites differ."""
+def trained_preprocessing(state: State, *, prefers_chat: bool = False) -> tuple[Preprocessing | None, tuple[str, ...]]:
+    """Return the preprocessing of the most training examples, and the settings in which the training sites differ.
+
+    `prefers_chat` is the federation's `model.prefer_chat`, which workers of earlier releases ignore.
+    """
     trainers = [client for client in state.clients.values() if not client.profile.evaluates_only]
     clients = [client for client in trainers if client.rounds_contributed] or trainers
     reported = {c.client_id: c.profile.preprocessing for c in clients if c.profile.preprocessing}
     weighted = [(reported[name], state.clients[name].profile.num_examples) for name in sorted(reported)]
-    return prevailing(weighted), tuple(setting for setting, _ in settings_by_site(reported))
+    differs = [setting for setting, _ in settings_by_site(reported)]
+    if len(reported) < len(clients) and (reported or prefers_chat):
+        differs.append(UNREPORTED)
+    if any(client.changed_preprocessing for client in clients):
+        differs.append(CHANGED)
+    if prefers_chat and {PROMPT_FORMAT, UNREPORTED, CHANGED}.intersection(differs):
+        differs.append(CHAT_DEFAULT)
+    return prevailing(weighted), tuple(differs)
 
 
 def _names(clients: Collection[str]) -> str:

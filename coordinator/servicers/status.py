@@ -86,7 +86,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
 
     def _header(self, found: PublishedSlice) -> pb.AdapterHeader:
         manifest = self._service.foundation.known_manifest
-        used, differs = trained_preprocessing(self._service.engine.state)
+        used, differs = trained_preprocessing(self._service.engine.state, prefers_chat=manifest.model.prefer_chat)
         return pb.AdapterHeader(
             digest=found.reference.digest,
             size_bytes=found.reference.size_bytes,

@@ -174,10 +174,10 @@ class ProcessExecutor:
 
 
 def torch_has_gpu() -> bool:
-    """Return whether torch finds a GPU, checked in a subprocess. Raises ConfigError if torch cannot be imported."""
-    if not has_gpu_device() and sys.platform != "darwin" and not any(Path("/dev/dri").glob("render*")):  # Apple, Intel
+    """Return whether torch finds a CUDA GPU, checked in a subprocess. Raises ConfigError if torch cannot be imported."""
+    if not has_gpu_device():
         return False
-    program = "import sys, torch; sys.exit(0 if torch.cuda.is_available() or torch.accelerator.is_available() else 3)"
+    program = "import sys, torch; sys.exit(0 if torch.cuda.is_available() else 3)"
     command = [sys.executable, "-P", "-c", program]
     try:
         answer = subprocess.run(command, capture_output=True, text=True, timeout=LOAD_SECONDS, check=False)

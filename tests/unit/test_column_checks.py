@@ -164,3 +164,30 @@ def test_an_empty_record_is_named_and_can_be_skipped_and_counted(
     with capture_logs() as logs:
         assert list(loaded(tmp_path, task, records, config)) == [others, others]
     assert [(line["event"], line["records"]) for line in logs] == [("empty records skipped", 1)]
+
+
+@pytest.mark.parametrize(
+    ("name", "cells"),
+    [
+        ("answer", ("4", "5")),
+        ("answer", (4, 5)),
+        ("findings_at_admission", ("no fever at all", "red and dry skin")),
+        ("product_name", ("soft red wool scarf", "small steel tea pot")),
+        ("target_sentence", ("ein Husten seit Tagen", "ein Ausschlag am Arm")),
+        ("system_message", ("Be brief.", "Be brief.")),
+    ],
+)
+def test_a_column_of_input_is_not_dropped_silently(name: str, cells: Sequence[Any]) -> None:
+    with pytest.raises(ConfigError, match=f"column '{name}' holds text that the model would not see"):
+        joined(LANGUAGE, table(text=NOTES, **{name: cells}))
+
+
+@pytest.mark.parametrize("name", ["author_name", "created_at", "class_description"])
+def test_metadata_and_descriptions_of_classes_are_not_input(name: str) -> None:
+    records = table(text=NOTES, label=ORGANS, **{name: ("one two three", "four five six")})
+    assert joined(TEXTS, records).unread == (name,)
+
+
+def test_a_numeric_input_is_not_dropped_silently() -> None:
+    with pytest.raises(ConfigError, match="column 'input' holds"):
+        joined(LANGUAGE, table(instruction=NOTES, input=(3, 4), output=("yes", "no")))

@@ -149,3 +149,11 @@ def test_prefetching_gives_the_same_batches_and_prepares_them_in_threads() -> No
 
     assert two_epochs(with_prefetching) == two_epochs(lambda loader: loader)
     assert Counter(threads) == {"prefetch": 200, "MainThread": 200}
+
+
+@pytest.mark.parametrize("kind", ["mps", "xpu"])
+def test_auto_never_chooses_an_untested_gpu(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device(kind))
+    assert device_of(ModelConfig(path="m")).type == "cpu"

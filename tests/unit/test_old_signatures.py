@@ -23,6 +23,7 @@ from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.federation.state import State
+from tests.rounds import ADA, started
 
 RECORDED = (Path(__file__).parents[1] / "stored/signatures.txt").read_text().splitlines()
 INTERNAL = (Path(__file__).parents[1] / "stored/internal_signatures.txt").read_text().splitlines()
@@ -89,6 +90,17 @@ def test_renamed_arguments_keep_their_meaning() -> None:
         raise WrongSize("too large")
     assert "ada" in pending.beside(State(), 1.0, tells_reasons=True)
     assert "ada" not in pending.beside(State(), 1.0, tells_reasons=False)
+
+
+@pytest.mark.parametrize("name", ["evict", "revoke", "withdraw"])
+def test_the_time_of_a_removal_is_accepted_under_its_old_name(name: str) -> None:
+    remove, state = released(f"coordinator.federation.operating:{name}"), started()
+    request = released(f"coordinator.federation.requests:{name.title()}")(ADA, *([] if name == "withdraw" else ["why"]))
+    _, events = decision = remove(state, request, _now=7.0)
+    assert events[0].client_id == ADA
+    assert decision == remove(state, request, now=7.0)
+    with pytest.raises(TypeError, match="got both '_now' and 'now'"):
+        remove(state, request, _now=7.0, now=7.0)
 
 
 def test_init_takes_its_old_arguments(tmp_path: Path) -> None:

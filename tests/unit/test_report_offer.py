@@ -12,10 +12,11 @@ from raflora.cli.joining.preview import upload_lines
 from raflora.common.reports.counting import count_predictions
 from raflora.common.reports.counts import CountsStatus, encode_counts
 from raflora.common.reports.data_summary import WITHHELD, DataSummary
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.guard.counts_release import CountsRelease, counting_for, release_of
-from raflora.worker.guard.report_offer import offered_reports, summary_to_send
+from raflora.worker.guard.report_offer import offered_reports, preprocessing_to_send, summary_to_send
 from raflora.worker.messages import HandshakeResult, ModelRequest
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
@@ -77,3 +78,22 @@ def test_a_site_that_joined_under_earlier_terms_must_opt_in(tmp_path: Path) -> N
 def test_nothing_is_sent_to_a_coordinator_that_does_not_ask(tmp_path: Path) -> None:
     assert sent(site(tmp_path), replace(WELCOME, wants_reports=False)) is None
     assert counting_for(CountsStatus.SENT, SitePolicy(), max_bytes=0) is None
+
+
+@pytest.mark.parametrize(
+    ("policy", "levels"),
+    [
+        ({}, (3.0, 4001.0)),
+        ({"may_send_data_summary": False}, ()),
+        ({"may_send_metrics": False, "may_send_data_summary": True}, ()),
+        ({"privacy": {"epsilon": 8}}, ()),
+    ],
+)
+def test_a_measured_image_range_leaves_only_with_the_summary_and_the_metrics(
+    tmp_path: Path, policy: dict[str, Any], levels: tuple[float, ...]
+) -> None:
+    config, used = site(tmp_path, **policy), Preprocessing(image_range=(3.0, 4001.0))
+    assert preprocessing_to_send(config, WELCOME, used) == Preprocessing(image_range=levels)
+    chosen = config.model_copy(update={"data": config.data.model_copy(update={"image_range": used.image_range})})
+    assert preprocessing_to_send(chosen, WELCOME, used) == used
+    assert "measured from the images unless data.image_range is set" in " ".join(upload_lines(config, WELCOME))

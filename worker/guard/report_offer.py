@@ -86,7 +86,9 @@ def preprocessing_to_send(
         )
         return None
     is_measured = config.data.image_range is None
-    return replace(used, image_range=()) if is_measured and config.policy.privacy is not None else used
+    # A measured range holds the exact extremes of the site's pixels, so it is a statistic of the data.
+    may_describe = config.policy.may_send_metrics and offer_by_settings(config, welcome).summary is CountsStatus.SENT
+    return replace(used, image_range=()) if is_measured and not may_describe else used
 
 
 def limits_of(policy: SitePolicy) -> CountLimits:

@@ -29,11 +29,13 @@ log = structlog.get_logger()
 
 
 def automatic_kind() -> str:
-    """Return the device type that "auto" stands for: cuda, mps, xpu or cpu."""
-    if torch.cuda.is_available():
-        return "cuda"
-    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    return found.type if found is not None and found.type in UNTESTED_KINDS else "cpu"
+    """Return the device type that "auto" stands for: cuda or cpu. The untested types must be set explicitly."""
+    return "cuda" if torch.cuda.is_available() else "cpu"
+
+
+def finds_gpu() -> bool:
+    """Return whether torch finds a GPU of any type, including those that "auto" does not choose."""
+    return torch.cuda.is_available() or torch.accelerator.is_available()
 
 
 def num_devices(kind: str) -> int:

@@ -23,9 +23,9 @@ def main() -> None:
     disable_native_jit()
     refuse_hub_code()
     # This imports torch, which reads the environment variables set above.
-    from raflora.worker.trainer.accelerator import automatic_kind  # noqa: PLC0415
+    from raflora.worker.trainer.accelerator import finds_gpu  # noqa: PLC0415
 
-    if automatic_kind() != "cpu":
+    if finds_gpu():
         sys.exit("this machine has a GPU, so each trainer starts without the fork server")
     import numpy as np  # noqa: PLC0415
 

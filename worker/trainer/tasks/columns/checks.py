@@ -17,9 +17,9 @@ from raflora.worker.readers.rows import DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns.contents import (
     column_names,
     filled_rows,
+    holds_input,
     holds_media,
     holds_strings,
-    holds_text,
     strings_in,
 )
 from raflora.worker.trainer.tasks.columns.one_hot import class_columns, indicator_columns, is_unmarked
@@ -113,7 +113,8 @@ def unread_input(table: Table) -> str:
     ignored = set(map(normalize_name, config.ignore_columns))
     unread = [name for name in table.unread if normalize_name(name) not in ignored]
     media = [name for name in unread if holds_media(rows, name) and not _names_the_image(table, name)]
-    texts = [name for name in unread if name not in media and holds_text(rows, name) and not _repeats(table, name)]
+    inputs = [name for name in unread if holds_input(rows, name, has_classes=table.task != CAUSAL_LM)]
+    texts = [name for name in inputs if name not in media and not _repeats(table, name)]
     if not (media or texts):
         return ""
     found = [f"{_columns(texts)} text that the model would not see"] if texts else []
@@ -201,7 +202,7 @@ def _repeats(table: Table, name: str) -> bool:
     classes = Labels(table.labels)
 
     def is_repeated(row: Row) -> bool:
-        own = " ".join(strings_in(row.values[name])).strip()
+        own = " ".join([*strings_in(row.values[name])] or [str(row.values[name])]).strip()
         others = [text.strip() for each in read for text in strings_in(row.values.get(each)) if text.strip()]
         is_rendering = table.task == CAUSAL_LM and len(others) > 1 and all(text in own for text in others[-2:])
         is_part = table.format in (MESSAGES, TEXT) and any(own in text for text in others)

@@ -18,10 +18,11 @@ TEXT_PAIRS = (
     *((f"{word}1", f"{word}2") for word in ("sentence", "question", "text")),
 )
 LABEL_WORDS = frozenset({"label", "labels", "class", "category", "target"})
-# Even one word in a column with such a name is meant for the model.
+# Any value in a column with such a name is meant for the model.
 _INPUT_NAMES = frozenset(
     {*PROMPT_NAMES, *CONTEXT_NAMES, *RESPONSE_NAMES, *(name for pair in TEXT_PAIRS for name in pair)} - {"target"}
-    | {"title", "subject", "headline", "body", "content", "aspect", "system", "system_prompt", "history", "options"}
+    | {"title", "subject", "headline", "body", "content", "aspect", "system", "history", "options"}
+    | {"system_prompt", "system_message"}
 )
 _METADATA_WORDS = frozenset(
     {"id", "uuid", "url", "path", "file", "filename", "name", "author", "annotator", "date", "time", "timestamp", "at"}
@@ -58,14 +59,22 @@ def holds_media(rows: Sequence[Row], name: str) -> bool:
     return 2 * sum(_is_media(cell) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(cells)
 
 
-def holds_text(rows: Sequence[Row], name: str) -> bool:
+def holds_input(rows: Sequence[Row], name: str, *, has_classes: bool) -> bool:
+    """Return whether a column looks like model input: free text, or any value under a name for input."""
+    if normalize_name(name) in _INPUT_NAMES:
+        return any(not is_review_status(row, name) for row in filled_rows(rows, name))
+    return holds_text(rows, name, has_classes=has_classes)
+
+
+def holds_text(rows: Sequence[Row], name: str, *, has_classes: bool = True) -> bool:
     """Return whether a column holds free text, as opposed to identifiers, dates, categories or numbers."""
     filled = [row for row in filled_rows(rows, name) if not is_review_status(row, name)]
     texts = [" ".join(strings_in(row.values[name]))[:_LOOKED_AT] for row in filled]
     num_words = sum(len(_WORD.findall(text)) for text in texts)
     if normalize_name(name) in _INPUT_NAMES:
         return num_words > 0
-    if name_words(name) & (_METADATA_WORDS | LABEL_WORDS) and "text" not in name_words(name):
+    words = name_words(name)
+    if (_names_metadata(name) or (has_classes and words & LABEL_WORDS)) and "text" not in words:
         return False
     is_constant = len(texts) > 1 and len(set(texts)) == 1
     return bool(texts) and not is_constant and num_words >= _MIN_WORDS * len(texts)
@@ -89,6 +98,14 @@ def strings_in(cell: Any, depth: int = 3) -> Iterator[str]:
     elif depth and isinstance(cell, list | tuple | Mapping):
         for inner in islice(cell.values() if isinstance(cell, Mapping) else cell, _SAMPLE):
             yield from strings_in(inner, depth - 1)
+
+
+def _names_metadata(name: str) -> bool:
+    """Return whether the last word marks metadata. In "file_name" and "product_name", the word before decides."""
+    words = re.findall(r"[^\W_]+", normalize_name(name))
+    if len(words) > 1 and words[-1] == "name":
+        words.pop()
+    return bool(words) and words[-1] in _METADATA_WORDS
 
 
 def _is_filled(cell: Any) -> bool:

@@ -130,9 +130,8 @@ def _language_columns(table: Table, chosen: Mapping[str, str], free: Sequence[st
         return DetectedColumns({} if messages == config.messages_column else {"messages_column": messages})
     if (found := _prompt_and_response(table, chosen, free)).columns or table.format:
         return found
-    texts = [
-        name for name in free if contents.holds_strings(table.rows, name) and contents.holds_text(table.rows, name)
-    ]
+    strings = [name for name in free if contents.holds_strings(table.rows, name)]
+    texts = [name for name in strings if contents.holds_text(table.rows, name, has_classes=False)]
     if len(texts) == len(free) == 1 and not is_pair:
         return DetectedColumns({"text_column": texts[0]})
     raise ConfigError(
