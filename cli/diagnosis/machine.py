@@ -307,7 +307,8 @@ def check_device(config: ModelConfig, python: str = sys.executable, root: Path =
         return complain("device", f"{listed}, but torch {torch} finds no GPU", install_advice(system))
     if kind == "cuda":
         return failed("device", f"{config.device} is set, but there is no GPU", 'set model.device = "auto" or "cpu"')
-    return warning("device", f"no GPU (torch {torch}): training runs on the CPU", "fine for small models")
+    advice = 'fine for small models; to try an Apple or Intel GPU (untested), set model.device = "mps" or "xpu"'
+    return warning("device", f"no GPU (torch {torch}): training runs on the CPU", advice)
 
 
 def _computation(found: str, lines: list[str], status: int, system: GpuSystem) -> Check:

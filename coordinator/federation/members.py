@@ -70,14 +70,16 @@ def enrolled(state: State, request: Join) -> Client:
         rounds_contributed=known.rounds_contributed if known else 0,
         last_failure=known.last_failure if known and not known.is_shut_out else "",
         gain=known.gain if known else None,
-        changed_preprocessing=known is not None and _changes_preprocessing(known, request),
+        changed_preprocessing=known is not None and _changes_preprocessing(state, known, request),
     )
 
 
-def _changes_preprocessing(known: Client, request: Join) -> bool:
+def _changes_preprocessing(state: State, known: Client, request: Join) -> bool:
     """Return whether the client has contributed with other preprocessing than it reports now."""
     is_other = has_changed(known.profile.preprocessing, request.profile.preprocessing)
-    return known.changed_preprocessing or (is_other and known.rounds_contributed > 0)
+    task = state.open.assignment_of(known.client_id) if state.open else None
+    has_contributed = known.rounds_contributed > 0 or (task is not None and task.update is not None)
+    return known.changed_preprocessing or (is_other and has_contributed)
 
 
 def _reject_role_change(state: State, known: Client, request: Join) -> None:

@@ -174,7 +174,7 @@ class ProcessExecutor:
 
 
 def torch_has_gpu() -> bool:
-    """Return whether torch finds a CUDA GPU, checked in a subprocess. Raises ConfigError if torch cannot be imported."""
+    """Return whether torch finds a CUDA GPU, in a subprocess. Raises ConfigError if torch cannot be imported."""
     if not has_gpu_device():
         return False
     program = "import sys, torch; sys.exit(0 if torch.cuda.is_available() else 3)"

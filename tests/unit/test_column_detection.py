@@ -67,7 +67,7 @@ def test_a_single_wrong_label_is_named_with_its_record(cell: str, says: str) -> 
     ("record", "columns"),
     [
         ({"Question": "2+2?", "Answer": "4"}, {"prompt_column": "Question", "response_column": "Answer"}),
-        ({"messages": [], "answer": "4", "question": "?"}, {}),
+        ({"messages": [{"content": "2+2?"}, {"content": "4"}], "answer": "4", "question": "2+2?"}, {}),
         ({"text": "Once upon a time"}, {}),
     ],
 )

@@ -17,7 +17,7 @@ from raflora.coordinator.membership.preprocessing_check import differing_setting
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.worker.agent import _join_entry
 from raflora.worker.messages import JoinDetails, RankProfile
-from tests.rounds import started
+from tests.rounds import ADA, after, claims, joins, started, uploads
 
 CHATS = Preprocessing(64, prompt_format=CHAT)
 PLAIN = Preprocessing(64, prompt_format=TEMPLATE, prompt_template="{prompt}")
@@ -53,6 +53,12 @@ def test_a_change_after_contributing_is_a_lasting_difference(before: Preprocessi
     early = joining(joining(federation(), "site0", before, rounds=0), "site0", CHATS)
     assert trained_preprocessing(early) == (CHATS, ())
     assert "changed_preprocessing" not in snapshot_of(early)
+
+
+def test_an_update_in_the_open_round_counts_as_a_contribution() -> None:
+    state = after(claims(ADA), uploads(ADA), start=started())
+    profile = replace(state.clients[ADA].profile, preprocessing=CHATS)
+    assert enrolled(state, replace(joins(ADA), profile=profile)).changed_preprocessing
 
 
 @pytest.mark.parametrize("sites", [(CHATS, PLAIN), (CHATS, None), (None, None)])
