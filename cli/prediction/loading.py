@@ -122,7 +122,7 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
         )
     if origin.preprocessing_differs:
         differing = plain(", ".join(origin.preprocessing_differs))
-        notes.append(f"the sites differ in {differing}; the export records the setting of the most training examples")
+        notes.append(f"the sites differ in {differing}; the export records only one of their settings")
     return Export(folder, origin, config, tuple(notes))
 
 

@@ -12,7 +12,7 @@ CLASS_COUNTS = (
 )
 METRICS = "losses and accuracies"
 PROGRESS = "the numbers of training and test records, and the progress and timing of each task"
-GAIN = "at the end, the gain over local-only training: three scores and their interval"
+GAIN = "at the end, the gain over local-only training: three scores, their interval and the metric's name"
 TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"

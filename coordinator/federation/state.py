@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
 from math import ceil
-from operator import not_
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.reports.data_summary import DataSummary
@@ -174,8 +173,7 @@ class Client:
     last_failure: str = ""
     gain: Gain | None = None  # its gain over local-only training; None: not reported
     heard_at: float | None = None  # the last contact of a lost client; None in older journals
-    # It joined with other preprocessing after contributing. Stored only if true, so earlier releases read the journal.
-    changed_preprocessing: bool = field(default=False, metadata={"exclude_if": not_})
+    changed_preprocessing: bool = False  # it joined with other preprocessing after contributing
 
     @property
     def is_active(self) -> bool:

@@ -35,6 +35,7 @@ _OMITTED_DEFAULTS = (
     ',"copies":[]',
     ',"data":null',
     ',"preprocessing":null',
+    ',"changed_preprocessing":false',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
 )

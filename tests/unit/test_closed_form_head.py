@@ -6,13 +6,15 @@ from coordinators import SPEC
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from sklearn.metrics import log_loss
 
-from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares
 from raflora.coordinator.aggregation.closed_form_head import (
     MAX_MARGIN,
+    MAX_TOKEN_MARGIN,
     site_impurity,
     skew_factor,
     with_closed_form_head,
+    with_identity_hidden_layers,
 )
 
 WIDTH, SHARES = 24, (0.6, 0.35, 0.05)
@@ -65,6 +67,27 @@ def test_separable_classes_get_a_small_margin_and_the_rare_one_is_still_found():
     logits = logits_of(solved(statistics_of(features, labels)), features)
     assert (logits.argmax(axis=1) == labels).all()
     assert np.mean(logits[np.arange(len(labels)), labels] - logits.mean(axis=1)) == pytest.approx(MAX_MARGIN, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("classes", "of_tokens", "margin"), [(30, False, 2.0), (60, False, 1.5), (60, True, MAX_TOKEN_MARGIN)]
+)
+def test_the_margin_follows_the_number_of_classes_and_the_task(classes, of_tokens, margin):
+    drawn, labels = np.random.default_rng(0), np.arange(3000) % classes
+    features = 3 * drawn.standard_normal((classes, WIDTH))[labels] + drawn.standard_normal((3000, WIDTH))
+    layer, statistics = OutputLayer("head", classes, WIDTH, has_bias=True), statistics_of(features, labels, classes)
+    logits = logits_of(with_closed_form_head(HEADLESS, layer, statistics, of_tokens=of_tokens), features)
+    assert np.mean(logits[np.arange(3000), labels] - logits.mean(axis=1)) == pytest.approx(margin, rel=0.05)
+
+
+def test_hidden_and_normalization_layers_pass_the_features_on():
+    shapes = {"dense.weight": (4, 4), "dense.bias": (4,), "norm.weight": (4,), "norm.bias": (4,), "out.weight": (3, 4)}
+    seeded = initial_adapter(AdapterSpec(SPEC.modules, tuple(TensorShape(*each) for each in shapes.items())), 1, seed=0)
+    found = with_identity_hidden_layers(seeded, OutputLayer("out", 3, 4, has_bias=False)).tensors
+    features = np.array([-0.4, -0.1, 0.0, 2.0])
+    hidden = np.maximum(found["dense.weight"] @ features + found["dense.bias"], 0)
+    np.testing.assert_allclose(hidden * found["norm.weight"] + found["norm.bias"], features / 2 + 0.25)
+    np.testing.assert_array_equal(found["out.weight"], seeded.tensors["out.weight"])
 
 
 def test_under_strong_label_skew_the_head_keeps_its_confidence():

@@ -11,6 +11,7 @@ from dense_reference import lam_of, raflora, truncated
 from hypothesis import given
 from hypothesis import strategies as st
 from numpy_site import CONTENTS, run_plan
+from plans import config_of
 from tiny_models import SIDES, VIT_ORDER, random_adapter, remainder_above, same, save_vit, side_images
 from transformers import ViTForImageClassification
 
@@ -44,6 +45,7 @@ from raflora.coordinator.aggregation.round import (
     aggregate_adapters,
 )
 from raflora.coordinator.config import BaseModelConfig
+from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.settings_checks import check_core
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate
 from raflora.simulation.clients.torch_work import Examples, TorchWork
@@ -101,6 +103,31 @@ def test_the_mean_core_matrix_is_added_to_the_aggregated_slices(federation: Fede
     np.testing.assert_allclose(found.lora_B @ found.lora_A, truncated(expected, rank), atol=1e-5 * scale)
 
 
+@pytest.mark.parametrize(("optimizer", "share"), [("muon", 1 / 5), ("adamw", 1 / 129)])
+def test_with_muon_a_large_site_does_not_count_twice(optimizer: str, share: float) -> None:
+    spec = AdapterSpec((ModuleShape("q", 9, 9),), (TensorShape("head", (1,)),))
+    config = config_of(
+        adapter__global_rank=4,
+        adapter__download="whole",
+        adapter__core=True,
+        training__core_optimizer=optimizer,
+        training__batch_size=16,
+        training__local_steps=0,
+        training__local_epochs=1,
+    )
+    manifest = Manifest.of(config, spec, "")
+    previous = manifest.first_adapter()
+
+    def update(name: str, count: int, value: float) -> EffectiveUpdate:
+        tensors = {"q.core": np.full((4, 4), value, np.float32), "head": np.full(1, value, np.float32)}
+        return EffectiveUpdate(name, Adapter(previous.modules, tensors), count, core_steps=manifest.core_steps(count))
+
+    # One step of full length against 128 steps of a quarter: weights of 16 / 1 and 2048 / 32.
+    merged = aggregate_adapters(previous, [update("small", 16, 1.0), update("large", 2048, 0.0)], SQRT_SHARE).adapter
+    assert np.linalg.norm(merged.modules["q"].lora_B) == pytest.approx(4 * share, rel=1e-4)
+    assert merged.tensors["head"] == pytest.approx(1 / 129)
+
+
 def test_before_training_a_core_matrix_uses_the_fixed_directions() -> None:
     shape = ModuleShape("q", 40, 24)
     first = initial_adapter(AdapterSpec((shape,)), RANK, seed=1).modules["q"]
@@ -139,8 +166,8 @@ def test_files_and_memory_give_the_same_bytes_and_clip_alike(tmp_path: Path) -> 
     for number, (client_id, reach) in enumerate(reaches.items()):
         adapter, path = trained_from(started, 1 + number, reach, number), tmp_path / client_id
         path.write_bytes(encode(adapter))
-        updates.append(EffectiveUpdate(client_id, adapter, 10 + number))
-        inputs.append(AggregationInput(client_id, path, adapter.rank, 1.0, 10 + number))
+        updates.append(EffectiveUpdate(client_id, adapter, 10 + number, core_steps=1.0 + number))
+        inputs.append(AggregationInput(client_id, path, adapter.rank, 1.0, 10 + number, core_steps=1.0 + number))
     (tmp_path / "previous").write_bytes(encode(previous))
     job = AggregationJob(
         spec=slice_and_core_spec(spec, RANK),

@@ -18,7 +18,12 @@ UNUSED = {  # the fields that a federation without a closed-form head, momentum 
         "stopping": {"fallback_metric"},
     },
     "history": {"__all__": {"pooled"}},
-    "clients": {"__all__": {"profile": {"sends_statistics", "organisation", "data", "preprocessing"}}},
+    "clients": {
+        "__all__": {
+            "profile": {"sends_statistics", "organisation", "data", "preprocessing"},
+            "changed_preprocessing": True,
+        }
+    },
 }
 
 

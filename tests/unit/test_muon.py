@@ -8,6 +8,7 @@ import torch
 from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
 from transformers import Trainer, TrainingArguments, default_data_collator
 
+from raflora.common.lora import core_matrix
 from raflora.common.lora.adapter import (
     CORE,
     Adapter,
@@ -111,7 +112,7 @@ def test_a_site_whose_only_class_is_already_predicted_hardly_moves_the_adapter(m
 
 def test_a_long_round_takes_smaller_steps(model, monkeypatch):
     usual = cores_of(trained(model, FROZEN))
-    monkeypatch.setattr(muon, "FULL_STEPS", 0.25)
+    monkeypatch.setattr(core_matrix, "_FULL_MUON_STEPS", 0.25)
     np.testing.assert_allclose(cores_of(trained(model, FROZEN)), usual / 2, atol=1e-6)
 
 
