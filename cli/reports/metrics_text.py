@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from raflora.cli.support.formatting import counted, plain
 from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric
 from raflora.v1 import status_pb2 as pb
 
@@ -243,3 +244,9 @@ def _steps(points: Sequence[pb.CurvePoint]) -> Iterator[tuple[float, float]]:
         x, y = round(point.x, 4), round(point.y, 4)
         yield from ((before, y), (x, y))
         before = x
+
+
+def mean_scope(gains: pb.GainsSummary) -> str:
+    """Return the words that follow "points", such as " of accuracy at 2 sites". An older coordinator gives none."""
+    where = f" at {counted(gains.mean_sites, 'site')}" if 0 < gains.mean_sites < gains.sites else ""
+    return f" of {plain(gains.metric_name)}{where}" if gains.metric_name else ""

@@ -6,6 +6,7 @@ from typing import Protocol
 from rich.table import Table
 from rich.text import Text
 
+from raflora.cli.reports.metrics_text import mean_scope
 from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import open_table
 from raflora.v1 import status_pb2
@@ -30,12 +31,6 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
         (f"{100 * gains.mean:+.1f} points", "bold"),
         f"{mean_scope(gains)}; {', '.join(parts)}",
     )
-
-
-def mean_scope(gains: status_pb2.GainsSummary) -> str:
-    """Return the words that follow "points", such as " of accuracy at 2 sites". An older coordinator gives none."""
-    where = f" at {counted(gains.mean_sites, 'site')}" if 0 < gains.mean_sites < gains.sites else ""
-    return f" of {plain(gains.metric_name)}{where}" if gains.metric_name else ""
 
 
 class SiteGain(Protocol):

@@ -9,10 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from raflora.cli.reports.metrics_text import baseline_verdict, text_of
+from raflora.cli.reports.metrics_text import baseline_verdict, mean_scope, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains
-from raflora.cli.watching.gains import mean_scope
 from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
