@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from raflora.cli.reports.metrics_text import TextTable
 from raflora.common.reports.counts import CountsStatus, explain_status
-from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.data_summary import WITHHELD, DataSummary
 from raflora.v1 import federation_pb2
 from raflora.v1 import status_pb2 as pb
 
@@ -81,7 +81,8 @@ def _quality(summary: Summary) -> tuple[str, ...]:
 def _distribution(
     title: str, heading: str, labels: Sequence[str], columns: Sequence[tuple[str, Sequence[int]]]
 ) -> TextTable:
-    totals = [sum(count for count in counts if count > 0) for _, counts in columns]
+    # Beside a withheld count, the total is unknown, and a share of the rest would mislead.
+    totals = [0 if WITHHELD in counts else sum(counts) for _, counts in columns]
     rows = tuple(
         (label, *(count_and_share(counts[place], total) for (_, counts), total in zip(columns, totals, strict=True)))
         for place, label in enumerate(labels)

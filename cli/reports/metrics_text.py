@@ -91,8 +91,9 @@ def text_of(report: pb.MetricsReport, *, max_classes: int, max_matrix: int = MAX
         notes.append("Specificity, AUROC, PR-AUC and the calibration error count words; the rest counts entities.")
     if report.is_reduced:
         notes.append(
-            "Figures and intervals are approximate: the intervals do not allow for withheld classes or rounded counts. "
-            "Small error counts are rounded up, so the model can look worse than it is."
+            "Figures and intervals are approximate. Sites leave out the test records of classes below their "
+            "policy.min_class_records, so the model can look better than it is. With policy.min_cell_size they round "
+            "error counts up, so it can look worse. For exact figures, sites can set both to 1."
         )
     if coverage := _coverage(report):
         notes.append(f"The averages and the comparison with the baseline are {coverage}; the model may miss the rest.")
@@ -158,6 +159,9 @@ def _summary(report: pb.MetricsReport) -> Iterator[str]:
     unit = "entities" if report.of_entities else "test records"
     sites = f" from {report.reporting_sites} of {report.sites} sites" if report.sites else ""
     yield f"Measured on {report.num_examples:,} {unit}{sites}."
+    if absent := [one.name for one in report.classes if not one.support]:
+        more = f" and {len(absent) - 5} more" if len(absent) > 5 else ""
+        yield f"Not measured, because no test example was reported: {', '.join(absent[:5])}{more}."
     is_binary = report.HasField("positive_class")
     chosen = [report.classes[report.positive_class]] if is_binary else _weakest_first(report)[:_MAX_SPELLED_OUT]
     for one in (one for one in chosen if "sensitivity" in one.metrics):
@@ -168,9 +172,6 @@ def _summary(report: pb.MetricsReport) -> Iterator[str]:
             f"model finds {found:,} of {one.support:,} cases, {_estimate(one.metrics, 'sensitivity')}; "
             f"{right if one.predicted else 'it never predicts this class'}."
         )
-    if absent := [one.name for one in report.classes if not one.support]:
-        more = f" and {len(absent) - 5} more" if len(absent) > 5 else ""
-        yield f"Not measured, because no test example was reported: {', '.join(absent[:5])}{more}."
 
 
 def _overall(report: pb.MetricsReport) -> TextTable:
