@@ -146,7 +146,7 @@ class DataConfig(Section):
     from `label_column`. Each record must mark exactly one class."""
     ignore_columns: tuple[str, ...] = ()
     """Columns that look like model input but are deliberately not read. Any other such column stops
-    `raflora worker --join`, and causes a warning when a worker starts."""
+    a join, and causes a warning when a worker starts."""
     skip_empty: bool = False
     """Skip records whose input, label or response is empty or missing, and log their number. Otherwise such a record
     is an error."""

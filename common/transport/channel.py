@@ -236,7 +236,7 @@ _RETRIED = {
         "ReportGain",
         "Leave",
     ),
-    "raflora.v1.StatusService": ("GetStatus", "ListRounds", "ListClients"),
+    "raflora.v1.StatusService": ("GetStatus", "ListRounds", "ListClients", "GetDataReport"),
 }
 _SERVICE_CONFIG = json.dumps(
     {

@@ -179,6 +179,8 @@ def _value(random: Random, field_: FieldDescriptor, choice: _Choice) -> Any:
     if kind == FieldDescriptor.CPPTYPE_ENUM:
         return random.choice((0, 1, 2, 99, -1, 2**31 - 1))
     bits = 32 if kind in (FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_INT32) else 64
+    if kind in (FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_INT64):  # the upper half becomes negative
+        return random.choice([i if i < 2 ** (bits - 1) else i - 2**bits for i in INTEGERS if i < 2**bits])
     return random.choice([i for i in INTEGERS if i < 2**bits])
 
 
