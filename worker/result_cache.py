@@ -18,7 +18,9 @@ from raflora.worker.trainer_protocol import Trained
 _FILE = "update.json"
 _IMAGE_TASK = "image-classification"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
-_NEWER_SETTINGS = frozenset({"group_column", "image_range", "image_size", "keep_frozen"})
+_NEWER_SETTINGS = frozenset(
+    {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
+)
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
 _NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor"})  # likewise, for the work digest
@@ -49,9 +51,12 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
         return ""
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
     dumped = config.model_dump(mode="json", include={"model", "data"})
+    dumped["data"]["chat"] = bool(config.data.chat)  # unset is false in older releases
     dumped = {
         section: {
-            key: value for key, value in settings.items() if value not in (None, False) or key not in _NEWER_SETTINGS
+            key: value
+            for key, value in settings.items()
+            if value not in (None, False, []) or key not in _NEWER_SETTINGS
         }
         for section, settings in dumped.items()
     }
