@@ -114,7 +114,7 @@ def _introduction(setting: DemoSetup) -> Sequence[str | Text]:
         f"Ranks   {ranks}",
         "Model   A small vision transformer, pretrained on upright handwritten digits.",
         "Data    Digits that are rotated and inverted, with a different class mix at",
-        "        each site (non-IID). Only adapter updates leave a site, never images.",
+        "        each site (non-IID). Updates and counts leave a site, never images.",
         "Rounds  Each site downloads the full adapter, trains the ranks it can afford",
         "        and uploads only its update. The higher ranks stay frozen and are",
         "        quantized to under 3 bits per parameter.",

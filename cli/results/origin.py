@@ -219,14 +219,6 @@ def read_origin(folder: Path) -> Origin:
         raise ConfigError(f"{path}: is damaged: {_first_problem(error)}; export the folder again") from None
 
 
-def read_preprocessing(folder: Path) -> Preprocessing | None:
-    """Return the preprocessing of an adapter, a personalized adapter or a merged model, or None if it records none.
-
-    Raises ConfigError if the folder is not a raflora export.
-    """
-    return read_origin(folder).preprocessing
-
-
 def _first_problem(error: ValidationError) -> str:
     problem = error.errors(include_url=False, include_input=False)[0]
     return ": ".join([".".join(str(part) for part in problem["loc"]) or "the file", problem["msg"]])

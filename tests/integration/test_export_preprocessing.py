@@ -18,7 +18,7 @@ from tiny_models import save_bert, save_dinov2, tiny_llama, word_problems
 from torch.nn.functional import cross_entropy
 
 from raflora.cli.main import main
-from raflora.cli.results.origin import read_preprocessing
+from raflora.cli.results.origin import read_origin
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.v1 import status_pb2 as pb
 from raflora.worker.config import WorkerConfig
@@ -152,9 +152,9 @@ async def test_an_export_reproduces_the_reported_loss(
         with torch.no_grad():
             loss = float(torch.cat([case.losses(code, record) for record in tested]).mean())
         assert loss == pytest.approx(status.last_round.federated_metrics["eval_loss"], rel=1e-4, abs=1e-6)
-    used = read_preprocessing(tmp_path / "merged")
+    used = read_origin(tmp_path / "merged").preprocessing
     assert vars(used).items() >= case.recorded.items()
-    assert read_preprocessing(tmp_path / "ada/home") == used
+    assert read_origin(tmp_path / "ada/home").preprocessing == used
     if "max_length" in case.recorded:
         assert code["tokenizer"].model_max_length == 8
     if "image_size" in case.data:
@@ -177,6 +177,6 @@ async def test_sites_that_differ_are_named_and_a_site_may_withhold_its_settings(
     assert "data.max_length differs between this site and" in logged
     assert any("data.max_length differs between" in each and "cyd" not in each for each in status.warnings)
     assert any(line.startswith("warning: the sites differ in data.max_length") for line in lines)
-    assert read_preprocessing(tmp_path / "adapter") == Preprocessing(max_length=8)
+    assert read_origin(tmp_path / "adapter").preprocessing == Preprocessing(max_length=8)
     ada, _, cyd = (egress.read_entries(one.state_dir)[0][0]["words"] for one in sites)
     assert ("preprocessing settings max_length 8" in ada, "preprocessing settings" in cyd) == (True, False)
