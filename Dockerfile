@@ -53,7 +53,7 @@ ARG TORCH_INDEX=
 RUN pip install --quiet ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} "$TORCH"
 RUN grep -v '^torch==' constraints.txt > /tmp/constraints.txt \
     && python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['optional-dependencies']['worker'], sep='\n')" > /tmp/requirements.txt \
-    && pip install --quiet --constraint /tmp/constraints.txt --requirement /tmp/requirements.txt scikit-learn
+    && pip install --quiet --constraint /tmp/constraints.txt --requirement /tmp/requirements.txt
 ARG MORE=
 RUN test -z "$MORE" || pip install --quiet --constraint /tmp/constraints.txt $MORE
 
