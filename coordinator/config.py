@@ -15,6 +15,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 from raflora.common.lora.codec import WireDtype
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import LogFormat
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
@@ -107,7 +108,8 @@ class BaseModelConfig(Section):
     task: Task
     """Type of task to train. With `custom`, each site runs a custom training script (see `raflora docs python`)."""
     labels: tuple[str, ...] = ()
-    """Class names, in the order of their label IDs. Leave this empty for a language model."""
+    """Class names, in the order of their label IDs. For a regression, the target and its range, as `NAME=LOW..HIGH`.
+    For speech to text, the code of the spoken language. Leave this empty for other tasks that write text."""
     prefer_chat: bool = False
     """For a language model with a chat template: apply it to prompt-response data at every site that sets neither
     `data.chat` nor `data.prompt_template`. `raflora init` sets this."""
@@ -350,7 +352,8 @@ class EvaluationConfig(Section):
 
     method: Literal["loss", "generation", "choice"] = "loss"
     """Evaluation method. `loss`: the loss, and the accuracy if the task has classes. `generation`: exact match of
-    generated answers. `choice`: multiple choice, by the most likely of the given answers."""
+    generated answers, with ROUGE-L for seq2seq and the word error rate for speech to text. `choice`: multiple choice,
+    by the most likely of the given answers."""
     max_new_tokens: int = Field(default=256, ge=1, le=32_768)
     """Maximum number of tokens generated per answer, for the `generation` method."""
     match: Literal["exact", "last-number"] = "last-number"
@@ -363,8 +366,8 @@ class EvaluationConfig(Section):
     `eval_loss`, depending on the task and the evaluation method. Classifiers also have `balanced_accuracy`, `macro_f1`,
     `auroc`, `pr_auc` and `calibration_error`; `eval_loss` replaces them until a site sends class counts."""
     goal: Literal["auto", "maximize", "minimize"] = "auto"
-    """Whether to maximize or minimize the metric. `auto` minimizes a metric whose name ends in `loss`, and
-    `calibration_error`, and maximizes any other."""
+    """Whether to maximize or minimize the metric. `auto` minimizes a metric whose name ends in `loss`,
+    `calibration_error`, and the built-in tasks' `mae`, `rmse` and `wer`, and maximizes any other."""
     source: Literal["federated", "central"] = "federated"
     """Which evaluation selects the best checkpoint. `federated`: the training clients' results on their own data,
     weighted by the number of examples. `central`: the results of the evaluators (workers that only evaluate)."""
@@ -384,7 +387,8 @@ class EvaluationConfig(Section):
     def is_larger_better(self, task: str) -> bool:
         """Return whether higher values of the metric are better."""
         if self.goal == "auto":
-            return not self.metric_of(task).endswith("loss") and self.metric != "calibration_error"
+            metric = self.metric_of(task)
+            return not metric.endswith("loss") and metric not in ("calibration_error", *task_spec(task).minimized)
         return self.goal == "maximize"
 
 

@@ -4,8 +4,12 @@
 from the defaults in config.py, which must not change because existing settings files rely on them.
 """
 
+import json
 import tomllib
 from typing import Any, Literal
+
+from raflora.common.tasks import CUSTOM, task_spec
+from raflora.common.telemetry.metric_names import POOLED
 
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
@@ -45,6 +49,11 @@ _MUON = """\
 batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
+_GENERATION = """\
+method = "generation"             # the model writes a text for each test record
+match = "exact"
+max_new_tokens = 128              # raise it if the targets are longer
+"""
 
 
 def default_sections(
@@ -54,6 +63,7 @@ def default_sections(
 
     The width of the narrowest layer limits the global rank; 0 means that the width is unknown.
     """
+    has_head = task_spec(task).has_head
     masks, learning_rate, optimizer = _MASKED if masked else "", "1e-3", _ADAMW
     if method == "core":
         ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
@@ -63,13 +73,25 @@ def default_sections(
         aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
     else:
         ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
-        optimizer = _MUON.format(batch_size=8 if task == "causal-lm" else 16)  # each record has many labeled tokens
-    head = "" if method == "core" or task in ("causal-lm", "custom") else _HEAD
+        optimizer = _MUON.format(batch_size=16 if has_head or task in ("", CUSTOM) else 8)  # a text has many targets
+    head = _HEAD if method != "core" and (has_head or not task) else ""
     return {
         "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
         "training": _TRAINING.format(rate=learning_rate) + optimizer,
     }
+
+
+def evaluation_section(task: str) -> str:
+    """Return the [evaluation] section. A language model keeps the default of its evaluation method."""
+    spec = task_spec(task)
+    if not spec.init_metric:
+        return ""
+    remark = "; any metric that the training script returns" if task == CUSTOM else ""
+    if spec.init_metric in POOLED:
+        remark = "; every class counts equally, however rare"
+    metric = f"metric = {json.dumps(spec.init_metric):<24} # selects the best adapter{remark}\n"
+    return f"\n[evaluation]\n{_GENERATION if spec.is_encoder_decoder else ''}{metric}"
 
 
 def default_settings(narrowest_layer: int = 0, task: str = "") -> dict[str, dict[str, Any]]:

@@ -23,7 +23,7 @@ from raflora.common.lora.core_matrix import (
     muon_step_factor,
     slice_and_core_spec,
 )
-from raflora.common.lora.head_statistics import OutputLayer, output_layer_of
+from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
@@ -199,8 +199,8 @@ class Manifest:
     @cached_property
     def closed_form_layer(self) -> OutputLayer | None:
         """The output layer that is computed from head statistics, or None if the federation exchanges none."""
-        is_wanted = self.adapter.head == "closed-form" and self.model.task != "custom"
-        return output_layer_of(self.spec, len(self.model.labels)) if is_wanted else None
+        is_wanted = self.adapter.head == "closed-form"
+        return output_layer_for(self.spec, self.model.task, len(self.model.labels)) if is_wanted else None
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice at this rank."""

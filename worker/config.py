@@ -13,6 +13,7 @@ from pydantic import Field, field_validator, model_validator
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
+from raflora.common.tasks import TASKS
 from raflora.common.telemetry.logs import LogFormat
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
@@ -24,10 +25,7 @@ Probability = Annotated[float, Field(gt=0, lt=1)]
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 LayerName = Annotated[str, Field(pattern=LAYER_NAME)]
 Device = Annotated[str, Field(pattern=r"^(auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?)$")]
-KNOWN_TASKS = (
-    *("sequence-classification", "image-classification", "feature-classification"),
-    *("causal-lm", "token-classification", "custom"),
-)
+KNOWN_TASKS = tuple(TASKS)
 CUSTOM = "custom"  # the task type in which every site runs a custom training script
 TaskName = Annotated[str, Field(pattern=f"^({'|'.join(KNOWN_TASKS)})$")]
 HUB_IDS = "a hub id is ORGANIZATION/NAME, such as distilbert/distilbert-base-uncased"
@@ -137,13 +135,20 @@ class DataConfig(Section):
     image_size: int | None = Field(default=None, ge=8, le=4096)
     """Side length in pixels to which images are resized, for models that accept several input sizes. Unset: the size
     in the model's own configuration."""
+    audio_column: str = "audio"
+    """Column with the recording, for speech to text: a WAV or FLAC file, as a path relative to the data file or as
+    bytes. The transcript is in `text_column`."""
     feature_column: str = "features"
     """Column with precomputed features, for feature classification: a list of numbers, or one such list per token."""
     label_column: str = "label"
-    """Column with the class label: the class name or, if no class name is itself a number, the class index."""
+    """Column with the class label: the class name or, if no class name is itself a number, the class index. For
+    multi-label classification, a list of names, or names separated by `;`, `|` or `,`. For regression, a number."""
+    decimal_separator: Literal[".", ","] | None = None
+    """Decimal separator of regression targets; the other character then groups thousands. Unset: inferred from the
+    column, and an ambiguous value such as 1,234 is an error."""
     one_hot: bool = False
     """Read the class from columns of 0 and 1 that are named after the classes (`lung` or `label_lung`), instead of
-    from `label_column`. Each record must mark exactly one class."""
+    from `label_column`. Each record must mark exactly one class, except in multi-label classification."""
     ignore_columns: tuple[str, ...] = ()
     """Columns that look like model input but are deliberately not read. Any other such column stops
     a join, and causes a warning when a worker starts."""
@@ -163,12 +168,16 @@ class DataConfig(Section):
     """Dataset format for language models: prompt and response columns, chat messages, or plain text. `auto`: detected
     from the first record."""
     prompt_column: str = "prompt"
-    """Column with the prompt, for language models. Prompt tokens are excluded from the loss."""
+    """Column with the prompt, for language models, or the source text, for seq2seq. It is excluded from the loss."""
     context_column: str | None = None
     """Column with a text that the prompt refers to, for language models; it is appended to the prompt. Unset: no
     context."""
     response_column: str = "response"
-    """Column with the target response (completion), for language models. The loss is computed on the response only."""
+    """Column with the target response (completion), for language models and seq2seq. Only it counts in the loss."""
+    chosen_column: str = "chosen"
+    """Column with the preferred response, for preference tuning (DPO): a text or a list of chat messages."""
+    rejected_column: str = "rejected"
+    """Column with the other response, for preference tuning (DPO)."""
     messages_column: str = "messages"
     """Column with a chat conversation, for language models: a list of {"role", "content"}. The loss is computed on
     the assistant's turns only."""

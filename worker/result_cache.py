@@ -11,16 +11,17 @@ from itertools import islice
 from pathlib import Path
 
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.messages import Blob, Task
 from raflora.worker.trainer_protocol import Trained
 
 _FILE = "update.json"
-_IMAGE_TASK = "image-classification"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
 _NEWER_SETTINGS = frozenset(
     {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
 )
+_NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
 _NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor"})  # likewise, for the work digest
@@ -44,13 +45,16 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     data = Path(config.data.train).expanduser()
     if not config.data.train or not data.exists():
         return ""  # a hub dataset can change at any time
-    # Image files may be stored next to the table that lists them.
+    # Images and recordings may be stored next to the table that lists them.
     root = data if data.is_dir() else data.parent
-    files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if data.is_dir() or task == _IMAGE_TASK else [data]
+    has_files = data.is_dir() or task_spec(task).reads_files
+    files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if has_files else [data]
     if len(files) > _MAX_FILES:
         return ""
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
     dumped = config.model_dump(mode="json", include={"model", "data"})
+    for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():
+        del dumped["data"][key]
     dumped["data"]["chat"] = bool(config.data.chat)  # unset is false in older releases
     dumped = {
         section: {

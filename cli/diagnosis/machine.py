@@ -39,7 +39,16 @@ _FIRST_BAD_SQLITE, _FIRST_GOOD_SQLITE = (3, 7, 0), (3, 51, 3)
 _NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "lustre", "glusterfs", "gpfs", "beegfs", "afs", "fuse.sshfs"}
 )
-_READ_COLUMNS = ("text_column", "tokens_column", "prompt_column", "messages_column", "image_column", "feature_column")
+_READ_COLUMNS = (
+    "text_column",
+    "tokens_column",
+    "prompt_column",
+    "messages_column",
+    "image_column",
+    "feature_column",
+    "audio_column",
+    "chosen_column",
+)
 _MOST_JSON_BYTES = 16 << 20  # a .json file must be read completely to get its first record
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
 _OTHER_GPUS = (

@@ -14,6 +14,7 @@ from cyclopts import Parameter
 from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
+from raflora.common.lora.target_range import in_target_units
 from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
 from raflora.common.system.durable import sweep_parts
 from raflora.common.system.failpoints import arm_as_planned
@@ -81,7 +82,7 @@ def _export(folder: Path, published: "PublishedAdapter") -> None:
     sweep_parts(folder)  # left by an export that a crash interrupted
     write_peft_folder(
         folder,
-        published.adapter,
+        in_target_units(published.adapter, manifest.model.task, manifest.model.labels),
         scaling=1.0,
         base_model=manifest.model.base_model,
         task=manifest.model.task,

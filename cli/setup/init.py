@@ -27,11 +27,10 @@ from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
-from raflora.coordinator.defaults import default_sections
+from raflora.coordinator.defaults import default_sections, evaluation_section
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
 from raflora.coordinator.stores.owner import OWNER_FILE, owner_of
-from raflora.worker.config import CUSTOM
 
 _LOCAL_NAMES = ("localhost", "127.0.0.1")
 _PRIVATE = 0o600
@@ -66,15 +65,6 @@ round_deadline_seconds = 1800
 {aggregation}
 [training]
 {training}{evaluation}"""
-
-_CUSTOM_EVALUATION = """
-[evaluation]
-metric = "eval_loss"              # selects the best adapter; any metric that the training script returns
-"""
-_BALANCED_EVALUATION = """
-[evaluation]
-metric = {metric:<24} # selects the best adapter; every class counts equally, however rare
-"""
 
 
 @Parameter(name="*")
@@ -138,7 +128,7 @@ def init(
             folder=json.dumps(str(authority)),
             names=json.dumps(tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES]))),
             model=model,
-            evaluation=_evaluation_section(task),
+            evaluation=evaluation_section(task),
             fewest=MIN_ORGANISATIONS if updates.masked else 2,
             **default_sections(updates.method, masked=updates.masked, narrowest_layer=narrowest, task=task),
         )
@@ -150,14 +140,6 @@ def init(
     print(f"1. {first}raflora coordinator --config {settings}")
     print(f"2. add each site:           raflora site add NAME --folder {given}")
     print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
-
-
-def _evaluation_section(task: str) -> str:
-    """Return the [evaluation] section. A language model keeps the default of its evaluation method."""
-    if task in (CUSTOM, "causal-lm"):
-        return _CUSTOM_EVALUATION if task == CUSTOM else ""
-    metric = "macro_f1" if task == "token-classification" else "balanced_accuracy"
-    return _BALANCED_EVALUATION.format(metric=json.dumps(metric))
 
 
 def _name_for(folder: Path, host: str) -> str:

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.tasks import Target, task_spec
 
 Numbers = NDArray[np.float64]
 
@@ -27,6 +28,14 @@ class OutputLayer:
     num_classes: int
     width: int  # the number of input features
     has_bias: bool
+    # With several labels per record or a number as the target, the statistics have a single class, and each feature
+    # vector ends with this many targets. `width` then includes them.
+    num_targets: int = 0
+
+    @property
+    def num_features(self) -> int:
+        """The number of the layer's inputs."""
+        return self.width - self.num_targets
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,13 +54,26 @@ class HeadStatistics:
 
 def output_layer_of(spec: AdapterSpec, num_classes: int) -> OutputLayer | None:
     """Return the fully trained layer that has one output per class, or None unless there is exactly one."""
+    return _layer_with(spec, num_classes) if num_classes >= 2 else None
+
+
+def output_layer_for(spec: AdapterSpec, task: str, num_labels: int) -> OutputLayer | None:
+    """Return the output layer as the task's head statistics describe it, or None if it has none."""
+    about = task_spec(task)
+    if about.target not in (Target.LABEL_SET, Target.NUMBER):
+        return output_layer_of(spec, num_labels) if about.has_head else None
+    layer = _layer_with(spec, num_labels)
+    return layer and OutputLayer(layer.name, 1, layer.width + num_labels, layer.has_bias, num_labels)
+
+
+def _layer_with(spec: AdapterSpec, num_classes: int) -> OutputLayer | None:
     shapes = {tensor.name: tensor.shape for tensor in spec.tensors}
     found = [
         name.removesuffix(".weight")
         for name, shape in shapes.items()
         if name.endswith(".weight") and len(shape) == 2 and shape[0] == num_classes
     ]
-    if len(found) != 1 or num_classes < 2:
+    if len(found) != 1:
         return None
     return OutputLayer(found[0], num_classes, shapes[f"{found[0]}.weight"][1], f"{found[0]}.bias" in shapes)
 

@@ -1,17 +1,19 @@
 """Names of the evaluation metrics that need a specific interpretation."""
 
+from raflora.common.tasks import TASKS
+
 WHOLE_ANSWERS = "whole_answers"
 """The fraction of a language model's answers in which every token is the most likely one (an exact greedy match)."""
 SHARES = frozenset(
     {"accuracy", "accuracy_norm", "exact_match", "token_accuracy", WHOLE_ANSWERS, "f1", "precision", "recall"}
 )
 """Metrics that are a fraction (0 to 1) of all examples, tokens or entities."""
-SCORES = ("accuracy", "exact_match", "f1")
+SCORES = ("accuracy", "rouge_l", "wer", "exact_match", "f1", "r2", "preference_accuracy")
 """Candidates for an adapter's overall score. The first one that was measured is used."""
 POOLED = frozenset({"balanced_accuracy", "macro_f1", "auroc", "pr_auc", "calibration_error"})
 """Metrics that the coordinator computes from the sites' class counts."""
 CUSTOM_SCORE = "custom_score"
 """The name of the per-record scores that a custom script defines."""
-GAIN_METRICS = SHARES | {"balanced_accuracy", "macro_f1", CUSTOM_SCORE}
+GAIN_METRICS = SHARES | {"balanced_accuracy", "macro_f1", CUSTOM_SCORE} | {spec.score for spec in TASKS.values()}
 """Metrics in which a site can report its gain."""
 LOSS = "eval_loss"

@@ -16,7 +16,7 @@ def baseline_warning(state: State, record: RoundRecord) -> str:
     """Return a warning unless the 95 % interval of the deciding metric lies above the baseline, else ""."""
     is_central = state.known_rules.stopping.is_central
     pooled = record.pooled_of(is_central=is_central) or record.pooled_of(is_central=not is_central)
-    found = _accuracy_shortfall(state, record) if pooled is None else _shortfall(pooled.report_json)
+    found = _shortfall(pooled.report_json) if pooled and pooled.report_json else _accuracy_shortfall(state, record)
     return found and f"{NO_BETTER} in round {record.number}: {found}; look at the per-class results and `raflora data`"
 
 
