@@ -137,3 +137,9 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
 def task_spec(name: str) -> TaskSpec:
     """Return a task's description. Nothing is known about the task of a later release, as about a custom one."""
     return TASKS.get(name, TASKS[CUSTOM])
+
+
+def first_with_model_of(name: str) -> str:
+    """Return the first task that has this task's model class, and therefore the same head layers."""
+    auto_class = task_spec(name).auto_class
+    return next((spec.name for spec in TASKS.values() if auto_class and spec.auto_class == auto_class), name)

@@ -8,6 +8,7 @@ from raflora.common.errors import NotFinite, RafloraError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encoded_pieces
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
     check_statistics,
@@ -17,6 +18,7 @@ from raflora.common.lora.statistics_file import (
     statistics_of,
 )
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
+from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.closed_form_head import (
     label_impurity,
     site_impurity,
@@ -91,9 +93,14 @@ def solve_head(
         )
     layer = manifest.closed_form_layer
     assert layer is not None, "the federation has no closed-form head"  # noqa: S101
-    skew, of_tokens = skew_factor(site_impurities, total.counts), manifest.model.task == "token-classification"
+    skew, target = skew_factor(site_impurities, total.counts), task_spec(manifest.model.task).target
     try:
-        adapter = with_closed_form_head(previous, layer, total, skew, of_tokens=of_tokens)
+        if layer.num_targets:
+            adapter = with_ridge_head(previous, layer, total, of_labels=target is Target.LABEL_SET)
+        else:
+            adapter = with_closed_form_head(previous, layer, total, skew, of_tokens=target is Target.TAGS)
+        if adapter is None and layer.num_targets:
+            raise NoHead(f"the features of the {total.counts.sum():.0f} records in the statistics do not vary")
         if adapter is None:
             known = np.count_nonzero(total.counts)
             raise NoHead(

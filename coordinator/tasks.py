@@ -1,28 +1,41 @@
 """The task types as the coordinator sees them: their names, valid labels and default metrics."""
 
+import re
 from collections.abc import Sequence
-from typing import Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
-Task: TypeAlias = Literal[
-    "sequence-classification",
-    "image-classification",
-    "feature-classification",
-    "causal-lm",
-    "token-classification",
-    "custom",
-]
+from raflora.common.errors import ConfigError
+from raflora.common.lora.target_range import target_range
+from raflora.common.tasks import CUSTOM, TASKS, Input, Target, task_spec
+
+if TYPE_CHECKING:
+    Task: TypeAlias = str
+else:
+    Task = Literal[tuple(TASKS)]
 
 
 def labels_error(task: str, labels: Sequence[str]) -> str:
     """Return the reason why these labels are invalid for the task, or an empty string if they are valid."""
-    if task == "causal-lm" and labels:
-        return "labels: task 'causal-lm' has no classes; remove the labels"
-    if task not in ("causal-lm", "custom") and len(labels) < 2:
+    spec = task_spec(task)
+    if spec.target is Target.NUMBER:
+        return _range_error(labels)
+    if spec.input is Input.AUDIO:
+        is_code = len(labels) == 1 and re.fullmatch("[a-z]{2,3}", labels[0])
+        return "" if is_code else f"labels: task {task!r} needs the code of the spoken language, such as en or de"
+    if labels and not spec.has_head and task != CUSTOM:
+        return f"labels: task {task!r} has no classes; remove the labels"
+    if spec.has_head and len(labels) < 2:
         return f"labels: task {task!r} needs the names of at least two classes"
     if twice := next((label for label in labels if labels.count(label) > 1), None):
         return f"labels: {twice!r} is listed twice; workers reject duplicate labels"
-    if task == "token-classification":
-        return _tags_error(labels)
+    return _tags_error(labels) if spec.target is Target.TAGS else ""
+
+
+def _range_error(labels: Sequence[str]) -> str:
+    try:
+        target_range(labels)
+    except ConfigError as error:
+        return f"labels: {error}"
     return ""
 
 
@@ -38,6 +51,5 @@ def _tags_error(labels: Sequence[str]) -> str:
 
 def default_loss_metric(task: str) -> str:
     """Return the default metric for selecting the best adapter when the evaluation method is `loss`."""
-    if task == "token-classification":
-        return "f1"
-    return "eval_loss" if task in ("causal-lm", "custom") else "accuracy"
+    spec = task_spec(task)
+    return "eval_loss" if spec.target in (Target.TEXT, Target.UNKNOWN) else spec.score

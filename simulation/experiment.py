@@ -9,25 +9,32 @@ This module does not train or read data.
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import Section
+from raflora.common.tasks import TASKS, Input, Target, task_spec
 from raflora.common.validation import validate
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
+from raflora.coordinator.tasks import labels_error
 from raflora.simulation.presets import Preset, preset_settings
 from raflora.worker.config import Device
 
 # The sections whose settings an arm may override.
 ARM_SECTIONS = ("model", "data", "clients", "rounds", "training", "privacy", "home")
 Decay = Literal["linear", "cosine", "constant"]
-_METRIC_BY_TASK = {"token-classification": "entity-level F1", "causal-lm": "exact match"}
-WITHOUT_CLASSES = frozenset(_METRIC_BY_TASK)  # tasks whose records have no class label
+_METRIC_NAMES = {"whole_answers": "exact match", "r2": "R²", "rouge_l": "ROUGE-L"}
+# The tasks whose records do not have exactly one class.
+WITHOUT_CLASSES = frozenset(name for name, spec in TASKS.items() if spec.target not in (Target.CLASS, Target.UNKNOWN))
+if TYPE_CHECKING:
+    _Task = str
+else:
+    _Task = Literal[tuple(name for name, spec in TASKS.items() if spec.auto_class)]
 _NEWER_SETTINGS = frozenset(
     {"image_size", "spans_column", "prompt_column", "response_column", "prompt_template", "max_response_chars"}
-    | {"train_fractions"}
+    | {"train_fractions", "audio_column", "chosen_column", "rejected_column"}
 )
 
 
@@ -37,9 +44,8 @@ class ModelSection(Section):
     path: str
     """The base model: a local folder, a Hugging Face Hub id, "minilm" (installed with the `text` extra) or "digits"
     (the demo's base model)."""
-    task: Literal["sequence-classification", "image-classification", "token-classification", "causal-lm"]
-    """The task to fine-tune for: text classification, image classification, named-entity recognition (NER) or causal
-    language modeling."""
+    task: _Task
+    """The task to fine-tune for, as in a coordinator's `model.task`."""
     target_modules: tuple[str, ...] = ("all-linear",)
     """The modules that LoRA adapts, as in PEFT's `target_modules`. With `class_name_head`, the names refer to modules
     in the trained layers, and are ignored if `trained_layers` is 0."""
@@ -52,7 +58,8 @@ class ModelSection(Section):
     trained_layers: int = Field(default=0, ge=0)
     """The number of top layers that LoRA adapts. The frozen layers below them run once per record, without dropout,
     and their activations are cached. 0: adapt all layers or, with `class_name_head`, only an identity projection
-    between the encoder and the head."""
+    between the encoder and the head. For speech to text, these are layers of the decoder, and the encoder's output is
+    cached."""
     skip_padding: bool = False
     """With `trained_layers`, leave padding tokens out of the adapted layers. This is faster on a CPU. Results then
     equal those of a real federation only up to rounding."""
@@ -99,13 +106,19 @@ class DataSection(Section):
     """The column that holds the prompt, for language models."""
     response_column: str = "response"
     """The column that holds the expected response, for language models."""
+    chosen_column: str = "chosen"
+    """The column that holds the preferred response, for preference tuning."""
+    rejected_column: str = "rejected"
+    """The column that holds the other response, for preference tuning."""
+    audio_column: str = "audio"
+    """The column that holds the path of the recording, for speech to text. `text_column` holds the transcript."""
     prompt_template: str = "{prompt}"
     """The prompt template for language models; `{prompt}` is replaced by the text of the prompt column."""
     max_response_chars: int = Field(default=0, ge=0)
     """The maximum response length in characters, for language models. Records with a longer response are dropped from
     both the training and the test data. 0: no limit."""
     labels: tuple[str, ...] = ()
-    """The class names, in the order of their indices. Leave unset for named-entity recognition and language models."""
+    """The labels, as in a coordinator's `model.labels`. Leave unset for named-entity recognition."""
     labels_file: Path | None = None
     """A JSON file with the list of class names, as an alternative to `labels`."""
     train_fractions: dict[str, Annotated[float, Field(gt=0, le=1)]] = Field(default_factory=dict)
@@ -316,7 +329,12 @@ class ExperimentConfig(Section):
         if self.data.max_response_chars and self.model.task != "causal-lm":
             raise ValueError(f"data.max_response_chars: task {self.model.task!r} has no responses; leave it out")
         has_labels = bool(self.data.labels or self.data.train_fractions) or self.data.labels_file is not None
-        if self.data.train != "digits" and has_labels == (self.model.task in WITHOUT_CLASSES):
+        spec = task_spec(self.model.task)
+        needs_labels = (spec.has_head and spec.target is not Target.TAGS) or spec.input is Input.AUDIO
+        if self.data.labels and self.model.task in WITHOUT_CLASSES and needs_labels:
+            if refused := labels_error(self.model.task, self.data.labels):
+                raise ValueError(f"data.{refused}")
+        elif self.data.train != "digits" and has_labels != needs_labels:
             raise ValueError(
                 f"data: task {self.model.task!r} has no classes; leave labels and labels_file out"
                 if has_labels
@@ -339,7 +357,10 @@ class ExperimentConfig(Section):
     @property
     def accuracy_is(self) -> str:
         """The metric reported as accuracy for tasks without classes; empty for other tasks."""
-        return _METRIC_BY_TASK.get(self.model.task, "")
+        spec = task_spec(self.model.task)
+        if spec.counts_matches:
+            return "entity-level F1" if spec.target is Target.TAGS else "micro-F1"
+        return _METRIC_NAMES.get(spec.score, spec.score.replace("_", " ")) if spec.name in WITHOUT_CLASSES else ""
 
     @property
     def tuned_arms(self) -> tuple[Arm, ...]:

@@ -16,6 +16,7 @@ from safetensors.numpy import load, save
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
@@ -30,12 +31,6 @@ _MORE_THAN_LORA = (
 # Values of init_lora_weights known to leave the base model unchanged. Values added by later PEFT versions may not.
 _INITS_THAT_KEEP_BASE = frozenset({"true", "false", "none", "gaussian", "eva", "orthogonal", "mica", "nora"})
 _BY_LAYER = ("rank_pattern", "alpha_pattern")  # never set in adapters that raFLoRA exports
-# The class with which AutoPeftModel loads the base model when the config has no task_type.
-_AUTO_CLASSES = {
-    "sequence-classification": "AutoModelForSequenceClassification",
-    "token-classification": "AutoModelForTokenClassification",
-    "image-classification": "AutoModelForImageClassification",
-}
 _SHOWN = 3  # maximum number of names in an error message
 
 
@@ -85,12 +80,14 @@ def adapter_config(
 ) -> dict[str, Any]:
     """Return the adapter_config.json of a standard PEFT folder. A `base_model` path is reduced to its last part."""
     alpha, use_rslora = lora_alpha_of(scaling, adapter.rank)
-    auto_class = _AUTO_CLASSES.get(task)
+    spec = task_spec(task)
+    # The class with which AutoPeftModel loads the base model when the config has no task_type.
+    auto_class = None if spec.is_language_model else spec.auto_class or None
     return {
         "peft_type": "LORA",
         # With task_type SEQ_CLS, PEFT adds every "classifier" and "score" module to modules_to_save. So task_type is
         # set only for the task whose PEFT class adds nothing.
-        "task_type": "CAUSAL_LM" if task == "causal-lm" else None,
+        "task_type": "CAUSAL_LM" if spec.is_language_model else None,
         "auto_mapping": auto_class and {"base_model_class": auto_class, "parent_library": "transformers"},
         "base_model_name_or_path": public_name(base_model),
         "r": adapter.rank,

@@ -24,6 +24,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
 from raflora.worker.auth.identity import lock_state_dir
@@ -38,7 +39,7 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.supervision.custom_script import check_script
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.labels import LabelColumn
+from raflora.worker.trainer.tasks.targets import TargetReader, target_reader
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
 _SAMPLE_ROWS = 1000  # records that are read to detect the columns
@@ -97,7 +98,8 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     welcome = await _fetch_welcome(effective)
     found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft), draft.data)
     base = joining.model or _hub_model_id(welcome)
-    print(*_summary_lines(token, welcome, base, joining.data), *_examples(rows, found, welcome.model.labels), sep="\n")
+    examples = _examples(rows, found, welcome.model.labels, welcome.model.task, draft.data)
+    print(*_summary_lines(token, welcome, base, joining.data), *examples, sep="\n")
     columns = [f"data.{key}={_toml_string(column)}" for key, column in found.columns.items()]
     columns += ["data.one_hot=true"] if found.one_hot else []
     own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
@@ -196,25 +198,30 @@ def _print_section(heading: str, lines: Iterable[str]) -> None:
         print(fill(line, max(width, 3 * _INDENT), initial_indent=indent, subsequent_indent=" " * (_INDENT + 2)))
 
 
-def _examples(rows: Sequence[Row], found: DetectedColumns, labels: Sequence[str]) -> Iterator[str]:
+def _examples(
+    rows: Sequence[Row], found: DetectedColumns, labels: Sequence[str], task: str, config: DataConfig
+) -> Iterator[str]:
     """Yield a few records as input -> target, unless the reader selects the columns by name, and the unread columns."""
     if found.given:
         second = found.columns.get("text_pair_column") or found.columns.get("context_column")
         inputs = [found.given, *([second] if second else [])]
         yield f"            {plain(' + '.join(inputs))}  ->  {plain(found.learnt) or 'the class that is marked'}"
+        reader = target_reader(task, labels, found.applied_to(config)) if task_spec(task).has_head else None
+        if reader is not None:
+            reader.look_at(rows)
         for row in rows[:_SHOWN]:
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
             shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
-            yield f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, labels))}"
+            yield f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"
     if found.unread:
         yield f"            not read: {plain(', '.join(found.unread))}"
 
 
-def _target_of(row: Row, found: DetectedColumns, labels: Sequence[str]) -> str:
-    """Return the class that the record is read as, or else its target cell."""
+def _target_of(row: Row, found: DetectedColumns, reader: TargetReader | None) -> str:
+    """Return the target that the record is read as, or else its target cell."""
     with suppress(DataError):
-        if labels:
-            return labels[LabelColumn(found.learnt, labels, one_hot=found.one_hot).number(row)]
+        if reader is not None:
+            return reader.shown(row)
     return str(row.values.get(found.learnt, ""))
 
 

@@ -56,7 +56,7 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
     if offers_preprocessing(config, welcome):
         yield f"{disclosure.PREPROCESSING} (to decline: --set policy.may_send_preprocessing=false)"
     if policy.may_send_metrics:
-        yield disclosure.METRICS
+        yield disclosure.describe_metrics(welcome.model.task)
     if policy.may_send_gain and policy.may_send_metrics:
         yield disclosure.GAIN
     yield disclosure.PROGRESS
@@ -108,7 +108,7 @@ def _statistics(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]
     )
     if welcome.min_organisations:
         seen = f"the coordinator sees them only summed over at least {welcome.min_organisations} organizations"
-    words = disclosure.HEAD_STATISTICS.format(holder="you have")
+    words = disclosure.describe_statistics(welcome.model.task, "you have")
     yield f"{words}; {seen} (to decline: --set policy.may_send_head_statistics=false)"
 
 

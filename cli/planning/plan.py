@@ -24,6 +24,7 @@ from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
+from raflora.common.tasks import task_spec
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
@@ -32,7 +33,6 @@ from raflora.coordinator.initialization import read_spec
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 
-_LANGUAGE_MODEL = "causal-lm"
 _MAX_LENGTH = 256  # the worker's default
 _NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examples or --site NAME=RANK:EXAMPLES."
 _NO_EVALUATION_NOTE = (
@@ -183,7 +183,7 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
         dtype=dtype,
         quantization=quantization,
         checkpoints_gradients=checkpoints,
-        is_language_model=config.model.task == _LANGUAGE_MODEL,
+        is_language_model=task_spec(config.model.task).is_language_model,
         freezes_lora_A=make_method(config.aggregation.options).freezes_lora_A,
         trains_core=make_method(config.aggregation.options).trains_core,
         core_beside=config.adapter.global_rank if config.adapter.core else 0,

@@ -13,6 +13,7 @@ from rich.text import Text
 
 from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
+from raflora.common.tasks import task_spec
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
@@ -213,7 +214,7 @@ def _when_nothing_fits(found: ProbeReport) -> Iterator[str]:
             f"nothing fits this machine: {tried}; the smallest ({name_of(smallest)}) takes "
             f"{human_bytes(smallest.peak_bytes)}, but the limit per step is {human_bytes(found.probe.limit_bytes)}"
         )
-    if found.probe is None or found.probe.task != "image-classification":
+    if found.probe is None or not task_spec(found.probe.task).reads_files:
         yield f"try a smaller data.max_length (now {found.settings.data.max_length})"
     if "4bit" not in question.quantizations:
         yield f'allow quantization: remove model.quantization (now "{question.quantizations[0]}")'

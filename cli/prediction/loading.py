@@ -4,7 +4,8 @@ import json
 import warnings
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import islice
 from os import PathLike, fspath
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,14 +17,20 @@ from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.personalization.history import read_history
+from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.trainer.tasks.columns.checks import Table
+from raflora.worker.trainer.tasks.columns.detection import usual_settings
+from raflora.worker.trainer.tasks.data import columns_of
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.prediction.predictor import Inference, Predictor
 
 DEFAULT_BATCH_SIZE = 32
+_SAMPLE_ROWS = 1000
 _SECOND_TEXT, _CONTEXT = "text_pair", "context"  # the default columns for inputs that have none in [data]
 # The settings that an export of an earlier release does not record, by task.
 _UNRECORDED = {
@@ -126,6 +133,20 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
     return Export(folder, origin, config, tuple(notes))
 
 
+def with_columns_of(file: Path, export: Export) -> Export:
+    """Return the export with the settings under which the file's first records fit it, unless they were given.
+
+    An export does not record the sites' column names, so they are looked up by their usual names, as for a join.
+    """
+    config, origin, spec = export.config, export.origin, task_spec(export.origin.task)
+    if spec.target in (Target.CLASS, Target.TAGS) or kind_of(file) not in FILE_KINDS or not file.is_file():
+        return export
+    rows = list(islice(read_rows(file, columns_of(config)), _SAMPLE_ROWS))
+    found = usual_settings(Table(origin.task, origin.labels, rows, config))
+    unset = {key: value for key, value in found.items() if key not in config.model_fields_set}
+    return replace(export, config=config.model_copy(update=unset))
+
+
 def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> "Inference":
     """Find and verify the export's base model, without loading it. Raises ConfigError or ModelError."""
     folder, origin, merged = export.folder, export.origin, is_merged(export.folder)
@@ -157,6 +178,8 @@ def _recorded_settings(origin: Origin) -> dict[str, Any]:
     if origin.asked is not None:
         found |= {"chat": True} if origin.asked.chat else {"prompt_template": origin.asked.prompt_template}
     if (used := origin.preprocessing) is not None:
+        if task_spec(origin.task).is_encoder_decoder:
+            found["prompt_template"] = used.prompt_template
         found |= {
             "max_length": used.max_length if used.max_length >= 8 else 0,  # a lower limit is the model's own
             "text_pair_column": used.text_pair and _SECOND_TEXT,

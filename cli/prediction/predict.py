@@ -11,7 +11,7 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveInt
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raflora.cli.prediction.loading import DEFAULT_BATCH_SIZE, inference_of, read_export
+from raflora.cli.prediction.loading import DEFAULT_BATCH_SIZE, inference_of, read_export, with_columns_of
 from raflora.cli.prediction.writing import OutputColumns, check_output, writer_to
 from raflora.cli.reports.metrics_text import baseline_verdict
 from raflora.cli.reports.screens import metrics_screen
@@ -22,10 +22,11 @@ from raflora.cli.support.roles import site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.report import report_of, wilson
+from raflora.common.tasks import Input
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.servicers.reports_view import report_message
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.prediction.tally import AnswerTally
+from raflora.worker.trainer.prediction.tally import AnswerTally, TermTally
 from raflora.worker.trainer.quiet import silence_libraries
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class PredictionOptions:
 
 def predict(
     adapter: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's personalized adapter.")],
-    file: Annotated[Path, Parameter(help="The records: any file that a worker reads, or a folder of images.")],
+    file: Annotated[Path, Parameter(help="The records: any file that a worker reads, or a folder of images or audio.")],
     /,
     *,
     out: Annotated[Path, Parameter(help="The file to write: .csv, .tsv or .jsonl.")],
@@ -66,7 +67,7 @@ def predict(
 ) -> None:
     """Predict the records of a file with an exported model.
 
-    Writes each record with its class probabilities, entities or generated answer. Records are read and prepared as in
+    Writes each record with its class probabilities, value, entities or generated text. Records are prepared as in
     training. If they have labels, the metrics are printed too. The base model and all records are checked first.
     """
     check_output(out, file)
@@ -78,7 +79,7 @@ def predict(
         site_data = site.data.model_dump(mode="json", exclude_defaults=True)
         if base.model is None and not is_merged(adapter):
             base = replace(base, model=site.model.path or None, revision=base.revision or site.model.revision)
-    export = read_export(adapter, site_data | given)
+    export = with_columns_of(file, read_export(adapter, site_data | given))
     set_up_logs("text", "warning")
     inference = inference_of(export, base, batch_size=options.batch_size, max_new_tokens=options.max_new_tokens)
     silence_libraries()
@@ -129,9 +130,9 @@ def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads
 
 def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
     config, task = inference.config, inference.task
-    if task == "feature-classification":
+    if inference.spec.input is Input.FEATURES:
         return OutputColumns(task, inference.labels, [name for name in survey.columns if name != config.feature_column])
-    bulky = config.image_column if task == "image-classification" else ""
+    bulky = getattr(config, inference.spec.input.value) if inference.spec.reads_files else ""
     return OutputColumns(task, inference.labels, survey.columns, bulky)
 
 
@@ -162,6 +163,11 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
             f"Exact match ({tally.match}) on {counted(labeled, 'reference answer')}: {100 * found.value:.1f} % "
             f"[{100 * (found.low or 0):.1f}, {100 * (found.high or 0):.1f}] at 95 % confidence."
         )
+    elif isinstance(tally, TermTally):
+        metrics = tally.metrics()
+        summary["report"] = {"metrics": {name: {"value": value} for name, value in metrics.items()}}
+        listed = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
+        lines.append(f"On {counted(labeled, 'labeled record')}: {listed}.")
     elif tally is not None and (counts := tally.counts()) is not None:
         report = report_message(json.dumps(asdict(report_of(counts))), class_names(inference.task, inference.labels))
         summary["report"] = to_json(report)

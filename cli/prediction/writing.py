@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.prediction.results import Prediction
 
@@ -37,11 +38,11 @@ class OutputColumns:
     @property
     def predicted(self) -> Sequence[str]:
         """The columns of the model's output."""
-        if self.task == "token-classification":
-            return ("entities",)
-        if self.task == "causal-lm":
-            return ("prediction",)
-        return ("prediction", "confidence", *(f"probability_{label}" for label in self.labels))
+        target = task_spec(self.task).target
+        if target not in (Target.CLASS, Target.LABEL_SET):
+            return ("entities" if target is Target.TAGS else "prediction",)
+        confidence = ("confidence",) if target is Target.CLASS else ()
+        return ("prediction", *confidence, *(f"probability_{label}" for label in self.labels))
 
     @property
     def names(self) -> Sequence[str]:
@@ -64,13 +65,14 @@ class OutputColumns:
     def _output(self, prediction: Prediction | None) -> Sequence[Any]:
         if prediction is None:
             return [None] * len(self.predicted)
-        if self.task == "token-classification":
+        target = task_spec(self.task).target
+        if target is Target.TAGS:
             return [[asdict(each) | {"confidence": round(each.confidence, _DIGITS)} for each in prediction.entities]]
-        if self.task == "causal-lm":
-            return [prediction.text]
+        if target not in (Target.CLASS, Target.LABEL_SET):
+            return [prediction.text if prediction.value is None else float(f"{prediction.value:.{_DIGITS + 1}g}")]
         # Significant digits keep the ranking of small probabilities, which a rare class needs.
         shares = [float(f"{share:.{_DIGITS + 2}g}") for share in prediction.probabilities.values()]
-        return [prediction.label, max(shares), *shares]
+        return [prediction.label, max(shares), *shares] if target is Target.CLASS else [prediction.labels, *shares]
 
 
 def check_output(out: Path, source: Path) -> None:

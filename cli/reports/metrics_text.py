@@ -87,7 +87,7 @@ def text_of(report: pb.MetricsReport, *, max_classes: int, max_matrix: int = MAX
         return MetricsText(
             title, ("No per-class results: no site sent class counts. Accuracy alone can hide a rare class.", *notes)
         )
-    if report.of_entities:
+    if report.of_entities and not _has_label_sets(report):
         notes.append("Specificity, AUROC, PR-AUC and the calibration error count words; the rest counts entities.")
     if report.is_reduced:
         notes.append(
@@ -122,13 +122,17 @@ def baseline_verdict(report: pb.MetricsReport) -> str:
     )
 
 
+def _has_label_sets(report: pb.MetricsReport) -> bool:
+    return "micro_f1" in report.metrics
+
+
 def _coverage(report: pb.MetricsReport) -> str:
     return class_coverage([one.support for one in report.classes], is_reduced=report.is_reduced)
 
 
 def _heading(report: pb.MetricsReport, name: str) -> str:
     coverage = _coverage(report) if name in ("balanced_accuracy", "macro_f1") else ""
-    return f"{_OVERALL[name]} {coverage}".rstrip()
+    return f"{'Micro-' * (name == 'f1' and _has_label_sets(report))}{_OVERALL[name]} {coverage}".rstrip()
 
 
 def _number(name: str, value: float) -> str:
@@ -156,7 +160,7 @@ def _weakest_first(report: pb.MetricsReport) -> list[pb.ClassMetrics]:
 
 
 def _summary(report: pb.MetricsReport) -> Iterator[str]:
-    unit = "entities" if report.of_entities else "test records"
+    unit = "true labels" if _has_label_sets(report) else "entities" if report.of_entities else "test records"
     sites = f" from {report.reporting_sites} of {report.sites} sites" if report.sites else ""
     yield f"Measured on {report.num_examples:,} {unit}{sites}."
     if absent := [one.name for one in report.classes if not one.support]:
@@ -176,6 +180,7 @@ def _summary(report: pb.MetricsReport) -> Iterator[str]:
 
 def _overall(report: pb.MetricsReport) -> TextTable:
     inapplicable = {"balanced_accuracy", "accuracy"} if report.of_entities else {"f1", "recall", "precision"}
+    inapplicable |= {"calibration_error"} if _has_label_sets(report) else set()
     positive = f' of "{report.classes[report.positive_class].name}"' if report.HasField("positive_class") else ""
     rows = tuple(
         (
@@ -186,23 +191,27 @@ def _overall(report: pb.MetricsReport) -> TextTable:
         for name in _OVERALL
         if name not in inapplicable
     )
-    answer = "no entity" if report.of_entities else f'"{report.classes[report.majority_class].name}"'
+    nothing = "no label" if _has_label_sets(report) else "no entity"
+    answer = nothing if report.of_entities else f'"{report.classes[report.majority_class].name}"'
     model = "Model (approximate interval)" if report.is_reduced else "Model (95 % interval)"
     return TextTable("Overall", ("Metric", model, f"Baseline: always {answer}"), rows)
 
 
 def _classes(report: pb.MetricsReport, most: int) -> TextTable:
     shown: Sequence[pb.ClassMetrics] = report.classes
-    title = "By entity type" if report.of_entities else "By class"
+    unit = "Label" if _has_label_sets(report) else "Type" if report.of_entities else "Class"
+    title = "By entity type" if unit == "Type" else f"By {unit.lower()}"
     if len(shown) > most:
         shown = _weakest_first(report)[:most]
         title += f": the {len(shown)} of {len(report.classes)} with the lowest sensitivity"
     rows = tuple((one.name, f"{one.support:,}", *(_estimate(one.metrics, name) for name in _BY_CLASS)) for one in shown)
-    return TextTable(title, ("Type" if report.of_entities else "Class", "Support", *_BY_CLASS.values()), rows)
+    return TextTable(title, (unit, "Support", *_BY_CLASS.values()), rows)
 
 
 def _names(report: pb.MetricsReport) -> list[str]:
-    return [one.name for one in report.classes] + [NO_ENTITY] * report.of_entities
+    return [one.name for one in report.classes] + [
+        "(no label)" if _has_label_sets(report) else NO_ENTITY
+    ] * report.of_entities
 
 
 def _matrix(report: pb.MetricsReport) -> TextTable:

@@ -16,17 +16,12 @@ from raflora.cli.results.origin import Level, Origin
 from raflora.cli.results.preprocessing import describe_preprocessing, preprocessing_warnings
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
+from raflora.common.tasks import Target, task_spec
 
 CARD_FILE = "README.md"
 CURVE_FILES = ("curves-federated.svg", "curves-central.svg")
 _MARKDOWN = re.compile(r"([\\`*_{}\[\]()<>#!|~$&@:]|(?<=www)\.)", re.IGNORECASE)
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?", re.ASCII)
-_PIPELINES = {
-    "sequence-classification": "text-classification",
-    "token-classification": "token-classification",
-    "image-classification": "image-classification",
-    "causal-lm": "text-generation",
-}
 _MAX_LISTED = 50  # maximum number of clients or labels to list; the rest are only counted
 
 
@@ -87,8 +82,8 @@ def _front_matter(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     if is_hub_id(origin.base_model):
         yield f"base_model: {json.dumps(origin.base_model)}"
         yield f"base_model_relation: {'finetune' if merged else 'adapter'}"
-    if origin.task in _PIPELINES:
-        yield f"pipeline_tag: {_PIPELINES[origin.task]}"
+    if pipeline := task_spec(origin.task).pipeline:
+        yield f"pipeline_tag: {pipeline}"
     yield "tags:"
     for tag in ("raflora", "lora", "federated-learning", *(() if merged else ("peft",))):
         yield f"- {tag}"
@@ -126,7 +121,9 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
         "Base model": escaped(origin.base_model),
         "Base model weights (SHA-256, as printed by `raflora spec`)": f"`{plain(origin.base_model_digest)}`",
         "Task": escaped(origin.task),
-        "Labels": _listed(origin.labels),
+        {Target.NUMBER: "Target and range", Target.TEXT: "Language"}.get(
+            task_spec(origin.task).target, "Labels"
+        ): _listed(origin.labels),
         "Aggregation method": escaped(origin.method),
         "Round": f"{origin.round} of {origin.num_rounds}",
         "Global rank": str(origin.global_rank),

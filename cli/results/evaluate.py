@@ -21,6 +21,7 @@ from raflora.cli.support.formatting import NOTHING, plain
 from raflora.cli.support.output import Format, print_screen
 from raflora.common.errors import ConfigError
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE
 
 if TYPE_CHECKING:
@@ -133,7 +134,7 @@ def _origin_of(folder: Path) -> Origin | None:
     if not (folder / RECORD_FILE).is_file():
         return None
     origin = read_origin(folder)
-    if origin.task != _LANGUAGE_MODEL:
+    if not task_spec(origin.task).is_language_model:
         raise ConfigError(
             f"{folder}: its task is {origin.task!r}, but lm-eval only evaluates language models ({_LANGUAGE_MODEL!r})"
         )

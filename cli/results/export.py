@@ -37,7 +37,6 @@ from raflora.cli.results.preprocessing import preprocessing_warnings, write_into
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
-    LANGUAGE_MODEL,
     Server,
     accepted_rank,
     check_served,
@@ -55,7 +54,9 @@ from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED
+from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -160,7 +161,7 @@ async def export(
     if base.model is not None:
         origin = replace(published.origin, base_model=_name_of(base.model, published.origin))
         published = replace(published, origin=replace(origin, answer_ends=_stop_tokens(origin, base)))
-    if form.worker is not None and published.origin.task == LANGUAGE_MODEL:
+    if form.worker is not None and task_spec(published.origin.task).is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     with staged(folder) as staging:
         place = ModelLocation(hub.push_to or folder.name, published.origin.base_model, form.merged)
@@ -237,7 +238,7 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
     rounds = await list_rounds(connection)
     header = download.header
     origin = origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
-    return LoadedAdapter(adapter, header.scaling, origin)
+    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), header.scaling, origin)
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:
@@ -300,7 +301,12 @@ def _name_of(model: str, origin: Origin) -> str:
 
 def _stop_tokens(origin: Origin, base: BaseModelOptions) -> Mapping[str, int]:
     """Return the stop tokens if the base model's tokenizer is available locally. Nothing is downloaded."""
-    if origin.task != LANGUAGE_MODEL or base.model is None or find_spec("torch") is None or find_spec("peft") is None:
+    if (
+        not task_spec(origin.task).is_language_model
+        or base.model is None
+        or find_spec("torch") is None
+        or find_spec("peft") is None
+    ):
         return {}
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 

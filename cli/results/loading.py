@@ -8,23 +8,12 @@ from pathlib import Path
 from raflora.cli.results.origin import Origin
 from raflora.cli.results.preprocessing import encoding_lines
 from raflora.cli.support.formatting import plain
+from raflora.common.lora.target_range import output_names
+from raflora.common.tasks import Input, Target, task_spec
 
 _NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
-_TEXTS = "sequence-classification"
 FEATURES = "feature-classification"
 CUSTOM_TASK = "custom"
-_AUTO_CLASSES = {
-    "sequence-classification": "AutoModelForSequenceClassification",
-    "token-classification": "AutoModelForTokenClassification",
-    "image-classification": "AutoModelForImageClassification",
-    "causal-lm": "AutoModelForCausalLM",
-}
-_PROCESSORS = {
-    "sequence-classification": ("tokenizer", "AutoTokenizer"),
-    "token-classification": ("tokenizer", "AutoTokenizer"),
-    "image-classification": ("processor", "AutoImageProcessor"),
-    "causal-lm": ("tokenizer", "AutoTokenizer"),
-}
 
 
 @dataclass(frozen=True)
@@ -55,9 +44,27 @@ def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
     if origin.task == CUSTOM_TASK:
         lines = ["from peft import PeftModel", f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})"]
         return ["base = ...  # load the base model as your training script does", *lines]
-    if origin.task not in _AUTO_CLASSES and origin.task != FEATURES:
+    if not task_spec(origin.task).auto_class and origin.task != FEATURES:
         return []
-    return [*(_merged_lines if place.merged else _adapter_lines)(origin, place), *encoding_lines(origin)]
+    return [
+        *(_merged_lines if place.merged else _adapter_lines)(origin, place),
+        *encoding_lines(origin),
+        *_decoding_lines(origin),
+    ]
+
+
+def _decoding_lines(origin: Origin) -> Iterator[str]:
+    """Yield what a user must know to read the model's output, where it is not a class or a continued text."""
+    spec = task_spec(origin.task)
+    if spec.target is Target.LABEL_SET:
+        yield "# model(**inputs).logits.sigmoid() holds each label's probability; a label applies above 0.5"
+    if spec.target is Target.NUMBER:
+        yield "# model(**inputs).logits[:, 0] is the prediction, in the target's own units"
+    if spec.input is Input.AUDIO:
+        yield "def encode(samples): return processor(samples, sampling_rate=16000, return_tensors='pt')  # mono, 16 kHz"
+        yield "is_multilingual = getattr(model.generation_config, 'is_multilingual', False)"
+        yield f"options = dict(language={plain(origin.labels[0])!r}, task='transcribe') if is_multilingual else {{}}"
+        yield "# processor.batch_decode(model.generate(**encode(samples), **options), skip_special_tokens=True)"
 
 
 def _stop_token_lines(origin: Origin) -> Iterator[str]:
@@ -67,7 +74,8 @@ def _stop_token_lines(origin: Origin) -> Iterator[str]:
 
 
 def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
-    auto_class, (name, processor) = _AUTO_CLASSES[origin.task], _PROCESSORS[origin.task]
+    spec = task_spec(origin.task)
+    auto_class, name, processor = spec.auto_class, _variable_of(spec.processor), spec.processor
     where = repr(plain(place.where))
     return [
         f"from transformers import {auto_class}, {processor}",
@@ -76,35 +84,38 @@ def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
     ]
 
 
+def _variable_of(processor: str) -> str:
+    return "tokenizer" if processor == "AutoTokenizer" else "processor"
+
+
 def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
-    base = repr(plain(place.base_model))
+    base, spec = repr(plain(place.base_model)), task_spec(origin.task)
+    outputs = output_names(origin.task, origin.labels)
     lines = ["from peft import PeftModel"]
     if origin.task == FEATURES:
         # This base model has a custom type that no Auto class supports.
         lines.append("from raflora.worker.trainer.tasks.features import FeatureClassifier  # needs raflora[worker]")
         loader = "FeatureClassifier"
     else:
-        loader = _AUTO_CLASSES[origin.task]
-        names = [loader, _PROCESSORS[origin.task][1]]
-        lines.append(f"from transformers import {', '.join(names)}")
+        loader = spec.auto_class
+        lines.append(f"from transformers import {loader}, {spec.processor}")
     # A trained head has the federation's labels, whereas a frozen head keeps those of the checkpoint.
-    trained = origin.labels and origin.modules_to_save
+    trained = outputs and origin.modules_to_save
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
     lines += [
         f"base = {loader}.from_pretrained({base}{labels})",
         *_stop_token_lines(origin),
         f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
     ]
-    if origin.task in _PROCESSORS:
-        name, processor = _PROCESSORS[origin.task]
-        lines.append(f"{name} = {processor}.from_pretrained({base})")
-    if origin.task == _TEXTS:
+    if spec.processor:
+        lines.append(f"{_variable_of(spec.processor)} = {spec.processor}.from_pretrained({base})")
+    if spec.input is Input.TEXT and spec.target is not Target.TAGS:
         # As in training: a generative base model that is used as a classifier has no padding token.
         lines += [
             "tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token",
             "pad = getattr(base.config, 'pad_token_id', None)",
             "base.config.pad_token_id = tokenizer.pad_token_id if pad is None else pad",
         ]
-    if origin.labels:
-        lines.append(f"labels = {[plain(label) for label in origin.labels]!r}")
+    if outputs:
+        lines.append(f"labels = {[plain(label) for label in outputs]!r}")
     return lines

@@ -8,9 +8,8 @@ from typing import Any
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
+from raflora.common.tasks import Input, Target, task_spec
 
-_TEXTS, _ENTITIES, _IMAGES = "sequence-classification", "token-classification", "image-classification"
-_CAUSAL_LM = "causal-lm"
 _WITH_CONTEXT = "  # put a context after the prompt and an empty line"
 
 
@@ -19,15 +18,16 @@ def encoding_lines(origin: Origin) -> list[str]:
 
     Every line is a whole statement, so that the code can be pasted whatever its indentation.
     """
-    used = origin.preprocessing
-    if used is None:
+    used, spec = origin.preprocessing, task_spec(origin.task)
+    if used is None or not spec.processor or spec.input is Input.AUDIO:
         return []
-    if origin.task == _IMAGES:
+    if spec.input is Input.IMAGE:
         return list(_image_lines(used))
-    if origin.task == _CAUSAL_LM:
-        return [f"def encode(prompt): return {_prompt_tokens(used)}{_WITH_CONTEXT if used.has_context else ''}"]
     options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
-    if origin.task == _ENTITIES:
+    if spec.input is Input.PROMPT:
+        tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used)
+        return [f"def encode(prompt): return {tokens}{_WITH_CONTEXT if used.has_context else ''}"]
+    if spec.target is Target.TAGS:
         return [
             f"def chunks(text): return tokenizer(text, {options}, return_overflowing_tokens=True, padding=True)",
             "def encode(text): return {k: v for k, v in chunks(text).items() if k in ('input_ids', 'attention_mask')}",
@@ -35,7 +35,7 @@ def encoding_lines(origin: Origin) -> list[str]:
             "# unlike training, encode does not rewrite text without spaces or unknown tokens; raflora predict does",
         ]
     texts = "text, text_pair" if used.text_pair else "text"
-    return [f"def encode({texts}): return tokenizer({texts}, {options})"] if origin.task == _TEXTS else []
+    return [f"def encode({texts}): return tokenizer({texts}, {options})"]
 
 
 def describe_preprocessing(used: Preprocessing | None) -> str:
@@ -59,19 +59,23 @@ def preprocessing_warnings(origin: Origin) -> Iterator[str]:
             "most one value per setting (the one last reported for the most training examples, or the prompt format "
             "from --worker), so it may not reproduce every site's metrics"
         )
-    if origin.preprocessing is not None and origin.preprocessing.prompt_format in (TEMPLATE, PLAIN_TEXT):
+    used = origin.preprocessing
+    if used is not None and used.prompt_format in (TEMPLATE, PLAIN_TEXT) and task_spec(origin.task).is_language_model:
         yield "note: this model was not trained through a chat template; prompt it as the code above does"
 
 
 def write_into_merged(folder: Path, origin: Origin) -> None:
     """Make the tokenizer or image processor of a merged model truncate or resize as in training."""
-    used = origin.preprocessing
+    used, spec = origin.preprocessing, task_spec(origin.task)
+    if spec.input is Input.AUDIO and (path := folder / "generation_config.json").is_file():
+        is_multilingual = json.loads(path.read_text(encoding="utf-8")).get("is_multilingual")
+        _update(path, {"language": origin.labels[0], "task": "transcribe"} if is_multilingual else {})
     if used is None:
         return
     # A language model's length is not limited, because its answers may be longer than those in training.
-    if origin.task in (_TEXTS, _ENTITIES):
+    if spec.input is Input.TEXT:
         _update(folder / "tokenizer_config.json", {"model_max_length": used.max_length})
-    if origin.task == _IMAGES and used.image_size:
+    if spec.input is Input.IMAGE and used.image_size:
         _update(folder / "preprocessor_config.json", _sizes(used))
         _update(folder / "processor_config.json", _sizes(used), section="image_processor")
 
@@ -106,12 +110,12 @@ def _image_lines(used: Preprocessing) -> Iterator[str]:
     yield f"def encode(image): return processor({image}{sizes}, return_tensors='pt')"
 
 
-def _prompt_tokens(used: Preprocessing) -> str:
+def _prompt_tokens(used: Preprocessing, options: str = "return_tensors='pt'") -> str:
     if used.prompt_format == CHAT:
         date = f", date_string={used.chat_date!r}" if used.chat_date else ""
         options = f"add_generation_prompt=True{date}, return_dict=True, return_tensors='pt'"
         return f"tokenizer.apply_chat_template([{{'role': 'user', 'content': prompt}}], {options})"
     is_plain = used.prompt_template in ("", "{prompt}")
     text = "prompt" if is_plain else f"{used.prompt_template!r}.replace('{{prompt}}', prompt)"
-    tokens = f"tokenizer({text}, return_tensors='pt')"
+    tokens = f"tokenizer({text}, {options})"
     return f"{{name: ids[:, :-1] for name, ids in {tokens}.items()}}" if used.strips_eos else tokens

@@ -15,6 +15,7 @@ from raflora.cli.results.origin import Origin, PromptFormat
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.tasks import task_spec
 
 ACCEPTED_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # values of --max-lora-rank; newer versions also accept 1
 LANGUAGE_MODEL = "causal-lm"
@@ -54,7 +55,7 @@ def accepted_rank(rank: int) -> int:
 
 def check_served(origin: Origin) -> None:
     """Raise Failed, with the reason, if vLLM would reject this federation's adapter."""
-    if origin.task != LANGUAGE_MODEL:
+    if not task_spec(origin.task).is_language_model:
         raise Failed(
             f"--for vllm: the federation's task is {origin.task!r}, but only language model adapters "
             f"({LANGUAGE_MODEL!r}) are supported; omit --for and load the folder with PEFT, or use --merged"
@@ -73,7 +74,7 @@ def unusual_layers(origin: Origin) -> list[str]:
 
 def unknown_request(origin: Origin) -> list[str]:
     """Return a warning if the training prompt format is unknown, because the example request may not match it."""
-    if origin.asked is not None or origin.task != LANGUAGE_MODEL:
+    if origin.asked is not None or not task_spec(origin.task).is_language_model:
         return []
     return [
         "warning: no site reported the training prompt format, so the example request uses plain text; pass a "
@@ -114,7 +115,7 @@ def serve_lines(name: str, folder: str, server: Server) -> list[str]:
 
 def serve_merged_lines(folder: str, origin: Origin) -> list[str]:
     """Return the command that serves a merged model and, for a language model, an example request."""
-    request = [_request(folder, origin.asked)] if origin.task == LANGUAGE_MODEL else []
+    request = [_request(folder, origin.asked)] if task_spec(origin.task).is_language_model else []
     return [f"vllm serve {quote(folder)}", *request]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
-from raflora.cli.setup.model_families import ENCODERS, causal_lm_refusal
+from raflora.cli.setup.model_families import ENCODERS, model_refusal
 from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
 from raflora.cli.setup.model_heads import (
     ENTITIES,
@@ -26,6 +26,7 @@ from raflora.cli.setup.model_layers import ALL_LINEAR, PLAIN_FAMILIES, AdaptedLa
 from raflora.cli.support.formatting import named, plain
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
+from raflora.common.tasks import TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
@@ -42,12 +43,8 @@ target_modules = ["q_lin", "v_lin"]                 # as in PEFT; `raflora spec`
 modules_to_save = ["pre_classifier", "classifier"]  # the new head
 """
 _CAUSAL_LM = "causal-lm"
-_TASKS = {
-    "1": (TEXTS, "text classification"),
-    "2": (_CAUSAL_LM, "text generation"),
-    "3": (IMAGES, "image classification"),
-    "4": (ENTITIES, "named-entity recognition"),
-}
+_ASKED_FIRST = (TEXTS, _CAUSAL_LM, IMAGES, ENTITIES)  # their numbers in the prompt must not change
+_TASKS = dict(enumerate(dict.fromkeys((*_ASKED_FIRST, *(name for name in TASKS if TASKS[name].auto_class))), start=1))
 # A placeholder that matches no layer. The coordinator reports this line and refuses to start, before any site fails.
 UNKNOWN_HEAD = 'modules_to_save = ["?"]'
 _EXAMPLES = """\
@@ -67,11 +64,16 @@ class ModelOptions:
     model: str = ""
     """Base model: a Hugging Face Hub ID or a folder. If omitted, an example is written."""
     task: str = ""
-    """Task: sequence-classification (the default with --labels), causal-lm, image-classification, ..."""
+    """Task: sequence-classification (the default with --labels), causal-lm, image-classification,
+    token-classification, multi-label-classification, regression, seq2seq, speech-to-text, dpo, ..."""
     labels: tuple[str, ...] = ()
     """Class labels, in order: --labels no --labels yes, or --labels no,yes. For NER, the entity types."""
     head: tuple[str, ...] = ()
     """Head layers (modules_to_save), if `init` cannot detect them: pre_classifier,classifier."""
+    target: str = ""
+    """For regression: the target's column and the range of nearly all its values, such as length_of_stay=0..30."""
+    language: str = ""
+    """For speech-to-text: the code of the spoken language. Default: en."""
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,8 @@ def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections
         subject = prompt_for_model()
     if not subject.model and (subject.task or subject.labels or subject.head):
         raise ConfigError("--task, --labels and --head need a base model; name it with --model")
+    if not subject.model and (subject.target or subject.language):
+        raise ConfigError("--target and --language need a base model; name it with --model")
     if not subject.model:
         return ModelSections(EXAMPLE)
     if subject.task and subject.task not in KNOWN_TASKS:
@@ -110,24 +114,21 @@ def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections
 
 
 def _settings_of(subject: ModelOptions) -> ModelSections:
-    labels = _split(subject.labels)
-    task = subject.task or (TEXTS if labels else _CAUSAL_LM)
-    if task == ENTITIES and labels and "O" not in labels:  # expand entity types to BIO tags
-        labels = ("O", *(f"{letter}-{kind}" for kind in labels for letter in "BI"))
-    if refused := labels_error(task, labels):
-        raise ConfigError(f"--{refused}")
+    if subject.task or subject.labels:  # reports wrong labels before the Hub is contacted
+        _labels_for(subject.task or TEXTS, subject)
     about, unknown = ModelMetadata("", (), ()), ""
     try:
         about = read_metadata(subject.model)
     except MetadataUnavailable as error:
         unknown = str(error)
-    if task != CUSTOM and not takes_lora(about.family):
+    if subject.task != CUSTOM and not takes_lora(about.family):
         raise ConfigError(
             f"--model {subject.model}: a {about.family} model has no linear layer that LoRA can adapt; use a "
             "transformer, such as google/vit-base-patch16-224 or facebook/dinov2-small"
         )
-    task = subject.task or _task_for(about, labels, subject.model)
-    if task == _CAUSAL_LM and (refused := causal_lm_refusal(about)):
+    task = subject.task or _task_for(about, subject)
+    labels = _labels_for(task, subject)
+    if refused := model_refusal(task, about):
         raise ConfigError(f"--model {subject.model}: {refused}")
     head = _head_line(subject, task, labels, about, unknown)
     saved = tuple(name for name in tomllib.loads(head).get("modules_to_save", ()) if name != "?")
@@ -137,7 +138,7 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         f"base_model = {_toml_value(_name_of(subject.model))}",
         f"task = {_toml_value(task)}",
         *([f"labels = {_toml_value(labels)}"] if labels else []),
-        *([_PREFER_CHAT] if task == _CAUSAL_LM else []),
+        *([_PREFER_CHAT] if task_spec(task).is_language_model else []),
         "",
         "[adapter]",
         *_target_lines(layers),
@@ -146,11 +147,27 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
     return ModelSections("\n".join(lines) + "\n", layers.narrowest)
 
 
+def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
+    """Return model.labels, which also holds a regression's target and the language of speech. Raises ConfigError."""
+    spec, flag, labels = task_spec(task), "labels", _split(subject.labels)
+    if spec.target is Target.NUMBER:
+        flag, labels = "target", (subject.target,) if subject.target else labels
+    elif spec.input is Input.AUDIO:
+        flag, labels = "language", (subject.language,) if subject.language else labels or ("en",)
+    elif spec.target is Target.TAGS and labels and "O" not in labels:  # expand entity types to BIO tags
+        labels = ("O", *(f"{letter}-{kind}" for kind in labels for letter in "BI"))
+    for other in {"target", "language"} - {flag}:
+        if getattr(subject, other):
+            raise ConfigError(f"--{other}: task {task!r} has no use for it; choose the task with --task")
+    if refused := labels_error(task, labels):
+        raise ConfigError(f"--{flag}{refused.removeprefix('labels')}")
+    return labels
+
+
 def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
     """Choose the layers to adapt. Raises ConfigError if transformers cannot build the model for the task."""
-    is_usual = about.family in PLAIN_FAMILIES and (
-        bool(head_of_family(order.task, about.family)) or (order.task == _CAUSAL_LM and not _is_vision(about))
-    )
+    is_decoder = task_spec(order.task).is_language_model and not _is_vision(about)
+    is_usual = about.family in PLAIN_FAMILIES and (bool(head_of_family(order.task, about.family)) or is_decoder)
     if order.task == CUSTOM or not about.family or is_usual or not _has_torch():
         return layers_by_family(about)
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
@@ -188,18 +205,22 @@ def _split(given: Sequence[str]) -> tuple[str, ...]:
     return tuple(name.strip() for each in given for name in each.split(",") if name.strip())
 
 
-def _task_for(about: ModelMetadata, labels: Sequence[str], model: str) -> str:
+def _task_for(about: ModelMetadata, subject: ModelOptions) -> str:
     """Infer the task when --task is omitted. Raises ConfigError if the model needs labels and none were given."""
     is_vision, is_encoder = _is_vision(about), about.family in ENCODERS and not about.is_decoder
-    if labels:
+    if subject.target:
+        return "image-regression" if is_vision else "regression"
+    if subject.labels:
         return IMAGES if is_vision else TEXTS
     if is_vision or is_encoder or any(_NON_GENERATIVE.search(name) for name in about.classes):
         existing = f" The checkpoint's labels are {named(about.labels)}." if about.labels else ""
         raise ConfigError(
-            f"--model {model}: this model does not generate text, so it needs class labels: "
+            f"--model {subject.model}: this model does not generate text, so it needs class labels: "
             f"--labels no,yes; for named-entity recognition, add --task {ENTITIES}.{existing}"
         )
-    return _CAUSAL_LM
+    if about.family == "whisper":
+        return "speech-to-text"
+    return "seq2seq" if about.is_encoder_decoder else _CAUSAL_LM
 
 
 def _name_of(model: str) -> str:
@@ -212,11 +233,15 @@ def prompt_for_model() -> ModelOptions:
     model = input("Base model to fine-tune (Hub ID or folder; leave empty for an example): ").strip()
     if not model:
         return ModelOptions()
-    kinds = ", ".join(f"{number} {what}" for number, (_, what) in _TASKS.items())
-    task, _ = _TASKS.get(input(f"Task ({kinds}) [1]: ").strip() or "1", ("", ""))
+    kinds = "".join(f"  {number:>2} {TASKS[name].title}\n" for number, name in _TASKS.items())
+    task = {str(number): name for number, name in _TASKS.items()}.get(input(f"{kinds}Task [1]: ").strip() or "1")
     if not task:
         raise ConfigError("expected one of the listed numbers; to select any task by name, use --task")
-    names = "" if task == _CAUSAL_LM else input("Class labels, separated by commas: ")
+    if TASKS[task].target is Target.NUMBER:
+        return ModelOptions(model, task, target=input("Target column and its range, such as age=18..90: ").strip())
+    if TASKS[task].input is Input.AUDIO:
+        return ModelOptions(model, task, language=input("Code of the spoken language [en]: ").strip())
+    names = input("Class labels, separated by commas: ") if TASKS[task].has_head else ""
     return ModelOptions(model, task, (names,) if names else ())
 
 
@@ -225,7 +250,7 @@ def _head_line(subject: ModelOptions, task: str, labels: Sequence[str], about: M
     line = "modules_to_save = {}  # the new head"
     if subject.head:
         return line.format(_toml_value(_split(subject.head)))
-    if task in (_CAUSAL_LM, CUSTOM):
+    if not task_spec(task).has_head:
         return ""
     head = head_of_family(task, about.family)
     if not head:
@@ -236,7 +261,7 @@ def _head_line(subject: ModelOptions, task: str, labels: Sequence[str], about: M
         return f"{UNKNOWN_HEAD}  # list the head layers here: {plain(why)}\n{_EXAMPLES}"
     if needs_pooler(task, about.family) and not _has_pooler(subject.model):
         return line.format(_toml_value((POOLER, *head))) + ", and the pooler, which the checkpoint lacks"
-    if about.labels == tuple(labels):
+    if about.labels == tuple(labels) and task_spec(task).target is not Target.LABEL_SET:
         return line.format(_toml_value(head)) + "; remove this line to keep the checkpoint's head frozen"
     return line.format(_toml_value(head))
 

@@ -1,10 +1,11 @@
-"""Which model families can be trained as causal language models, decided from config.json without torch.
+"""Which model families fit a task, decided from config.json without torch.
 
 The tables follow transformers 5.23, and tests/unit/test_init_families.py checks them against tiny models.
 """
 
 from raflora.cli.setup.model_files import ModelMetadata
-from raflora.cli.setup.model_heads import ENTITIES, families_in
+from raflora.cli.setup.model_heads import ENTITIES, families_in, head_of_family
+from raflora.common.tasks import Input, Target, task_spec
 
 # These attend in both directions, unless their configuration sets is_decoder.
 ENCODERS = families_in("""
@@ -21,10 +22,23 @@ UNSUPPORTED_DECODERS = families_in("""
 _CUSTOM = "train it with a custom training script, --task custom (see `raflora docs python`)"
 
 
+def model_refusal(task: str, about: ModelMetadata) -> str:
+    """Return why the model does not fit the task and what to do, or "" if no reason is known."""
+    spec = task_spec(task)
+    if spec.is_language_model:
+        return causal_lm_refusal(about).replace("causal-lm", task)
+    if about.family and spec.input is Input.AUDIO and about.family != "whisper":
+        return f"{task} supports Whisper models, such as openai/whisper-tiny; for a {about.family} model, {_CUSTOM}"
+    if spec.target is Target.NUMBER and head_of_family(task, about.family) == ("score",):
+        return f"the head of a {about.family} model has no bias, which {task} needs; use an encoder, such as DistilBERT"
+    return ""
+
+
 def causal_lm_refusal(about: ModelMetadata) -> str:
     """Return why the model cannot be trained with the task causal-lm and what to do, or "" if no reason is known."""
+    use = f"use --task {'speech-to-text' if about.family == 'whisper' else 'seq2seq'}, or {_CUSTOM}"
     if about.is_encoder_decoder or about.family in ENCODER_DECODERS:
-        return f"a {about.family} model has an encoder and a decoder, but causal-lm needs a decoder only; {_CUSTOM}"
+        return f"a {about.family} model has an encoder and a decoder, but causal-lm needs a decoder only; {use}"
     if about.family in ENCODERS and not about.is_decoder:
         return (
             f"a {about.family} model is an encoder that attends in both directions, so it would see the tokens that "

@@ -7,6 +7,8 @@ than text and images.
 
 from collections.abc import Iterable, Mapping
 
+from raflora.common.tasks import first_with_model_of
+
 TEXTS, ENTITIES, IMAGES = "sequence-classification", "token-classification", "image-classification"
 POOLER = "pooler"
 # For each task: the head layers, and the families (`model_type` in config.json) that use these names.
@@ -82,7 +84,7 @@ def families_in(table: str) -> frozenset[str]:
 
 def head_of_family(task: str, family: str) -> tuple[str, ...]:
     """Return the names of the family's head layers for a task, or an empty tuple if they are unknown."""
-    return _HEADS.get((task, family), ())
+    return _HEADS.get((first_with_model_of(task), family), ())
 
 
 def takes_lora(family: str) -> bool:
@@ -92,7 +94,7 @@ def takes_lora(family: str) -> bool:
 
 def needs_pooler(task: str, family: str) -> bool:
     """Return whether the family's classifier uses the base model's pooler."""
-    return family in _POOLED.get(task, "").split()
+    return family in _POOLED.get(first_with_model_of(task), "").split()
 
 
 def has_pooler(weights: Iterable[str]) -> bool:

@@ -12,6 +12,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_keys, load_settings
+from raflora.common.tasks import task_spec
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.schedule import first_plans
 
@@ -136,7 +137,7 @@ def jobs_for(experiment: ExperimentConfig) -> int:
 def rough_seconds(experiment: ExperimentConfig) -> float:
     """Estimate the time for all runs in sequence on one CPU core, excluding the time to encode texts."""
     model, data, clients, training = experiment.model, experiment.data, experiment.clients, experiment.training
-    if model.task == "causal-lm":
+    if not task_spec(model.task).has_head:
         kind = "language"
     elif model.class_name_head or model.trained_layers:
         kind = "layers" if model.trained_layers else "features"

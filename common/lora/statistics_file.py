@@ -15,6 +15,7 @@ import numpy as np
 from raflora.common.errors import NotFinite, OutOfBounds
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
+from raflora.common.tasks import Target, task_spec
 
 MAX_WIDTH = 8192  # the second moment of a wider layer takes more than 512 MiB of memory
 MAX_FEATURE = 1024.0  # the largest root mean square of one feature over all records
@@ -60,7 +61,7 @@ class StatisticsLayout(TensorFile):
 
 def max_count_of(task: str, num_examples: int) -> int:
     """Return the largest number of labeled feature vectors that this many records can have."""
-    return num_examples * (MAX_TOKENS_PER_RECORD if task == "token-classification" else 1)
+    return num_examples * (MAX_TOKENS_PER_RECORD if task_spec(task).target is Target.TAGS else 1)
 
 
 def encode_statistics(statistics: HeadStatistics, layout: StatisticsLayout) -> bytes:

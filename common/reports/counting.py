@@ -27,6 +27,7 @@ _LOWEST, _HIGHEST = -750.0, 40.0  # the log-odds given to 0 and 1; no other floa
 _FINEST = 0.02  # a bin holds at most this fraction of the records above it, and a quarter of that of all records
 _COARSEST = 16.0
 _BYTES_PER_CLASS = 20  # about the size of one class's histograms, times the coarseness
+THRESHOLD = 0.5  # a label of a multi-label task applies above this probability
 
 Probabilities = NDArray[np.float64]  # [records, classes]
 Integers = NDArray[np.int64]
@@ -38,6 +39,11 @@ def softmax(logits: ArrayLike) -> Probabilities:
     powers = np.exp(values - values.max(axis=-1, keepdims=True))
     probabilities: Probabilities = powers / powers.sum(axis=-1, keepdims=True)
     return probabilities
+
+
+def sigmoid(logits: ArrayLike) -> Probabilities:
+    """Return the probabilities of independent labels in float64."""
+    return np.asarray(np.exp(-np.logaddexp(0.0, -np.asarray(logits, dtype=np.float64))), np.float64)
 
 
 def count_predictions(probabilities: ArrayLike, labels: ArrayLike, limits: CountLimits = CountLimits()) -> ClassCounts:
@@ -62,14 +68,7 @@ def count_predictions(probabilities: ArrayLike, labels: ArrayLike, limits: Count
     if not len(true):
         return bare
     scored = replace(bare, calibration=_calibration(scores, true, limits.min_cell_size), num_scored=len(true))
-    coarseness = max(_FINEST, num_classes * _BYTES_PER_CLASS / max(1, limits.max_bytes))
-    while coarseness <= _COARSEST:
-        counts = _with_histograms(scored, scores, true, coarseness, limits.min_cell_size)
-        excess = len(encode_counts(counts)) / max(1, limits.max_bytes)
-        if excess <= 1:
-            return counts
-        coarseness *= 1.15 * excess
-    return bare
+    return _with_scores(scored, scores, {index: true == index for index in range(num_classes)}, limits) or bare
 
 
 def count_entities(
@@ -122,6 +121,46 @@ def count_entities(
     )
 
 
+def count_label_sets(probabilities: ArrayLike, labels: ArrayLike, limits: CountLimits = CountLimits()) -> ClassCounts:
+    """Count multi-label predictions. Both arrays are [records, labels], and `labels` holds 0 and 1.
+
+    A label that too few records have, or lack, is left out altogether.
+    """
+    scores, true = np.asarray(probabilities, dtype=np.float64), np.asarray(labels) > 0
+    size, minimum = scores.shape[1], max(limits.min_class_records, limits.min_cell_size)
+    smaller = np.minimum(true.sum(axis=0), (~true).sum(axis=0))
+    kept = [index for index in range(size) if not 0 < smaller[index] < minimum and len(true) >= minimum]
+    cells = Counter[tuple[int, int]]()
+    for index in kept:
+        has, found = true[:, index], scores[:, index] > THRESHOLD
+        for cell, chosen in (
+            ((index, index), has & found),
+            ((index, size), has & ~found),
+            ((size, index), found & ~has),
+        ):
+            cells[cell] = int(chosen.sum())
+    confusion = _round_small_cells(+cells, limits.min_cell_size)
+    is_reduced = len(kept) < size or limits.min_cell_size > 1
+    bare = ClassCounts(size, confusion, of_entities=True, is_reduced=is_reduced, of_label_sets=True)
+    false = {index: count for (row, index), count in confusion.items() if row == size}
+    scored = replace(bare, num_scored=len(true), false_words=false)
+    return _with_scores(scored, scores, {index: true[:, index] for index in kept}, limits) or bare
+
+
+def _with_scores(
+    counts: ClassCounts, scores: Probabilities, members: Mapping[int, NDArray[np.bool_]], limits: CountLimits
+) -> ClassCounts | None:
+    """Add the finest histograms that fit the size limit, given the records of each class. Return None if none fit."""
+    coarseness = max(_FINEST, counts.num_classes * _BYTES_PER_CLASS / max(1, limits.max_bytes))
+    while coarseness <= _COARSEST:
+        found = _with_histograms(counts, scores, members, coarseness, limits.min_cell_size)
+        excess = len(encode_counts(found)) / max(1, limits.max_bytes)
+        if excess <= 1:
+            return found
+        coarseness *= 1.15 * excess
+    return None
+
+
 def _checked(probabilities: ArrayLike, labels: ArrayLike) -> tuple[Probabilities, Integers]:
     scores, true = np.asarray(probabilities, dtype=np.float64), np.asarray(labels)
     if scores.ndim != 2 or scores.shape[1] < 2 or true.shape != scores.shape[:1]:
@@ -161,14 +200,18 @@ def _calibration(scores: Probabilities, true: Integers, minimum: int) -> tuple[i
 
 
 def _with_histograms(
-    counts: ClassCounts, scores: Probabilities, true: Integers, coarseness: float, minimum: int
+    counts: ClassCounts,
+    scores: Probabilities,
+    members: Mapping[int, NDArray[np.bool_]],
+    coarseness: float,
+    minimum: int,
 ) -> ClassCounts:
     positives, negatives = dict[int, tuple[Bin, ...]](), dict[int, tuple[Bin, ...]]()
-    for index in range(counts.num_classes):
+    for index, is_member in members.items():
         with np.errstate(divide="ignore"):
             log_odds = np.log(scores[:, index]) - np.log1p(-scores[:, index])
         keys = np.rint((log_odds.clip(_LOWEST, _HIGHEST) - _LOWEST) * _STEPS_PER_LOG_ODDS).astype(np.int64)
-        for side, chosen in ((positives, keys[true == index]), (negatives, keys[true != index])):
+        for side, chosen in ((positives, keys[is_member]), (negatives, keys[~is_member])):
             if len(chosen):
                 side[index] = _histogram(chosen, coarseness, minimum)
     return replace(counts, positives=positives, negatives=negatives)

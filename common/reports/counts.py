@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import TypeAlias
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.tasks import Target, task_spec
 
 MAX_CLASSES = 2048  # a task with more classes reports no class counts
 MAX_COUNT_BYTES = 256 << 10  # of one site's encoded counts
@@ -73,6 +74,7 @@ class ClassCounts:
     # With entities, the scores are those of words. By type: the words outside such entities that were given the type.
     false_words: Mapping[int, int] = field(default_factory=dict)
     is_reduced: bool = False  # CountLimits left out records, or rounds small cells
+    of_label_sets: bool = False  # with `of_entities`: each label of a record counts as an entity, and scores as a word
 
     @property
     def total(self) -> int:
@@ -92,9 +94,10 @@ def entity_types(tags: Sequence[str]) -> tuple[str, ...]:
 
 def class_names(task: str, labels: Sequence[str]) -> tuple[str, ...]:
     """Return the names of the classes that a task counts, or () if it has none."""
-    if task == "token-classification":
+    target = task_spec(task).target
+    if target is Target.TAGS:
         return entity_types(labels)
-    return () if task in ("causal-lm", "custom") else tuple(labels)
+    return tuple(labels) if target in (Target.CLASS, Target.LABEL_SET) else ()
 
 
 def small_classes(records: Sequence[int], minimum: int) -> frozenset[int]:
@@ -113,7 +116,7 @@ def small_classes(records: Sequence[int], minimum: int) -> frozenset[int]:
 
 def add_counts(parts: Sequence[ClassCounts]) -> ClassCounts:
     """Return the counts of the pooled predictions. Raises ValueError unless all parts have the same classes."""
-    if len({(part.num_classes, part.of_entities) for part in parts}) != 1:
+    if len({(part.num_classes, part.of_entities, part.of_label_sets) for part in parts}) != 1:
         raise ValueError("class counts: expected at least one part, and the same classes in all parts")
     confusion, false_words = Counter[tuple[int, int]](), Counter[int]()
     for part in parts:
@@ -129,6 +132,7 @@ def add_counts(parts: Sequence[ClassCounts]) -> ClassCounts:
         of_entities=parts[0].of_entities,
         false_words=dict(false_words),
         is_reduced=any(part.is_reduced for part in parts),
+        of_label_sets=parts[0].of_label_sets,
     )
 
 
@@ -167,7 +171,8 @@ def _add_histograms(parts: Sequence[Histograms]) -> Histograms:
 
 
 def _numbers_of(counts: ClassCounts) -> Iterator[int]:
-    yield from (_FORMAT, counts.num_classes, int(counts.of_entities), int(counts.is_reduced), counts.num_scored)
+    kind = int(counts.of_entities) + int(counts.of_label_sets)
+    yield from (_FORMAT, counts.num_classes, kind, int(counts.is_reduced), counts.num_scored)
     yield from (2 * abs(gap) + (gap < 0) for gap in counts.calibration)
     yield len(counts.confusion)
     previous = -1
@@ -225,7 +230,7 @@ def _counts_from(numbers: Iterator[int]) -> ClassCounts:
                 side[index] = histogram
     calibration = tuple(-(gap // 2) if gap % 2 else gap // 2 for gap in signed)
     counts = ClassCounts(num_classes, confusion, positives, negatives, calibration, num_scored, bool(of_entities))
-    return replace(counts, false_words=false_words, is_reduced=bool(is_reduced))
+    return replace(counts, false_words=false_words, is_reduced=bool(is_reduced), of_label_sets=of_entities == 2)
 
 
 def _histogram_from(numbers: Iterator[int]) -> tuple[Bin, ...]:

@@ -184,7 +184,8 @@ def _entity_metrics(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> dic
         "precision": wilson(right, predicted) if predicted else None,
         "auroc": _macro(classes, "auroc"),
         "pr_auc": _macro(classes, "pr_auc"),
-        "calibration_error": _calibration_error(counts),
+        "calibration_error": None if counts.of_label_sets else _calibration_error(counts),
+        "micro_f1": _f1(right, support + predicted) if counts.of_label_sets else None,
     }
     return {name: estimate for name, estimate in found.items() if estimate is not None}
 

@@ -14,6 +14,8 @@ POOLED = frozenset({"balanced_accuracy", "macro_f1", "auroc", "pr_auc", "calibra
 """Metrics that the coordinator computes from the sites' class counts."""
 CUSTOM_SCORE = "custom_score"
 """The name of the per-record scores that a custom script defines."""
-GAIN_METRICS = SHARES | {"balanced_accuracy", "macro_f1", CUSTOM_SCORE} | {spec.score for spec in TASKS.values()}
+GAIN_METRICS = (
+    SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", CUSTOM_SCORE} | {spec.score for spec in TASKS.values()}
+)
 """Metrics in which a site can report its gain."""
 LOSS = "eval_loss"

@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from raflora.common.tasks import Target, task_spec
+
 HEAD_STATISTICS = (
     "once, head statistics: they reveal how many records {holder} of each class, each class's mean features, and "
     "how the features vary together"
@@ -37,6 +39,21 @@ def describe_update(*, trains_core: bool, core_beside: bool, modules_to_save: Se
         + (reader if fewest else ", which the coordinator can read")
         + (f"{head}, in the same way" if modules_to_save else "")
     )
+
+
+def describe_statistics(task: str, holder: str) -> str:
+    """Describe the task's head statistics. `holder` is "you have" or "a site has"."""
+    if task_spec(task).target is not Target.NUMBER:
+        return HEAD_STATISTICS.format(holder=holder)
+    return (
+        f"once, head statistics: they reveal how many records {holder}, the means of the features and of the target, "
+        "and how all of these vary together"
+    )
+
+
+def describe_metrics(task: str) -> str:
+    """Describe what an evaluation of the task sends besides class counts."""
+    return ", with ".join(filter(None, (METRICS, task_spec(task).sends)))
 
 
 def describe_summary(*, has_class_counts: bool) -> str:

@@ -46,10 +46,10 @@ def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer) -> Adapter
             continue
         if tensor.ndim == 1:
             tensors[name] = np.ones_like(tensor)
-        elif tensor.shape == (layer.width, layer.width):
-            tensors[name] = np.float32(_GAIN) * np.eye(layer.width, dtype=np.float32)
+        elif tensor.shape == (layer.num_features, layer.num_features):
+            tensors[name] = np.float32(_GAIN) * np.eye(layer.num_features, dtype=np.float32)
             if f"{module}.bias" in tensors:
-                tensors[f"{module}.bias"] = np.full(layer.width, _OFFSET, np.float32)
+                tensors[f"{module}.bias"] = np.full(layer.num_features, _OFFSET, np.float32)
     return Adapter(adapter.modules, tensors)
 
 

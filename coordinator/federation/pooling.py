@@ -1,4 +1,4 @@
-"""Metrics of the pooled predictions, computed from the clients' class counts when an evaluation closes.
+"""Metrics of the pooled predictions, computed from the clients' class counts and sums when an evaluation closes.
 
 Clients with the same test records count once. The state keeps full reports only for the latest and the best round.
 """
@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 
 from raflora.common.reports.counts import MAX_COUNT_BYTES, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
+from raflora.common.reports.sums import combined_metrics
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord
 from raflora.coordinator.federation.state import State
@@ -38,11 +39,12 @@ def copies_in(state: State) -> tuple[str, ...]:
 
 
 def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
-    """Return the pooled metrics of the training clients and of the evaluators, as far as they sent counts."""
+    """Return the pooled metrics of the training clients and of the evaluators, as far as they sent counts or sums."""
     results = [result for assignment, result in _evaluated(state) if assignment.client_id not in copies]
     pooled = []
     for is_central in (False, True):
         own = [result for result in results if result.is_central == is_central]
+        summed = combined_metrics([(result.num_examples, result.metrics) for result in own])
         if parts := [decode_counts(b64decode(result.counts)) for result in own if result.counts]:
             report = report_of(add_counts(parts))
             metrics = {name: estimate.value for name, estimate in report.metrics.items()}
@@ -53,7 +55,10 @@ def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
                 # These would ignore the withheld classes. Without them, the loss selects the best adapter.
                 metrics = {name: value for name, value in metrics.items() if name not in POOLED}
             num_examples = sum(result.num_examples for result in own if result.counts)
-            pooled.append(Pooled(is_central, num_examples, metrics, json.dumps(asdict(report), separators=(",", ":"))))
+            text = json.dumps(asdict(report), separators=(",", ":"))
+            pooled.append(Pooled(is_central, num_examples, metrics | summed, text))
+        elif summed:
+            pooled.append(Pooled(is_central, sum(result.num_examples for result in own if result.metrics), summed))
     return tuple(pooled)
 
 

@@ -4,6 +4,7 @@ from base64 import b64encode
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.reports.counts import CountsStatus, class_names, decode_counts
+from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import Evaluation
 
@@ -17,7 +18,8 @@ def with_counts(evaluation: Evaluation, content: bytes, status: str, config: Coo
         return Evaluation(evaluation.num_examples, evaluation.metrics, counts_status=status if is_reason else "")
     counts, task = decode_counts(content), config.model.task
     num_classes = len(class_names(task, config.model.labels))
-    if (counts.num_classes, counts.of_entities) != (num_classes, task == "token-classification"):
+    kind = task_spec(task).counts_matches, task_spec(task).target is Target.LABEL_SET
+    if (counts.num_classes, counts.of_entities, counts.of_label_sets) != (num_classes, *kind):
         raise InvalidRequest(f"class counts: found {counts.num_classes} classes; this {task} task has {num_classes}")
     most = evaluation.num_examples * (_MAX_WORDS if counts.of_entities else 1)
     sizes = (sum(n for _, _, n in bins) for side in (counts.positives, counts.negatives) for bins in side.values())

@@ -7,6 +7,7 @@ settings file.
 import time
 
 from raflora.common.reports.counts import class_names
+from raflora.common.tasks import task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.aggregation.methods import make_method
@@ -19,7 +20,7 @@ def handshake_response(
 ) -> pb.HandshakeResponse:
     """Build the handshake response. The digest is empty until the operator or the first worker has set it."""
     ranks = config.ranks
-    has_head = config.model.task not in ("causal-lm", "custom") and bool(config.adapter.modules_to_save)
+    has_head = task_spec(config.model.task).has_head and bool(config.adapter.modules_to_save)
     return pb.HandshakeResponse(
         protocol=protocol,
         software_version=software_version(),
@@ -44,7 +45,7 @@ def handshake_response(
             modules_to_save=config.adapter.modules_to_save,
             global_rank=config.adapter.global_rank,
             seed=config.rounds.seed,
-            prefers_chat=config.model.prefer_chat and config.model.task == "causal-lm",
+            prefers_chat=config.model.prefer_chat and task_spec(config.model.task).is_language_model,
         ),
     )
 
@@ -60,11 +61,11 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         fewest=asked.min_organisations,
     )
     optional = (
-        (disclosure.HEAD_STATISTICS.format(holder="a site has"), asked.wants_statistics),
+        (disclosure.describe_statistics(config.model.task, "a site has"), asked.wants_statistics),
         (disclosure.describe_summary(has_class_counts=has_counts), True),
         (disclosure.CLASS_COUNTS, has_counts),
-        (disclosure.PREPROCESSING, config.model.task not in ("custom", "feature-classification")),
-        (disclosure.METRICS, True),
+        (disclosure.PREPROCESSING, bool(task_spec(config.model.task).processor)),
+        (disclosure.describe_metrics(config.model.task), True),
         (disclosure.GAIN, True),
     )
     return [

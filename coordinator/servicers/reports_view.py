@@ -8,6 +8,7 @@ from functools import lru_cache
 from raflora.common.reports.counts import MAX_CLASSES, class_names, explain_status
 from raflora.common.reports.data_findings import SiteData, findings_of, total_of
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
+from raflora.common.tasks import Target, task_spec
 from raflora.common.text.formatting import plain
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
@@ -49,7 +50,7 @@ def data_report(state: State, config: CoordinatorConfig) -> pb.DataReport:
         findings[MAX_FINDINGS:] = [f"{len(findings) - MAX_FINDINGS} more findings are not shown"]
     return pb.DataReport(
         classes=names[:MAX_CLASSES],
-        of_entities=config.model.task == "token-classification",
+        of_entities=task_spec(config.model.task).target is Target.TAGS,
         length_edges=LENGTH_EDGES,
         num_sites=len(sites),
         num_examples=sum(state.clients[s.client_id].profile.num_examples for s in sites if not s.evaluates_only),

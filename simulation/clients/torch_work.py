@@ -15,9 +15,9 @@ import torch
 from transformers import EvalPrediction
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
-from raflora.common.lora.head_statistics import HeadStatistics
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
-from raflora.common.telemetry.metric_names import SCORES, WHOLE_ANSWERS
+from raflora.common.tasks import task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
     EvaluationSet,
@@ -31,7 +31,7 @@ from raflora.simulation.clients.local_work import (
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
-from raflora.worker.trainer.measuring.evaluation import EvaluationOptions
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.tasks.data import Example
@@ -114,7 +114,10 @@ class TorchWork:
             chosen = _Selection(chosen, examples.indices.tolist())
         write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
         outcome = self._evaluate(chosen)
-        score = next(outcome.metrics[name] for name in (*SCORES, WHOLE_ANSWERS) if name in outcome.metrics)
+        spec = task_spec(self._model.task.name)
+        score = (
+            float(self._text_scores(chosen).mean()) if spec.is_encoder_decoder else outcome.metrics.get(spec.score, 0.0)
+        )
         return LocalEvaluation(score, outcome.metrics["eval_loss"], len(chosen))
 
     def judge(
@@ -126,6 +129,8 @@ class TorchWork:
         seen: list[EvalPrediction] = []
         write_adapter(self._model, adapter, scaling=scaling, remainder=remainder)
         chosen = _Selection(self._examples.train, examples.tolist())
+        if task_spec(self._model.task.name).is_encoder_decoder:
+            return ExampleScores(self._text_scores(chosen), None)
         self._evaluate(chosen, look=seen.append)
         task = self._model.task
         return ExampleScores(np.asarray(task.outcomes(seen[0]), np.float64), task.num_classes(seen[0]))
@@ -154,6 +159,16 @@ class TorchWork:
             )
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
+
+    def _text_scores(self, examples: Sequence[Example]) -> Numbers:
+        """Score the texts that an encoder-decoder model writes, up to twice as long as the longest target."""
+        task: Any = self._model.task
+        most = 2 * max(len(example["labels"]) for example in examples)
+        terms = text_terms(
+            self._model, examples, self._examples.collator, most, EvaluationOptions(None, _ignore_progress)
+        )
+        scores: Numbers = task.text_scores(terms).scores
+        return scores
 
     def _weight_of(self, module: str) -> torch.nn.Parameter:
         layer: Any = self._model.base.get_submodule(module)

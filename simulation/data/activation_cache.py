@@ -4,9 +4,12 @@ import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from transformers.modeling_outputs import BaseModelOutput
 
 from raflora.simulation.data.feature_files import Computation, EncodingCallback, FeatureFiles, Features
 from raflora.worker.config import ModelConfig
@@ -18,7 +21,7 @@ from raflora.worker.trainer.model.frozen_part import (
     run_frozen,
 )
 from raflora.worker.trainer.tasks.data import Example
-from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.tasks.task import Collator, ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
 CollatorFor = Callable[[AdaptedModel], Collator]
@@ -49,6 +52,30 @@ def with_cached_activations(
 ) -> CollatorFor:
     """Return a collator factory that makes the model start from the cached activations."""
     return lambda model: CachedActivationCollator(model, collator_for(model), features, skip_padding=skip_padding)
+
+
+def with_cached_encoder(collator_for: CollatorFor) -> CollatorFor:
+    """Return a collator factory that makes a speech model's frozen encoder run once per recording and process."""
+
+    def cached(model: AdaptedModel) -> Collator:
+        encoder, kept = model.base.get_encoder(), dict[bytes, torch.Tensor]()
+        if any(parameter.requires_grad for parameter in encoder.parameters()):
+            raise ModelError("model.trained_layers: the encoder is trained; limit target_modules to the decoder")
+        encode = encoder.forward
+
+        def forward(input_features: torch.Tensor, **_: Any) -> BaseModelOutput:
+            keys = [hashlib.sha256(each.float().cpu().numpy().tobytes()).digest() for each in input_features]
+            for key, features in zip(keys, input_features, strict=True):
+                if key not in kept:
+                    with torch.no_grad():
+                        kept[key] = encode(features[None]).last_hidden_state
+            states: Any = torch.cat([kept[key] for key in keys])
+            return BaseModelOutput(states)
+
+        encoder.forward = forward
+        return collator_for(model)
+
+    return cached
 
 
 def _computed(source: ActivationSource, examples: Sequence[Example]) -> Computation:

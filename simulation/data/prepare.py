@@ -17,8 +17,14 @@ from pydantic import ValidationError
 from transformers import AutoConfig
 
 from raflora.common.errors import ConfigError
+from raflora.common.tasks import Input, task_spec
 from raflora.simulation.data import digits
-from raflora.simulation.data.activation_cache import ActivationSource, cached_activations, with_cached_activations
+from raflora.simulation.data.activation_cache import (
+    ActivationSource,
+    cached_activations,
+    with_cached_activations,
+    with_cached_encoder,
+)
 from raflora.simulation.data.contents import CONTENTS_FILE, InputDigests, claim_contents, digest_of_examples
 from raflora.simulation.data.encoder import MINILM, features_of, load_encoder, minilm_folder, write_base
 from raflora.simulation.data.feature_files import EncodingCallback, Features
@@ -40,6 +46,7 @@ TEXT_TASK = "sequence-classification"
 _WORKER_DATA_SETTINGS = (
     *("text_column", "image_column", "image_size", "label_column", "spans_column"),
     *("prompt_column", "response_column", "prompt_template", "max_length"),
+    *("audio_column", "chosen_column", "rejected_column"),
 )
 
 
@@ -123,6 +130,8 @@ def prepare(experiment: ExperimentConfig, files: Files, progress: EncodingCallba
     plain = _plain(experiment, source, corpora, files)
     if not experiment.model.trained_layers:
         return plain
+    if task_spec(task).input is Input.AUDIO:
+        return replace(plain, collator_for=with_cached_encoder(plain.collator_for))
     return _with_activation_cache(plain, files, progress, skip_padding=experiment.model.skip_padding)
 
 
@@ -133,6 +142,8 @@ def _check(experiment: ExperimentConfig) -> None:
         raise ConfigError(f"model.class_name_head is for task {TEXT_TASK!r}, not {model.task!r}")
     if model.class_name_head and model.modules_to_save:
         raise ConfigError(f"model.modules_to_save {list(model.modules_to_save)}: a class-name head stays frozen")
+    if model.trained_layers and (spec := task_spec(model.task)).is_encoder_decoder and spec.input is not Input.AUDIO:
+        raise ConfigError("model.trained_layers: an encoder-decoder has no single stack of layers; use target_modules")
     if model.skip_padding and (model.class_name_head or not model.trained_layers):
         raise ConfigError("model.skip_padding needs model.trained_layers, without model.class_name_head")
     if data.train == DIGITS and model.task == TEXT_TASK:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import DATA_VARIABLE, data_folder
+from raflora.common.tasks import Target, task_spec
 from raflora.common.text.text_files import read_text
 from raflora.simulation.data import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
@@ -101,8 +102,8 @@ def _unclassified(place: DataLocator, clients: ClientsSection, task: str, *, off
         _drop_long_responses(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train
     )
     groups = tuple(str(row[column]) if column else "" for row in rows)
-    tags: tuple[str, ...] = ()
-    if task == ENTITIES:
+    tags = _class_names(place)
+    if task_spec(task).target is Target.TAGS:
         kinds = {span.kind for row in rows for span in spans_in(row, row.text(place.data.text_column), spans)}
         tags = ("O", *(f"{letter}-{kind}" for kind in sorted(kinds) for letter in "BI"))
     return Corpus(rows, np.unique(groups, return_inverse=True)[1].astype(np.int64), groups if column else None, tags)

@@ -13,6 +13,7 @@ import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.quantization import steps_of
+from raflora.common.tasks import Target, task_spec
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
@@ -30,8 +31,6 @@ from raflora.worker.personalization.selection import (
     share,
     with_better_personalization,
 )
-
-_ONE_CLASS_PER_RECORD = ("sequence-classification", "image-classification", "feature-classification")
 
 
 @dataclass(frozen=True)
@@ -124,8 +123,8 @@ def _with_own_head(
 ) -> ReceivedAdapter | None:
     """Return the untrained adapter with a head computed from the client's records, or None if there is none."""
     manifest, work = finished.setup.manifest, finished.setup.work
-    layer = own_head_layer(manifest.spec, len(manifest.model.labels))
-    if layer is None or not isinstance(work, StatisticsWork) or manifest.model.task == "custom":
+    layer = own_head_layer(manifest.spec, len(manifest.model.labels), manifest.model.task)
+    if layer is None or not isinstance(work, StatisticsWork):
         return None
     statistics = work.collect(StatisticsTask(client, initial.adapter, layer, min_records=1))
     adapter = with_own_head(initial.adapter, layer, statistics)
@@ -137,7 +136,7 @@ def _with_class_prior(
 ) -> ReceivedAdapter | None:
     """Return the received adapter with the client's class prior, or None if the model or the task allows none."""
     manifest = finished.setup.manifest
-    if manifest.model.task not in _ONE_CLASS_PER_RECORD or not len(finished.train_labels):
+    if task_spec(manifest.model.task).target is not Target.CLASS or not len(finished.train_labels):
         return None
     labels = np.array([finished.train_labels[index] for index in client.train], np.int64)
     counts, is_closed_form = np.bincount(labels, minlength=len(manifest.model.labels)), finished.standing.freezes_head

@@ -7,6 +7,7 @@ import structlog
 from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names
 from raflora.common.reports.data_summary import DataSummary, disclosed
 from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
+from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.messages import HandshakeResult
@@ -68,7 +69,7 @@ def offered_reports(config: WorkerConfig, welcome: HandshakeResult) -> ReportOff
 
 def offers_preprocessing(config: WorkerConfig, welcome: HandshakeResult) -> bool:
     """Return whether the settings allow sending the site's preprocessing, and the federation has a use for it."""
-    has_any = not config.trainer.script and welcome.model.task != "feature-classification"
+    has_any = not config.trainer.script and task_spec(welcome.model.task).input is not Input.FEATURES
     return welcome.wants_reports and has_any and config.policy.may_send_preprocessing is not False
 
 

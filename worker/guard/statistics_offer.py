@@ -3,7 +3,7 @@
 import structlog
 
 from raflora.common.lora.adapter import AdapterSpec
-from raflora.common.lora.head_statistics import OutputLayer, output_layer_of
+from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
@@ -16,7 +16,7 @@ log = structlog.get_logger()
 
 def offered_layer(config: WorkerConfig, welcome: HandshakeResult, spec: AdapterSpec) -> OutputLayer | None:
     """Return the layer whose statistics this site sends on request, or None. Reads the egress log."""
-    layer = output_layer_of(spec, len(welcome.model.labels)) if welcome.wants_statistics else None
+    layer = output_layer_for(spec, welcome.model.task, len(welcome.model.labels)) if welcome.wants_statistics else None
     if layer is None or layer.width > MAX_WIDTH:
         return None
     if reason := reason_to_withhold(config):

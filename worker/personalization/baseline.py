@@ -13,7 +13,8 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
-from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, output_layer_of
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, output_layer_for
+from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.personalization.recipe import WARM_UP, Stage, local_only
@@ -39,9 +40,9 @@ def extra_stage(rounds: Sequence[TrainingPlan], num_examples: int, *, has_own_he
     return local_only(Stage(plan, decays=True))
 
 
-def own_head_layer(spec: AdapterSpec, num_classes: int) -> OutputLayer | None:
+def own_head_layer(spec: AdapterSpec, num_classes: int, task: str = "sequence-classification") -> OutputLayer | None:
     """Return the output layer that a site can compute from its records, or None if the adapter has none."""
-    layer = output_layer_of(spec, num_classes)
+    layer = output_layer_for(spec, task, num_classes)
     return layer if layer is not None and layer.width <= MAX_WIDTH else None
 
 
@@ -50,6 +51,8 @@ def with_own_head(adapter: Adapter, layer: OutputLayer, statistics: HeadStatisti
 
     Unlike a federation's closed-form head, it accepts classes with a single record and rules out those with none.
     """
+    if layer.num_targets:  # a regression has one, and label sets have several
+        return with_ridge_head(adapter, layer, statistics, of_labels=layer.num_targets > 1)
     counts, moment = statistics.counts, statistics.second_moment
     if np.count_nonzero(counts) < 2 or not np.trace(moment) > 0:
         return None

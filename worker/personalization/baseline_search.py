@@ -57,8 +57,9 @@ async def best_baseline(training: CandidateTraining, repeated: Path) -> Path:
 async def _own_head(training: CandidateTraining) -> Path | None:
     """Return the untrained adapter with a head computed from the training records, or None if there is none."""
     context, rank = training.bench, training.handed.lora_rank
-    layer = own_head_layer(context.spec, len(context.past.federation.load.order.labels))
-    if layer is None or not any(context.class_counts):
+    order = context.past.federation.load.order
+    layer = own_head_layer(context.spec, len(order.labels), order.task)
+    if layer is None or not (layer.num_targets or any(context.class_counts)):
         return None
     folder = context.work / f"own-head-of-rank-{rank}"
     path, start, sums = (folder / f"{name}.safetensors" for name in ("head", "untrained", "statistics"))

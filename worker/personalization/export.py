@@ -11,6 +11,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.remainder import Remainder
+from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
@@ -81,7 +82,7 @@ def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory
     order = past.federation.load.order
     write_peft_folder(
         folder,
-        made.adapter,
+        in_target_units(made.adapter, order.task, order.labels),
         scaling=made.scaling,
         base_model=made.base_model,
         task=order.task,

@@ -18,6 +18,9 @@ _MAX_NAMED_CLASSES = 10
 _METRIC_NAMES = {
     "f1": "entity F1",
     "macro_f1": "macro-F1",
+    "micro_f1": "micro-F1",
+    "r2": "explained variance (R²)",
+    "rouge_l": "ROUGE-L",
     "accuracy_norm": "length-normalized accuracy",
     "whole_answers": "wholly correct answers",
 }

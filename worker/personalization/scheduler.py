@@ -121,7 +121,8 @@ class PersonalizationScheduler:
         """Report the gain to the coordinator if the policy allows it. Tries once, as the coordinator may be gone."""
         policy = self._worker.config.policy
         names = ("alone", "together", "home", "give_or_take")
-        shares = reported_metrics(policy, {name: getattr(gain, name) for name in names})
+        # R² and word accuracy can be negative, but a coordinator accepts only fractions.
+        shares = reported_metrics(policy, {name: min(1.0, max(0.0, getattr(gain, name))) for name in names})
         if not (policy.may_send_gain and shares and gain.num_records):
             return
         # Without a custom script, only a result stored by an earlier release has no metric.

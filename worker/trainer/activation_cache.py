@@ -14,6 +14,7 @@ import structlog
 from datasets import Dataset
 from numpy.typing import NDArray
 
+from raflora.common.tasks import task_spec
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_part import (
     RECORD,
@@ -39,6 +40,8 @@ def keep_frozen(
     """Fill the cache and return a preparation and data that skip the frozen layers. Raises ModelError."""
     if processes > 1:
         raise ModelError(f"model.keep_frozen: {processes} processes train for this worker; use one, or set it to false")
+    if task_spec(model.task.name).is_encoder_decoder:
+        raise ModelError("model.keep_frozen: an encoder-decoder model has no single stack of layers; set it to false")
     if data.num_packed:
         raise ModelError("model.keep_frozen: packed examples cannot be cached; set data.packing = false")
     if not layers_of(model).frozen:

@@ -4,7 +4,8 @@ The logits of the training loss get log(q_c / p_c) added, for the site's class s
 site's class mix is then already explained, and the adapter does not learn it. Otherwise every site would spend its
 round on moving all inputs toward its own classes. The offsets never leave the site and are not part of the adapter.
 
-NER gets no offsets: a site's entity types follow from the topics of its texts, and the adapter has to learn that link.
+Only a task with one class per record gets offsets. In NER, a site's entity types follow from the topics of
+its texts, and the adapter has to learn that link.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,6 +15,7 @@ import numpy as np
 import torch
 
 from raflora.common.lora.head_statistics import Numbers, implied_shares, output_layer_of
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_head import output_module
 from raflora.worker.trainer.tasks.data import Example
@@ -29,7 +31,7 @@ def adjusted_logits(model: AdaptedModel, examples: Sequence[Example], class_coun
     Yields the `full_loss` for Muon, 1 / m^2 for m equally frequent classes, which matters only with very few classes.
     """
     layer = output_layer_of(model.spec, len(model.labels))
-    if layer is None or model.task.name == "token-classification":
+    if layer is None or task_spec(model.task.name).target is not Target.CLASS:
         yield 0.0
         return
     output = output_module(model, layer)

@@ -1,7 +1,8 @@
-"""Temporary evaluation mode for a model, and the dtype in which a model computes."""
+"""Temporary modes of a model, and the dtype in which a model computes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import nn
@@ -23,6 +24,22 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
     finally:
         for module, was_training in modes:
             module.training = was_training
+
+
+@contextmanager
+def adapters_off(model: nn.Module) -> Iterator[None]:
+    """Switch the LoRA layers off within the context.
+
+    PEFT's own switch would also replace the head with the base model's and change which parameters are trainable.
+    """
+    adapted: list[Any] = [module for module in model.modules() if "lora_A" in module._modules]
+    for each in adapted:
+        each._disable_adapters = True
+    try:
+        yield
+    finally:
+        for each in adapted:
+            each._disable_adapters = False
 
 
 def computing_dtype(model: nn.Module) -> torch.dtype:

@@ -24,7 +24,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
-from raflora.common.lora.head_statistics import HeadStatistics, output_layer_of
+from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
@@ -359,7 +359,8 @@ class _Trainer:
         from raflora.worker.trainer.measuring.head_statistics import collect_statistics  # noqa: PLC0415
 
         session, group = self._load_slice(request.given), self._group or SINGLE_PROCESS
-        model, layer = session.model, output_layer_of(session.model.spec, len(session.model.labels))
+        model = session.model
+        layer = output_layer_for(model.spec, model.task.name, len(model.labels))
         if layer is None or session.config.evaluator:
             raise InvalidRequest("trainer: Collect, but this worker has no output layer or no training data")
         progress = Progress(self._say, "collecting statistics", self._stopping, model.device)

@@ -19,12 +19,13 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.dp.training import LEAST_TRIED, train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.data import Example
-from raflora.worker.trainer.tasks.task import Collator, longest_input, tokenizer_in
+from raflora.worker.trainer.tasks.task import Collator, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.training import Report, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 
@@ -58,7 +59,7 @@ def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
     model = load_model(config.model, order, is_private=config.policy.privacy is not None)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
-    bench = DryRunSetup(model, preparation.collator, longest_example(model, config.data.max_length), clip)
+    bench = DryRunSetup(model, preparation.collator, longest_example(model, config.data.max_length, preparation), clip)
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
     _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
     return bench
@@ -116,20 +117,26 @@ def _ignore(step: int, total_steps: int, train_loss: float) -> None:
     """Discard the progress report of the initial step."""
 
 
-def longest_example(model: AdaptedModel, max_length: int) -> Example:
+def longest_example(model: AdaptedModel, max_length: int, preparation: Any = None) -> Example:
     """Return a random example of the largest shape that the model accepts with these settings."""
     base, config = model.base, model.base.config
     generator = np.random.default_rng(_SEED)
+    target = task_spec(model.task.name).target
+    label = [0.0] * len(model.labels) if target in (Target.LABEL_SET, Target.NUMBER) else 0
+    if hasattr(preparation, "longest_example"):  # of a task whose examples have a form of their own
+        length = min(max_length, longest_input(base))
+        example: Example = preparation.longest_example(generator.integers(0, num_embeddings(base), length).tolist())
+        return example
     match base.main_input_name:
         case "input_ids":
             words, length = config.get_text_config().vocab_size, _most_tokens(model, max_length)
             tokens = generator.integers(0, words, length).tolist()
-            labels = {"causal-lm": list(tokens), "token-classification": [0] * length}.get(model.task.name, 0)
+            labels = {Target.TEXT: list(tokens), Target.TAGS: [0] * length}.get(target, label)
             return {"input_ids": tokens, "attention_mask": [1] * len(tokens), "labels": labels}
         case "pixel_values":
             height, width = _pair(config.image_size)
             pixels = generator.standard_normal((config.num_channels, height, width), dtype=np.float32)
-            return {"pixel_values": torch.from_numpy(pixels), "labels": 0}
+            return {"pixel_values": torch.from_numpy(pixels), "labels": label}
         case "features":
             shape = (max_length, config.hidden_size) if config.num_hidden_layers else (config.hidden_size,)
             return {"features": generator.standard_normal(shape, dtype=np.float32), "labels": 0}

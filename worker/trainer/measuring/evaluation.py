@@ -6,7 +6,7 @@ Only numbers leave the site. Its prompts, answers and choices are never logged o
 import math
 from base64 import b64encode
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
@@ -17,12 +17,20 @@ from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts, entity_types
+from raflora.common.tasks import task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
-from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
+from raflora.worker.trainer.measuring.generation import (
+    DecodingOptions,
+    PromptedAnswer,
+    generate,
+    log_likelihoods,
+    write_texts,
+)
 from raflora.worker.trainer.measuring.record_scores import (
+    Numbers,
     RecordScores,
     class_scores,
     entities_in,
@@ -30,9 +38,10 @@ from raflora.worker.trainer.measuring.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.data import LocalData
+from raflora.worker.trainer.tasks.data import Example, LocalData
+from raflora.worker.trainer.tasks.kinds import ScoredTask
 from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
-from raflora.worker.trainer.tasks.task import Preparation, longest_input
+from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan
 
@@ -121,6 +130,9 @@ def evaluate_by(
     work = _Evaluation(plan, model, tests, pace)
     if plan.method == LOSS:
         return len(work.chosen(tests.data.test)), work.losses()
+    if _writes_texts(work):
+        found = _by_texts(work)
+        return len(found.scores), found.others
     metrics, right = _answers(work)
     return len(right), metrics
 
@@ -146,6 +158,9 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
     Raises like `evaluate_by`.
     """
     work = _Evaluation(plan, model, tests, pace)
+    if _writes_texts(work):
+        found = _by_texts(work)
+        return Evaluated(len(found.scores), found.others, tuple(found.scores.tolist()), metric=found.metric)
     if plan.method != LOSS:
         metrics, right = _answers(work)
         name = "exact_match" if plan.method == GENERATION else _choice_metric(plan)
@@ -165,6 +180,8 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
 
 
 def _record_scores(model: AdaptedModel, prediction: EvalPrediction, metric: str) -> RecordScores:
+    if isinstance(model.task, ScoredTask):
+        return model.task.record_scores(prediction, metric)
     outputs, labels = prediction.predictions, np.asarray(prediction.label_ids)
     found = np.asarray(outputs[0] if isinstance(outputs, tuple) else outputs)
     if not isinstance(model.task, SupportsCounts):
@@ -211,6 +228,30 @@ class _Evaluation:
             look=look,
         )
         return dict(outcome.metrics)
+
+
+def text_terms(
+    model: AdaptedModel, examples: Sequence[Example], collator: Collator, max_new_tokens: int, pace: EvaluationOptions
+) -> Numbers:
+    """Let an encoder-decoder model write its texts, and return the terms of their metrics, [examples, terms]."""
+    task: Any = model.task
+    batch = pace.memory_batch or _BATCH
+    texts = write_texts(model, examples, collator, max_new_tokens, batch=batch, report=pace.report)
+    terms: Numbers = task.compare([examples[number]["reference"] for number in range(len(examples))], texts)
+    return terms
+
+
+def _writes_texts(work: _Evaluation) -> bool:
+    return work.plan.method == GENERATION and task_spec(work.model.task.name).is_encoder_decoder
+
+
+def _by_texts(work: _Evaluation) -> RecordScores:
+    """Return the scores of the generated texts, with their metrics and the losses as `others`."""
+    task: Any = work.model.task
+    losses, (mine, share) = work.losses(), share_of(work.chosen(work.tests.data.test), work.pace.group)
+    terms = text_terms(work.model, mine, work.tests.preparation.collator, work.plan.max_new_tokens, work.pace)
+    found: RecordScores = task.text_scores(share.of_all(terms.tolist()))
+    return replace(found, others=losses | found.others)
 
 
 def _answers(work: _Evaluation) -> _Answers:

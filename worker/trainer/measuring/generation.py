@@ -1,4 +1,4 @@
-"""Inference with a causal language model: greedy generation, and the log-likelihood of given answers.
+"""Inference with a model that writes text: greedy generation, and the log-likelihood of given answers.
 
 The model runs in evaluation mode and is restored afterwards. No random numbers are drawn, so later training is not
 affected.
@@ -18,6 +18,9 @@ from raflora.worker.trainer.tasks.task import longest_input
 from raflora.worker.trainer.training import Report
 
 Tokens = Sequence[int]
+_START_TOKENS = 4  # with which a decoder begins, at most
+# A checkpoint's start tokens are kept, but not the lengths and penalties that suited its earlier task.
+_GREEDY = {"do_sample": False, "num_beams": 1, "min_length": 0, "no_repeat_ngram_size": 0, "repetition_penalty": 1.0}
 
 
 class LanguageModel(Protocol):
@@ -90,6 +93,27 @@ def generate(
                 outputs[number] = tokenizer.decode(_until(tokens, ends), skip_special_tokens=True)
             report(done + 1, len(batches), 0.0)
     return outputs
+
+
+def write_texts(
+    model: LanguageModel, examples: Sequence[Any], collator: Any, max_new_tokens: int, *, batch: int, report: Report
+) -> list[str]:
+    """Generate an encoder-decoder model's text for each example by greedy decoding. `collator` is a Seq2SeqCollator."""
+    longest = getattr(model.base.config, "max_target_positions", None) or longest_input(model.base)
+    options = {"max_new_tokens": min(max_new_tokens, longest - _START_TOKENS), "use_cache": True, **collator.generating}
+    texts, starts = list[str](), range(0, len(examples), batch)
+    with evaluation_mode(model.live):
+        for done, start in enumerate(starts):
+            inputs = collator([examples[number] for number in range(start, min(start + batch, len(examples)))])
+            tokens = model.base.generate(
+                **{name: value.to(model.device) for name, value in inputs.items() if name != "labels"},
+                **options,
+                **_GREEDY,
+                stopping_criteria=StoppingCriteriaList([_TokenCallback(partial(report, done, len(starts), 0.0))]),
+                synced_gpus=False,
+            )
+            texts += [text.strip() for text in collator.tokenizer.batch_decode(tokens, skip_special_tokens=True)]
+    return texts
 
 
 def log_likelihoods(

@@ -9,11 +9,13 @@ import numpy as np
 import torch
 
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.ridge_head import without_small_groups
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import part_of
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_head import output_module
-from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
@@ -37,8 +39,8 @@ def collect_statistics(
     each process reads a part of the examples, and all get the statistics of the whole. `class_counts` saves a pass
     over the examples, which may have to decode every image.
     """
-    labels_of_records = (label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
-    records = class_counts or Counter(labels_of_records)
+    records: Any = (len(examples),) if layer.num_targets else class_counts
+    records = records or Counter(label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
     classes, width, mine = layer.num_classes, layer.width, part_of(len(examples), group)
     sent = torch.tensor([label for label in range(classes) if records[label] >= max(1, min_records)], dtype=torch.long)
     counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))
@@ -46,8 +48,11 @@ def collect_statistics(
     with evaluation_mode(model.live), _features_as_logits(model, layer):
         for step, start in enumerate(starts, start=1):
             batch = collator([examples[number] for number in range(start, min(start + batch_size, mine.stop))])
-            labels = batch.pop("labels").flatten()
+            labels = batch.pop("labels")
             found = model.live(**{name: value.to(model.device) for name, value in batch.items()}).logits
+            if layer.num_targets:
+                found, labels = torch.cat((found.cpu().float(), labels), dim=1), torch.zeros(len(labels)).long()
+            labels = labels.flatten()
             is_sent = torch.isin(labels, sent)  # also excludes the tokens that have no label
             features, labels = found.flatten(0, -2).cpu()[is_sent].double(), labels[is_sent]
             counts += torch.bincount(labels, minlength=classes)
@@ -57,20 +62,17 @@ def collect_statistics(
     group.agree()
     for tensor in (counts, sums, moment):
         group.add_up(tensor)
-    return HeadStatistics(counts.numpy(), sums.numpy(), moment.numpy())
+    statistics = HeadStatistics(counts.numpy(), sums.numpy(), moment.numpy())
+    has_label_sets = task_spec(model.task.name).target is Target.LABEL_SET
+    return without_small_groups(statistics, layer, min_records) if has_label_sets else statistics
 
 
 @contextmanager
 def _features_as_logits(model: AdaptedModel, layer: OutputLayer) -> Iterator[None]:
     """Switch LoRA off and make the output layer return its input, which the model then pools as it pools logits."""
     hook = output_module(model, layer).register_forward_hook(lambda _layer, inputs, _logits: inputs[0])
-    adapted: list[Any] = list(model.layers.values())
-    # PEFT's own switch would also replace the head with the base model's and change which parameters are trainable.
-    for each in adapted:
-        each._disable_adapters = True
     try:
-        yield
+        with adapters_off(model.live):
+            yield
     finally:
         hook.remove()
-        for each in adapted:
-            each._disable_adapters = False

@@ -88,13 +88,18 @@ def entity_scores(
         for counts, entities in ((true, wanted), (found, given), (hits, set(wanted) & set(given))):
             for *_, kind in entities:
                 counts[number, kind] += 1
+    return match_scores(true, found, hits, metric)
+
+
+def match_scores(true: Numbers, found: Numbers, hits: Numbers, metric: str, micro: str = "f1") -> RecordScores:
+    """Score counts [records, labels] by macro-F1 if that is `metric`, or else by the overall F1, named `micro`."""
     occurs = true.any(axis=0)
     missed = tuple(np.flatnonzero(occurs & ~hits.any(axis=0)).tolist())
     if metric == "macro_f1":
         scores = linearized(2 * hits[:, occurs], (true + found)[:, occurs])
         return RecordScores(metric, scores, {}, missed, _record_weight(true))
     above, below = (each.sum(axis=1, keepdims=True) for each in (2 * hits, true + found))
-    return RecordScores("f1", linearized(above, below), {}, missed, _record_weight(true.sum(axis=1, keepdims=True)))
+    return RecordScores(micro, linearized(above, below), {}, missed, _record_weight(true.sum(axis=1, keepdims=True)))
 
 
 def token_scores(right: Numbers, lengths: Numbers, metric: str) -> RecordScores:

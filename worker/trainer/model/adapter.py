@@ -157,7 +157,7 @@ def load_model(
 def _adapted(
     config: ModelConfig, order: ModelOrder, division: Sharding | None, folder: Path, digest: str
 ) -> AdaptedModel:
-    task, device = task_named(order.task), device_of(config)
+    task, device = task_named(order.task, order.labels), device_of(config)
     base = load_base(folder, config, order)
     if division is not None:
         check_shardable(base, division.group)

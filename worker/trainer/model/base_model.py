@@ -20,6 +20,7 @@ from huggingface_hub import snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from transformers import AutoConfig, BitsAndBytesConfig
 
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.hardware import OLDER_GPU_ADVICE
 from raflora.worker.peft_format import CONFIG_FILE
@@ -173,6 +174,8 @@ def from_checkpoint(
             f"{config.path}: the folder also holds an adapter ({CONFIG_FILE}), which would be applied to the weights "
             "and which no other site has; merge it into a separate model, or remove it from the folder"
         )
+    if how.get("dtype") == "auto" and task_spec(task).target is Target.NUMBER and "quantization_config" not in how:
+        how["dtype"] = "float32"  # an exported head predicts in the target's units, which 16 bits round too much
     try:
         base, found = task_named(task).auto_class.from_pretrained(
             folder,
@@ -373,7 +376,15 @@ def _has_values(base: Any, saved: str, new: frozenset[str]) -> bool:
 
 def _check_frozen_head(base: Any, folder: Path, config: ModelConfig, order: ModelOrder) -> None:
     """Verify that a frozen head has the federation's labels in the same order, since its outputs cannot change."""
-    if not order.labels or _last_layer_is_trained(base, order):
+    spec = task_spec(order.task)
+    if spec.target is Target.NUMBER:
+        outputs = [layer for layer in base.modules() if is_linear(layer) and getattr(layer, "out_features", 0) == 1]
+        if not (outputs and outputs[-1].bias is not None and _last_layer_is_trained(base, order)):
+            raise ModelError(
+                f"{config.path}: a regression needs an output layer with a bias in modules_to_save, which takes up the "
+                "target's scale; use an encoder such as DistilBERT or ViT, and list its head there"
+            )
+    if not (order.labels and spec.has_head) or _last_layer_is_trained(base, order):
         return
     try:
         found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label

@@ -10,28 +10,34 @@ from typing import Any
 
 from transformers import AutoConfig
 
+from raflora.common.lora.target_range import output_names
+from raflora.common.tasks import task_spec
+
 _DROPOUTS = ("classifier_dropout", "classifier_dropout_prob", "seq_classif_dropout")  # applied before the classifier
 _USUAL_DROPOUT = 0.1  # used if the model's configuration sets none
-_LANGUAGE = "causal-lm"
 
 
 def settings_for(folder: Path, task: str, labels: Sequence[str]) -> dict[str, Any]:
     """Return the configuration overrides to pass to from_pretrained. Errors from AutoConfig propagate."""
     config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
-    numbered = dict(enumerate(labels))
+    numbered = dict(enumerate(output_names(task, labels)))
     named = {"id2label": numbered, "label2id": {name: number for number, name in numbered.items()}} if numbered else {}
-    # Without a problem type, transformers infers it from the labels, which hold one class per example.
-    plain = {"problem_type": None, "return_dict": True, "output_hidden_states": False, "output_attentions": False}
+    plain = {
+        "problem_type": task_spec(task).problem_type,
+        "return_dict": True,
+        "output_hidden_states": False,
+        "output_attentions": False,
+    }
     return {**named, **plain, **_direction(config, task), **_dropout(config), **_padding(config)}
 
 
 def _direction(config: Any, task: str) -> dict[str, Any]:
     """Make BERT-style models causal for language modeling, which must not see later tokens, and else bidirectional."""
-    is_decoder = getattr(config, "is_decoder", None)
-    if is_decoder is None or is_decoder is (task == _LANGUAGE) or getattr(type(config), "is_decoder", is_decoder):
+    is_decoder, is_causal = getattr(config, "is_decoder", None), task_spec(task).is_language_model
+    if is_decoder is None or is_decoder is is_causal or getattr(type(config), "is_decoder", is_decoder):
         return {}
     cross_attention = {"add_cross_attention": False} if hasattr(config, "add_cross_attention") else {}
-    return {"is_decoder": task == _LANGUAGE, **cross_attention}
+    return {"is_decoder": is_causal, **cross_attention}
 
 
 def _dropout(config: Any) -> dict[str, Any]:

@@ -90,8 +90,16 @@ def layers_of(model: AdaptedModel) -> Layers:
 
 
 def run_frozen(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.float32]:
-    """Return the input of the first trained layer for a batch, [examples, tokens, hidden]."""
+    """Return the input of the first trained layer for a batch of equally long examples, [examples, tokens, hidden]."""
+    states = _frozen_states(model, inputs)
+    count = len(inputs.get("labels", states))
+    if len(states) == count:
+        return states
+    # An example with several texts takes one row for each.
+    return np.reshape(states[inputs["attention_mask"].bool().numpy()], (count, -1, states.shape[-1]))
 
+
+def _frozen_states(model: AdaptedModel, inputs: Mapping[str, Any]) -> NDArray[np.float32]:
     def stop(_: nn.Module, given: tuple[Any, ...]) -> None:
         raise _StopForward(given[0])
 
@@ -122,7 +130,7 @@ def batches_by_length(examples: Sequence[Example]) -> Iterator[list[int]]:
 def check_cached_forward(model: AdaptedModel, collator: Collator, example: Example) -> None:
     """Raise ModelError if cached activations change the logits. The cache hooks must already be installed."""
     batch = {key: value.to(model.device) for key, value in collator([example]).items() if key != "labels"}
-    states = torch.from_numpy(run_frozen(model, batch)).to(model.device)
+    states = torch.from_numpy(_frozen_states(model, batch)).to(model.device)
     try:
         with evaluation_mode(model.live):
             uncached, kept = (model.live(**batch, **more).logits.float() for more in ({}, {STATES: states}))

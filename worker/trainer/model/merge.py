@@ -17,6 +17,7 @@ import torch
 from peft import PeftModel
 
 from raflora.common.errors import AdapterMismatch
+from raflora.common.tasks import task_spec
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.model.base_model import digest_of_weights, from_checkpoint, not_under, resolve_folder
@@ -28,7 +29,15 @@ MAX_SHARD_SIZE = "5GB"  # a size that model hubs and file systems accept
 _CONFIG, _TOKENIZER_CONFIG = "config.json", "tokenizer_config.json"
 # Files to copy that are neither weights nor code: tokenizer, processor, chat template and generation settings.
 _COPIED = (
-    *("tokenizer*.json", "special_tokens_map.json", "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt"),
+    *(
+        "tokenizer*.json",
+        "special_tokens_map.json",
+        "added_tokens.json",
+        "vocab.json",
+        "normalizer.json",
+        "vocab.txt",
+        "merges.txt",
+    ),
     *("*.model", "*.spm", "*.tiktoken", "chat_template*", "*processor_config.json", "generation_config.json"),
     *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),  # the base model's license may require these
 )
@@ -116,7 +125,8 @@ def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
         raise ModelError(
             f"{order.model.path}: the merged weights are not finite in {base.dtype}: {error}; use --dtype float32"
         ) from None
-    _set_special_tokens(merged, folder)
+    if not task_spec(order.task).is_encoder_decoder:
+        _set_special_tokens(merged, folder)
     merged.save_pretrained(into, max_shard_size=MAX_SHARD_SIZE)
     return _SavedModel(merged.dtype, {name: _digests(t, merged.dtype) for name, t in merged.state_dict().items()})
 

@@ -15,6 +15,8 @@ from torch import nn
 from transformers import AutoConfig
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.target_range import output_names
+from raflora.common.tasks import first_with_model_of
 from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.trainer.model.targets import is_transposed, layers_of_the_base, resolve_heads, resolve_targets
 from raflora.worker.trainer.tasks.kinds import task_named
@@ -52,7 +54,8 @@ def head_of(config: ModelConfig, order: ModelOrder) -> tuple[str, ...]:
         return tuple(name for name in parts if name != model.base_model_prefix)
     # Some models have no submodule with that prefix (SigLIP uses vision_model). Their head is the part whose shape
     # depends on the labels.
-    other = _on_meta(config, replace(order, labels=(*order.labels, "one more")))
+    labels = (*output_names(order.task, order.labels), "one more", "and another")
+    other = _on_meta(config, replace(order, task=first_with_model_of(order.task), labels=labels))
     return tuple(name for name in parts if _sizes_in(model, name) != _sizes_in(other, name))
 
 
@@ -79,7 +82,7 @@ def base_facts(base: Any) -> Mapping[str, int | str]:
 
 def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
     path = Path(config.path).expanduser()
-    labels = dict(enumerate(order.labels))
+    labels = dict(enumerate(output_names(order.task, order.labels)))
     named = {"id2label": labels, "label2id": {v: k for k, v in labels.items()}} if labels else {}
     try:
         settings = AutoConfig.from_pretrained(

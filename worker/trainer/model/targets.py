@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
+from raflora.common.tasks import task_spec
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -33,6 +34,8 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
         if name and not any(is_under(name, head) for head in saved)
     }
     of_base = [name for name in layers_of_the_base(base) if name in inside]
+    if task_spec(order.task).is_encoder_decoder:  # T5 has no submodule that holds everything below its head
+        of_base = [name for name in of_base if inside[name] is not base.get_output_embeddings()]
     if order.target_modules == (ALL_LINEAR,):
         if not of_base:
             raise ModelError(f"target_modules {ALL_LINEAR!r}: this {type(base).__name__} has no linear layer")

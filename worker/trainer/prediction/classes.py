@@ -1,25 +1,22 @@
-"""Inference with a classifier of texts, images or features."""
+"""Inference with a model that has a head: a classifier or a regression on texts, images or features."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
-from raflora.common.reports.counting import softmax
+from raflora.common.reports.counting import count_label_sets, count_predictions
+from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.prediction.batches import by_length, logits_of
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
-from raflora.worker.trainer.prediction.tally import ClassTally
-from raflora.worker.trainer.tasks.columns.checks import IMAGES, TEXTS
-from raflora.worker.trainer.tasks.columns.one_hot import is_unmarked
+from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
 from raflora.worker.trainer.tasks.images.reading import check_image
-from raflora.worker.trainer.tasks.kinds import task_named
-from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
-
-_PLACEHOLDER = "\0label"  # the training code prepares labeled records only; no file has a column of this name
+from raflora.worker.trainer.tasks.kinds import HeadTask, task_named
+from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader, target_reader
 
 
 class ClassRecords:
@@ -27,53 +24,57 @@ class ClassRecords:
 
     def __init__(self, task: str, labels: Sequence[str], config: DataConfig) -> None:
         self.task, self.labels, self.config = task, labels, config
-        self._column, self._classes = LabelColumn(config.label_column, labels, one_hot=config.one_hot), Labels(labels)
+        self._input, self.target = task_spec(task).input, target_reader(task, labels, config)
 
     def inputs(self, row: Row) -> Sequence[str]:  # noqa: ARG002
         """See TaskRecords."""
-        if self.task == TEXTS:
-            return ("text_column", "text_pair_column") if self.config.text_pair_column else ("text_column",)
-        return ("image_column",) if self.task == IMAGES else ("feature_column",)
+        is_pair = self._input is Input.TEXT and self.config.text_pair_column
+        return ("text_column", "text_pair_column") if is_pair else (self._input.value,)
 
     def check(self, row: Row) -> None:
         """See TaskRecords."""
         for column in (getattr(self.config, key) for key in self.inputs(row)):
-            cell, where = row.text(column) if self.task == TEXTS else row[column], f"{row.where}: column {column!r}"
-            if self.task == IMAGES and check_image(cell, where, row.file) and self.config.image_range is None:
+            cell = row.text(column) if self._input is Input.TEXT else row[column]
+            where = f"{row.where}: column {column!r}"
+            if self._input is Input.IMAGE and check_image(cell, where, row.file) and self.config.image_range is None:
                 raise DataError(
                     f"{where}: the image has more than 8 bits, but the export records no intensity range; name the one "
                     "used in training, for example with --set 'data.image_range=[0, 4095]'"
                 )
 
-    def reference(self, row: Row) -> int | None:
+    def reference(self, row: Row) -> Any:
         """See TaskRecords."""
-        if self.config.one_hot:
-            return None if is_unmarked(row, self.labels) else self._column.number(row)
-        cell = row.values.get(self.config.label_column)
-        is_class = isinstance(cell, str) and self._classes.named_by(cell) is not None  # a class may be called "NA"
-        return self._column.number(row) if is_class or not is_null(cell, may_lack=True) else None
+        if not self.target.is_given(row):
+            return None
+        return self.target.number(row) if isinstance(self.target, NumberReader) else self.target.value(row)
+
+    def new_tally(self) -> ClassTally | TermTally:
+        """Return an empty tally of the task's metrics."""
+        if not isinstance(self.target, NumberReader):
+            count = count_label_sets if isinstance(self.target, LabelSetReader) else count_predictions
+            return ClassTally(self.reference, count)
+        from raflora.worker.trainer.tasks.regression import regression_metrics  # noqa: PLC0415 # slow to import
+
+        return TermTally(lambda terms: regression_metrics(*terms.T), self.reference)
 
 
 class Classifier:
-    """A loaded classifier."""
+    """A loaded model with a head."""
 
     def __init__(self, model: InferenceModel, records: ClassRecords) -> None:
-        config = records.config.model_copy(update={"label_column": _PLACEHOLDER, "one_hot": False})
+        task: Any = task_named(records.task)
+        self._task: HeadTask = task
         self._model, self._labels = model, records.labels
-        self._preparation = task_named(records.task).prepare(model.folder, model.base, records.labels, config)
+        self._preparation = task.prepare(model.folder, model.base, records.labels, records.config)
 
-    def predict(self, rows: Sequence[Row], batch_size: int, tally: ClassTally | None = None) -> list[Prediction]:
+    def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
         """See TaskModel."""
-        label = {_PLACEHOLDER: ClassName(self._labels[0])}
-        examples = [self._preparation.example(replace(row, values={**row.values, **label})) for row in rows]
+        examples = [self._preparation.inputs(row) for row in rows]
         logits = np.empty((len(rows), len(self._labels)))
         with evaluation_mode(self._model.live):
             for numbers in by_length(examples, batch_size):
                 logits[numbers] = logits_of(self._model, self._preparation.collator([examples[n] for n in numbers]))
-        probabilities = softmax(logits)
+        scores = self._task.scores(logits)
         if tally is not None:
-            tally.add(rows, probabilities)
-        return [
-            Prediction(self._labels[best], dict(zip(self._labels, each, strict=True)))
-            for best, each in zip(probabilities.argmax(axis=1).tolist(), probabilities.tolist(), strict=True)
-        ]
+            tally.add(rows, scores)
+        return [self._task.prediction(each, self._labels) for each in scores.tolist()]

@@ -10,6 +10,7 @@ from safetensors import SafetensorError
 from transformers import AutoConfig
 
 from raflora.common.errors import AdapterMismatch
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.base_model import (
     device_of,
@@ -65,7 +66,7 @@ def verified_folder(exported: ExportedModel) -> Path:
 
 def labels_of(exported: ExportedModel, folder: Path) -> tuple[str, ...]:
     """Return the federation's labels, or else those of the checkpoint. Raises ModelError."""
-    if exported.labels or exported.task == "causal-lm":
+    if exported.labels or not task_spec(exported.task).has_head:
         return exported.labels
     try:
         found = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False).id2label
@@ -79,6 +80,8 @@ def load_for_inference(exported: ExportedModel, folder: Path) -> InferenceModel:
     device = device_of(exported.base)
     config = with_gpu_dtype(exported.base, folder, device, is_private=False)
     dtype = "float32" if device.type == "cpu" and config.dtype == "auto" else config.dtype
+    if task_spec(exported.task).target is Target.NUMBER and exported.base.dtype == "auto":
+        dtype = "auto"  # which is float32 for a regression
     base, new = from_checkpoint(folder, config, exported.task, exported.labels, dtype=dtype)
     if missing := not_under(new, exported.modules_to_save if exported.adapter else ()):
         raise ModelError(f"{config.path}: has no matching weights for {missing[:_SHOWN]}, and the export provides none")

@@ -11,25 +11,27 @@ import numpy as np
 from PIL import Image
 
 from raflora.common.errors import ConfigError
+from raflora.common.lora.target_range import output_names
 from raflora.common.reports.counts import entity_types
+from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.prediction.classes import Classifier, ClassRecords
 from raflora.worker.trainer.prediction.model import ExportedModel, labels_of, load_for_inference, verified_folder
-from raflora.worker.trainer.prediction.records import TaskRecords, check_record, is_skipped, rows_in
+from raflora.worker.trainer.prediction.records import TaskRecords, check_record, is_skipped, recordings_in, rows_in
 from raflora.worker.trainer.prediction.results import Prediction
-from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally
-from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, ENTITIES, FEATURES, IMAGES
+from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally, TermTally
+from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
 
-Tally = ClassTally | EntityTally | AnswerTally
+Tally = ClassTally | EntityTally | AnswerTally | TermTally
 # Batches per window. A window is sorted by length, which saves padding. Images have one size and take much memory.
-_WINDOWS = {IMAGES: 1, CAUSAL_LM: 4}
+_WINDOWS = {Input.IMAGE: 1, Input.AUDIO: 1, Input.PROMPT: 4}
 _TEXT_WINDOW = 32
 
 
@@ -49,6 +51,7 @@ class Inference:
     ) -> None:
         """Raises ModelError if the base model is not the export's."""
         self.task, self.config = task_named(exported.task).name, config
+        self.spec = task_spec(self.task)
         self._exported, self._batch_size, self._max_new_tokens = exported, batch_size, max_new_tokens
         self._folder = verified_folder(exported)
         self.labels = labels_of(exported, self._folder)
@@ -56,19 +59,21 @@ class Inference:
     @cached_property
     def records(self) -> TaskRecords:
         """The task's view of a record. The modules of NER and of language models take seconds to import."""
-        if self.task == CAUSAL_LM:
+        if self.spec.is_language_model:
             from raflora.worker.trainer.prediction.answers import AnswerRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.language.tokens import Tokens  # noqa: PLC0415
 
             is_plain = not self.config.chat and self.config.prompt_template == DataConfig().prompt_template
             return AnswerRecords(Tokens(tokenizer_in(self._folder), self._folder), self.config, continues_text=is_plain)
-        if self.task == ENTITIES:
+        if self.spec.target is Target.TAGS:
             from raflora.worker.trainer.prediction.entities import EntityRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation  # noqa: PLC0415
 
             tokenizer, longest = tokenizer_in(self._folder), self.config.max_length
             preparation = EntityPreparation(tokenizer, longest, Labels(self.labels), self.config)
             return EntityRecords(preparation, self.labels, self.config)
+        if self.spec.is_encoder_decoder:
+            return TextRecords(self.task, self.config)
         return ClassRecords(self.task, self.labels, self.config)
 
     @cached_property
@@ -76,31 +81,38 @@ class Inference:
         """The loaded model. Raises ModelError, AdapterMismatch or ConfigError."""
         records: Any = self.records
         loaded = load_for_inference(self._exported, self._folder)
-        if self.task == CAUSAL_LM:
+        if self.spec.is_language_model:
             from raflora.worker.trainer.prediction.answers import AnswerWriter  # noqa: PLC0415
 
             return AnswerWriter(loaded, records, self._max_new_tokens)
-        if self.task == ENTITIES:
+        if self.spec.target is Target.TAGS:
             from raflora.worker.trainer.prediction.entities import EntityFinder  # noqa: PLC0415
 
             preparation: Any = task_named(self.task).prepare(self._folder, loaded.base, self.labels, self.config)
             return EntityFinder(loaded, records, preparation)
+        if self.spec.is_encoder_decoder:
+            return TextWriter(loaded, records, self.labels, self._max_new_tokens)
         return Classifier(loaded, records)
 
     def rows_in(self, path: Path) -> Iterator[Row]:
-        """Yield the records of a file or a folder of images. Raises DataError."""
-        return rows_in(path, self.config, has_images=self.task == IMAGES)
+        """Yield the records of a file or a folder of images or recordings. Raises DataError."""
+        if self.spec.input is Input.AUDIO and (recordings := recordings_in(path, self.config)):
+            return iter(recordings)
+        return rows_in(path, self.config, has_images=self.spec.input is Input.IMAGE)
 
     def new_tally(self, match: str) -> Tally:
         """Return an empty tally of the task's metrics."""
-        if isinstance(self.records, ClassRecords):
-            return ClassTally(self.records.reference)
-        return AnswerTally(match) if self.task == CAUSAL_LM else EntityTally(len(entity_types(self.labels)))
+        records = self.records
+        if isinstance(records, ClassRecords):
+            return records.new_tally()
+        if isinstance(records, TextRecords):
+            return TermTally(lambda terms: records.task.text_scores(terms).others, records.reference)
+        return AnswerTally(match) if self.spec.is_language_model else EntityTally(len(entity_types(self.labels)))
 
     def run(self, rows: Iterable[Row], tally: Tally | None = None) -> Iterator[tuple[Row, Prediction | None]]:
         """Yield each checked record with its prediction, or with None if it is skipped. Raises DataError."""
         model, remaining = self.model, iter(rows)
-        while window := list(islice(remaining, self._batch_size * _WINDOWS.get(self.task, _TEXT_WINDOW))):
+        while window := list(islice(remaining, self._batch_size * _WINDOWS.get(self.spec.input, _TEXT_WINDOW))):
             skips = [is_skipped(row, self.records) for row in window]
             kept = [row for row, skip in zip(window, skips, strict=True) if not skip]
             try:
@@ -133,8 +145,8 @@ class Predictor:
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The class names or NER tags. Empty for a language model."""
-        return self._inference.labels
+        """The class names or NER tags, or the name of a regression's target. Empty for a model that writes text."""
+        return output_names(self.task, self._inference.labels)
 
     @overload
     def predict(self, inputs: str | bytes | Path | Image.Image | Mapping[str, Any]) -> Prediction: ...
@@ -146,7 +158,8 @@ class Predictor:
         Args:
             inputs: One text, image or record, or an iterable of inputs, or a pandas DataFrame. An input is a text or
                 a prompt, a pair of texts, a list of tokens, a list of chat messages, an image (a path, bytes, a
-                Pillow image or an array), a list of features, or a mapping with the columns of a data file.
+                Pillow image or an array), a recording (a path or bytes), a list of features, or a mapping with the
+                columns of a data file.
 
         Returns:
             One prediction for a single text, image or record, and otherwise a list in the order of the inputs.
@@ -215,18 +228,18 @@ class Predictor:
 
     def _values(self, item: Any) -> Mapping[str, Any]:
         """Return an input as the columns of a record."""
-        config, is_list = self._inference.config, isinstance(item, list | tuple)
+        config, spec, is_list = self._inference.config, self._inference.spec, isinstance(item, list | tuple)
         if isinstance(item, Mapping):
             return self._columns.record({str(name): value for name, value in item.items()})
-        if self.task == IMAGES:
+        if spec.input is Input.IMAGE:
             image = Image.fromarray(item) if isinstance(item, np.ndarray) and item.dtype == np.uint8 else item
             return {config.image_column: fspath(image) if isinstance(image, PathLike) else image}
-        if self.task == FEATURES:
-            return {config.feature_column: item}
-        if self.task == CAUSAL_LM:
+        if spec.input is Input.FEATURES or spec.is_encoder_decoder:
+            return {getattr(config, spec.input.value): fspath(item) if isinstance(item, PathLike) else item}
+        if spec.is_language_model:
             plain = config.text_column if config.format == "text" else config.prompt_column
             return {config.messages_column: list(item)} if is_list else {plain: item}
-        if self.task == ENTITIES:
+        if spec.target is Target.TAGS:
             return {config.tokens_column: list(item)} if is_list else {config.text_column: item}
         if config.text_pair_column is None:
             return {config.text_column: item}

@@ -59,6 +59,13 @@ def rows_in(path: Path, config: DataConfig, *, has_images: bool) -> Iterator[Row
         )
 
 
+def recordings_in(path: Path, config: DataConfig) -> list[Row]:
+    """Return a record for a WAV or FLAC file, or for each one in a folder."""
+    files = sorted(path.iterdir()) if path.is_dir() else [path]
+    found = [each for each in files if each.suffix.lower() in (".wav", ".flac") and not each.name.startswith(".")]
+    return [Row(str(each), each.parent, {config.audio_column: each.name}) for each in found]
+
+
 def is_skipped(row: Row, records: TaskRecords) -> bool:
     """Return whether the record has no input and the settings allow that."""
     return records.config.skip_empty and bool(_empty_inputs(row, records))
@@ -108,7 +115,7 @@ def _empty_inputs(row: Row, records: TaskRecords) -> list[str]:
 def _advice(row: Row, key: str, config: DataConfig) -> str:
     """Return the flag for the first other column that could hold the input, or ""."""
     others = [name for name in row.values if name not in columns_of(config) or name == config.text_column]
-    if key == "image_column":
+    if key in ("image_column", "audio_column"):
         fitting = [name for name in others if holds_media([row], name)]
     else:
         fitting = [name for name in others if holds_strings([row], name) and holds_text([row], name)]

@@ -37,7 +37,9 @@ class Prediction:
         label: A classifier's most probable class.
         probabilities: A classifier's probability of each class, in the federation's order.
         entities: The entities of a token classifier, in text order.
-        text: A language model's answer.
+        text: A generated answer, summary or transcript.
+        labels: The labels of a multi-label classifier whose probability is above 0.5.
+        value: A regression's prediction, in the target's own units.
 
     Examples:
         >>> prediction = raflora.load("adapter").predict("a good film")
@@ -49,3 +51,5 @@ class Prediction:
     probabilities: Mapping[str, float] = field(default_factory=dict)
     entities: tuple[Entity, ...] = ()
     text: str = ""
+    labels: tuple[str, ...] = ()
+    value: float | None = None

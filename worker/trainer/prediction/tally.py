@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -18,10 +19,11 @@ Entities = Mapping[Hashable, int]  # type indices by boundaries
 class ClassTally:
     """The counts of a classifier's predictions for the records that have a label."""
 
-    reference: Callable[[Row], int | None]
+    reference: Callable[[Row], Any]  # a class index, or 0 or 1 for each label; None if the record has none
+    count: Callable[[Probabilities, Any], ClassCounts] = count_predictions
     _parts: list[ClassCounts] = field(default_factory=list)
     _scores: list[Probabilities] = field(default_factory=list)
-    _labels: list[int] = field(default_factory=list)
+    _labels: list[Any] = field(default_factory=list)
 
     def add(self, rows: Sequence[Row], probabilities: Probabilities) -> None:
         """Add the predictions for these records."""
@@ -39,7 +41,7 @@ class ClassTally:
 
     def _count(self) -> None:
         if self._labels:
-            self._parts.append(count_predictions(np.concatenate(self._scores), self._labels))
+            self._parts.append(self.count(np.concatenate(self._scores), self._labels))
         self._scores, self._labels = [], []
 
 
@@ -71,6 +73,24 @@ class EntityTally:
             words = np.concatenate(self._scores).clip(0, 1), np.array(self._types, np.int64)
             self._parts.append(count_entities(self._texts, self.num_types, words=words))
         self._texts, self._scores, self._types = [], [], []
+
+
+@dataclass
+class TermTally:
+    """A few numbers for each record that has a target, from which the task's metrics follow."""
+
+    measure: Callable[[Probabilities], Mapping[str, float]]
+    reference: Callable[[Row], Any]
+    terms: list[Probabilities] = field(default_factory=list)  # blocks of [records, terms]
+
+    def add(self, rows: Sequence[Row], values: Probabilities) -> None:
+        """Add a regression's predictions. The terms are the target and the prediction."""
+        pairs = [(self.reference(row), value) for row, value in zip(rows, values[:, 0], strict=True)]
+        self.terms.append(np.array([pair for pair in pairs if pair[0] is not None]).reshape(-1, 2))
+
+    def metrics(self) -> Mapping[str, float]:
+        """Return the metrics of all records so far."""
+        return self.measure(np.concatenate(self.terms))
 
 
 @dataclass

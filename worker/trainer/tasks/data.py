@@ -36,6 +36,7 @@ _HUB_BATCH_ROWS = 1024
 _READ_BESIDE = {
     "answer_column": ("choices_column",),
     "label_column": ("text_column", "image_column", "feature_column"),
+    "rejected_column": ("chosen_column",),
 }
 
 
@@ -46,7 +47,7 @@ class PreparedExamples:
     examples: Sequence[Example]
     num_records: int  # records in the examples; a task may drop records or pack several into one example
     class_counts: tuple[int, ...] = ()  # records by class index; empty unless each record has one class
-    entity_counts: tuple[int, ...] = ()  # entities by type
+    entity_counts: tuple[int, ...] = ()  # entities by type, or records by label if a record may have several
     lengths: TextLengths = field(default_factory=TextLengths)
     fingerprints: Sequence[Fingerprint] = ()  # if they are more complete than those of `given`
 
@@ -272,8 +273,8 @@ def _records(config: DataConfig, source: str, split: str, *, offline: bool) -> l
 def _columns_with_content(config: DataConfig, present: Collection[str]) -> frozenset[str]:
     """Return the columns in [data] that hold content, as opposed to a review status.
 
-    The answer and label columns count only if their companion columns exist, because Prodigy stores its review status
-    in "answer" and trl stores the rating of a response in "label".
+    Some count only if their companion columns exist, because Prodigy stores its review status in "answer", trl stores
+    the rating of a response in "label", and "rejected" may mark a record.
     """
     named = {str(value) for key, value in config if key.endswith("_column") and key not in _READ_BESIDE}
     return frozenset(named).union(
@@ -335,6 +336,8 @@ def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked:
     for name, feature in found.features.items():
         if isinstance(feature, datasets.Image):  # keep the bytes, so that all images go through the same decoder
             found = found.cast_column(name, datasets.Image(decode=False))
+        if isinstance(feature, datasets.Audio):
+            found = found.cast_column(name, datasets.Audio(decode=False))
     # For a list column, use the feature of its elements.
     inner = {name: getattr(feature, "feature", feature) for name, feature in found.features.items()}
     class_names = {n: f.names for n, f in inner.items() if isinstance(f, datasets.ClassLabel) and f.names}

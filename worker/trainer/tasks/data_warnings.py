@@ -80,3 +80,10 @@ def warn_empty_records(source: str, *, num_skipped: int, num_records: int) -> No
     """Warn about the records that `data.skip_empty` left out."""
     if num_skipped:
         log.warning("empty records skipped", data=source, records=num_skipped, of=num_records, why="data.skip_empty")
+
+
+def warn_unwritable(num_affected: int, num_records: int) -> None:
+    """Warn about target texts with characters that are not in the model's vocabulary."""
+    if num_affected:
+        why = "the tokenizer lacks some of their characters, as T5's lacks { and <; choose a model that has them"
+        log.warning("targets that the model cannot write", records=num_affected, of=num_records, why=why)

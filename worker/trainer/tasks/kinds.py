@@ -1,15 +1,16 @@
-"""The task types. Each defines a model class, the conversion of rows to examples and batches, and its metrics.
+"""The lookup of a task type, the classification tasks, and the text and image inputs that all tasks with a head share.
 
-To add a task type, add a class here. The model, data and training code does not refer to task types by name.
+common/tasks.py lists the task types. The model, data and training code does not refer to them by name.
 """
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -24,20 +25,23 @@ from transformers import (
 )
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.reports.counting import count_predictions, softmax
+from raflora.common.reports.counting import Probabilities, count_predictions, softmax
 from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.tasks import TASKS
 from raflora.worker.config import CUSTOM, DataConfig
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.measuring.record_scores import RecordScores
+from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
-from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes, warn_truncated, warn_unknown_tokens
+from raflora.worker.trainer.tasks.data_warnings import warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.images.reading import check_image, image_fingerprint, image_size_bytes, read_image
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.images.sets import ImageCell, SharedIntensityRange, warn_low_contrast
-from raflora.worker.trainer.tasks.labels import LabelColumn
 from raflora.worker.trainer.tasks.summary import TextLengths
+from raflora.worker.trainer.tasks.targets import ClassReader, TargetReader, target_reader
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,
@@ -53,32 +57,56 @@ from raflora.worker.trainer.tasks.task import (
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
 
-def task_named(name: str) -> TaskType:
-    """Return the task type with this name. Raises InvalidRequest, listing the known names, if there is none."""
-    tasks: Mapping[str, Callable[[], TaskType]] = {
-        SequenceClassification.name: SequenceClassification,
-        ImageClassification.name: ImageClassification,
-        FeatureClassification.name: FeatureClassification,
-        "token-classification": _token_classification,
-        "causal-lm": _causal_language_model,
-    }
+def task_named(name: str, labels: Sequence[str] = ()) -> TaskType:
+    """Return the task type of a federation with these labels. Raises InvalidRequest for an unknown name."""
     if name == CUSTOM:
         raise InvalidRequest(f"task {name!r}: needs a custom training script, which is not used here")
-    if name not in tasks:
-        raise InvalidRequest(f"task {name!r}: this worker supports {', '.join(tasks)}")
-    return tasks[name]()
+    if name not in TASKS:
+        raise InvalidRequest(f"task {name!r}: this worker supports {', '.join(n for n in TASKS if n != CUSTOM)}")
+    # A task's module is imported on demand, because some libraries take seconds to import.
+    module, _, kind = TASKS[name].implementation.partition(":")
+    task: TaskType = getattr(import_module(f"{__package__}.{module}"), kind)()
+    if isinstance(task, ScoredTask):
+        task.labels = tuple(labels)
+    return task
 
 
-def _token_classification() -> TaskType:
-    from raflora.worker.trainer.tasks.entities.recognition import TokenClassification  # noqa: PLC0415 # imports the NER metrics
+class HeadTask(Protocol):
+    """The additional interface of a task type with one output per label and record, for predictions."""
 
-    return TokenClassification()
+    def scores(self, logits: Any) -> Probabilities:
+        """Return the probabilities or values for the logits [records, labels]."""
+        ...
+
+    def prediction(self, scores: Sequence[float], labels: Sequence[str]) -> Prediction:
+        """Return the prediction for one record's scores."""
+        ...
 
 
-def _causal_language_model() -> TaskType:
-    from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel  # noqa: PLC0415 # imports trl, which other tasks do not need
+class ScoredTask(ABC):
+    """The base class of a task type that has a loss and a score for each record."""
 
-    return CausalLanguageModel()
+    trainer_class: Any  # an ExampleLossTrainer
+    evaluation_batch = 64
+    labels: tuple[str, ...] = ()
+
+    @abstractmethod
+    def record_scores(self, prediction: EvalPrediction, metric: str) -> RecordScores:
+        """Return scores whose mean is the federation's `metric`, or else the closest metric of which more is better."""
+
+    def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
+        """See TaskType."""
+        scores: list[float] = self.record_scores(prediction, "").scores.tolist()
+        return scores
+
+    def num_classes(self, prediction: EvalPrediction) -> int | None:  # noqa: ARG002
+        """See TaskType."""
+        return None
+
+    def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
+        """See TaskType."""
+        losses: torch.Tensor = self.trainer_class.losses(live, inputs)[0]
+        return losses
 
 
 class _Classification:
@@ -111,11 +139,19 @@ class _Classification:
         logits = live(**{name: value for name, value in inputs.items() if name != "labels"}).logits
         return functional.cross_entropy(logits.float(), inputs["labels"], reduction="none")
 
+    def scores(self, logits: Any) -> Probabilities:
+        """See HeadTask."""
+        return softmax(logits)
 
-class SequenceClassification(_Classification):
-    """Classification of a text or a text pair."""
+    def prediction(self, scores: Sequence[float], labels: Sequence[str]) -> Prediction:
+        """See HeadTask."""
+        return Prediction(labels[scores.index(max(scores))], dict(zip(labels, scores, strict=True)))
 
-    name = "sequence-classification"
+
+class TextInput:
+    """The part of a task type that reads a text or a text pair."""
+
+    name: str
     auto_class = AutoModelForSequenceClassification
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
@@ -123,13 +159,13 @@ class SequenceClassification(_Classification):
         tokenizer = tokenizer_in(folder)
         pad_with_eos(tokenizer, model.config)
         pad_on_right(tokenizer, model)
-        return _Texts(tokenizer, model, labels, config)
+        return _Texts(tokenizer, model, target_reader(self.name, labels, config), config)
 
 
-class ImageClassification(_Classification):
-    """Classification of an image."""
+class ImageInput:
+    """The part of a task type that reads an image."""
 
-    name = "image-classification"
+    name: str
     auto_class = AutoModelForImageClassification
 
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:
@@ -138,7 +174,19 @@ class ImageClassification(_Classification):
         if config.image_size is not None:
             scale_to(config.image_size, processor, model)
         mode = "L" if getattr(model.config, "num_channels", 3) == 1 else "RGB"
-        return _Images(processor, mode, labels, config)
+        return _Images(processor, mode, target_reader(self.name, labels, config), config)
+
+
+class SequenceClassification(TextInput, _Classification):
+    """Classification of a text or a text pair."""
+
+    name = "sequence-classification"
+
+
+class ImageClassification(ImageInput, _Classification):
+    """Classification of an image."""
+
+    name = "image-classification"
 
 
 class FeatureClassification(_Classification):
@@ -150,7 +198,7 @@ class FeatureClassification(_Classification):
     def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Preparation:  # noqa: ARG002
         """Read the feature shape from the model's configuration. No other file is needed."""
         shape = _FeatureShape(model.config.hidden_size, of_tokens=model.config.num_hidden_layers > 0)
-        return _Features(shape, labels, config)
+        return _Features(shape, ClassReader(labels, config), config)
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return the cross-entropy of each example, with packing disabled."""
@@ -170,31 +218,34 @@ def image_processor_in(folder: Path) -> Any:
         ) from None
 
 
-def _count_classes(labels: Iterable[int], names: Sequence[str]) -> tuple[int, ...]:
-    counts = Counter(labels)
-    return tuple(counts[number] for number in range(len(names)))
+class _HeadPreparation(ABC):
+    """A preparation for a model with a head. By default it converts all rows up front, as suits small examples."""
 
-
-class _EagerPreparation(ABC):
-    """A preparation that converts all rows up front, for tasks whose examples are small."""
-
-    _names: Sequence[str]  # the class names
+    _target: TargetReader
 
     @abstractmethod
+    def inputs(self, row: Row) -> Example:
+        """Convert one record to model inputs, without its target."""
+
     def example(self, row: Row) -> Example:
-        """Convert one record to model inputs."""
+        return {**self.inputs(row), "labels": self._target.value(row)}
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
-        found = [self.example(row) for row in rows]
-        warn_missing_classes({self._names[one["labels"]] for one in found}, self._names, is_training=is_training)
-        return PreparedExamples(found, len(rows), _count_classes([one["labels"] for one in found], self._names))
+        self._target.look_at(rows)
+        found = PreparedExamples(self._convert(rows), len(rows))
+        counts = self._target.count(rows, is_training=is_training)
+        has_classes = isinstance(self._target, ClassReader)
+        return replace(found, class_counts=counts) if has_classes else replace(found, entity_counts=counts)
+
+    def _convert(self, rows: Sequence[Row]) -> Sequence[Example]:
+        return [self.example(row) for row in rows]
 
 
-class _Texts(_EagerPreparation):
-    def __init__(self, tokenizer: Any, model: Any, labels: Sequence[str], config: DataConfig) -> None:
+class _Texts(_HeadPreparation):
+    def __init__(self, tokenizer: Any, model: Any, target: TargetReader, config: DataConfig) -> None:
         self._tokenizer = tokenizer
         self._num_known = num_embeddings(model)
-        self._names, self._label = labels, LabelColumn(config.label_column, labels, one_hot=config.one_hot)
+        self._target = target
         self._columns = [c for c in (config.text_column, config.text_pair_column) if c is not None]
         self._max_length = min(config.max_length, tokenizer.model_max_length, longest_input(model))
         self.collator: Collator = DataCollatorWithPadding(tokenizer)
@@ -203,10 +254,10 @@ class _Texts(_EagerPreparation):
         """Return a fingerprint of each record's texts."""
         return row_fingerprints(rows, lambda row: text_fingerprint(*self._read(row)))
 
-    def example(self, row: Row) -> Example:
+    def inputs(self, row: Row) -> Example:
         tokens = self._tokenizer(*self._read(row), truncation=True, max_length=self._max_length)
         check_known(tokens["input_ids"], self._num_known, row.where)
-        return {**tokens, "labels": self._label.number(row)}
+        return dict(tokens)
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         found = super().examples(rows, is_training=is_training)
@@ -234,12 +285,11 @@ class _Texts(_EagerPreparation):
         return [row.text(column) for column in self._columns]
 
 
-class _Images:
-    def __init__(self, processor: Any, mode: str, labels: Sequence[str], config: DataConfig) -> None:
+class _Images(_HeadPreparation):
+    def __init__(self, processor: Any, mode: str, target: TargetReader, config: DataConfig) -> None:
         self._processor = processor
         self._mode = mode
-        self._names, self._label = labels, LabelColumn(config.label_column, labels, one_hot=config.one_hot)
-        self._classes: set[str] = set()  # the classes of the records checked so far
+        self._target = target
         self._column = config.image_column
         self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
         self._scans = SharedIntensityRange(config.image_range)
@@ -256,18 +306,18 @@ class _Images:
         ]
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
-        self._classes.clear()
-        # A large dataset fits in memory as encoded files, but not as decoded pixels.
-        found = LazyExamples(rows, check=self._check, prepare=self.example)
-        warn_missing_classes(self._classes, self._names, is_training=is_training)
+        found = super().examples(rows, is_training=is_training)
         self._scans.look_at(self._deep)
         self._has_range |= bool(self._deep)
         self._deep.clear()
         warn_low_contrast([self._image_cell(row) for row in rows], self._scans.range)
         # Test images are read in full, so that sites with the same test split can be recognized.
         marks = () if is_training else row_fingerprints(rows, lambda row: image_fingerprint(*self._image_cell(row)))
-        class_counts = _count_classes(map(self._label.number, rows), self._names)
-        return PreparedExamples(found, len(rows), class_counts, fingerprints=marks)
+        return replace(found, fingerprints=marks)
+
+    def _convert(self, rows: Sequence[Row]) -> Sequence[Example]:
+        # A large dataset fits in memory as encoded files, but not as decoded pixels.
+        return LazyExamples(rows, check=self._check, prepare=self.example)
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""
@@ -280,14 +330,14 @@ class _Images:
         )
 
     def _check(self, row: Row) -> None:
-        self._classes.add(self._names[self._label.number(row)])
+        self._target.value(row)
         if check_image(*self._image_cell(row)):
             self._deep.append(self._image_cell(row))
 
-    def example(self, row: Row) -> Example:
+    def inputs(self, row: Row) -> Example:
         image = read_image(*self._image_cell(row), mode=self._mode, scale=self._scans.range)
         pixels = self._processor(images=image, return_tensors="pt")["pixel_values"][0]
-        return {"pixel_values": pixels, "labels": self._label.number(row)}
+        return {"pixel_values": pixels}
 
     def _image_cell(self, row: Row) -> ImageCell:
         """Return the image cell, its location for messages, and a function that resolves a path in the cell."""
@@ -303,10 +353,10 @@ class _FeatureShape:
         return f"rows of {self.width} numbers, one per token," if self.of_tokens else f"{self.width} numbers"
 
 
-class _Features(_EagerPreparation):
-    def __init__(self, shape: _FeatureShape, labels: Sequence[str], config: DataConfig) -> None:
+class _Features(_HeadPreparation):
+    def __init__(self, shape: _FeatureShape, target: TargetReader, config: DataConfig) -> None:
         self._shape = shape
-        self._names, self._label = labels, LabelColumn(config.label_column, labels, one_hot=config.one_hot)
+        self._target = target
         self._column = config.feature_column
         self.collator: Collator = collate_features
 
@@ -314,8 +364,8 @@ class _Features(_EagerPreparation):
         """Return a fingerprint of each record's feature values."""
         return row_fingerprints(rows, lambda row: blake2b(self._numbers(row).tobytes(), digest_size=16).digest())
 
-    def example(self, row: Row) -> Example:
-        return {"features": self._numbers(row), "labels": self._label.number(row)}
+    def inputs(self, row: Row) -> Example:
+        return {"features": self._numbers(row)}
 
     def _numbers(self, row: Row) -> np.ndarray[Any, np.dtype[np.float32]]:
         value = row[self._column]

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.images.scaling import scale_to
@@ -73,9 +74,10 @@ def with_chat_default(config: WorkerConfig, order: ModelOrder, folder: Path) -> 
 
 def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) -> Mapping[str, str]:
     """Return a digest for each preprocessor of the model's task. A task with numeric features has none."""
-    if model.task.name == "feature-classification":
+    spec = task_spec(model.task.name)
+    if spec.input is Input.FEATURES:
         return {}
-    if model.task.name == "image-classification":
+    if spec.input is Input.IMAGE:
         mode = "L" if getattr(model.base.config, "num_channels", 3) == 1 else "RGB"
         processor = image_processor_in(model.folder)
         if image_size is not None:
@@ -83,7 +85,7 @@ def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) ->
         return {"image processor": _digest(_probe_image_values(processor, mode))}
     tokenizer = tokenizer_in(model.folder)
     found = {"tokenizer": _digest(list(_ids(tokenizer)))}
-    if model.task.name == "causal-lm" and tokenizer.chat_template:
+    if spec.is_language_model and tokenizer.chat_template:
         with suppress(*REFUSALS):  # a template may reject a plain conversation; training on one reports the reason
             found["chat template"] = _digest(_written(tokenizer))
     return found

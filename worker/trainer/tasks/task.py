@@ -1,6 +1,6 @@
 """The interface of a task type: its model class, the conversion of rows to examples and batches, and its metrics.
 
-The implementations are in `kinds`, `entities.recognition` and `language.causal`.
+common/tasks.py names the implementation of each task.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -63,7 +63,7 @@ class TaskType(Protocol):
         ...
 
     def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
-        """Return a score from 0 to 1 for each example, for paired comparisons of two adapters."""
+        """Return a score for each example, of which more is better, for paired comparisons of two adapters."""
         ...
 
     def num_classes(self, prediction: EvalPrediction) -> int | None:

@@ -131,12 +131,16 @@ class ExactTrainer(Trainer):
         self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
     ) -> Any:
         """Return the micro-batch's share of the full batch's mean loss."""
-        loss, outputs = super().compute_loss(model, inputs, return_outputs=True)
+        loss, outputs = self.mean_loss(model, inputs)
         if self.extra_loss is not None:
             loss = loss + self.extra_loss()
         if num_items_in_batch is not None:
             loss = loss * (self.counted(inputs) / num_items_in_batch)
         return (loss, outputs) if return_outputs else loss
+
+    def mean_loss(self, model: Any, inputs: Any) -> Any:
+        """Return the micro-batch's mean loss and the model's outputs."""
+        return super().compute_loss(model, inputs, return_outputs=True)
 
     def get_train_dataloader(self) -> Any:
         """Return the training batches, which are prefetched if a GPU computes."""
@@ -163,6 +167,25 @@ class ExactTrainer(Trainer):
 
     def close(self) -> None:
         """Restore the model to its state before this trainer was created."""
+
+
+class ExampleLossTrainer(ExactTrainer):
+    """An ExactTrainer for a loss that the task defines for each example. DP-SGD uses the same definition."""
+
+    @staticmethod
+    def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return each example's loss, and the predictions from which the metrics are computed."""
+        raise NotImplementedError
+
+    def mean_loss(self, model: Any, inputs: Any) -> Any:
+        """See ExactTrainer."""
+        with self.accelerator.autocast():
+            losses, predictions = self.losses(model, inputs)
+        return losses.mean(), {"logits": predictions}
+
+    def counted(self, inputs: Any) -> int:
+        """Return the number of labels, as the Trainer counts them. Every example has equally many."""
+        return int(inputs["labels"].numel())
 
 
 def _seed(seed: int, device: torch.device) -> None:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 
+from raflora.common.tasks import Input, Target, TaskSpec, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null
@@ -46,6 +47,11 @@ class Table:
     rows: Sequence[Row]
     config: DataConfig
 
+    @property
+    def spec(self) -> TaskSpec:
+        """The description of the task."""
+        return task_spec(self.task)
+
     @cached_property
     def names(self) -> tuple[str, ...]:
         """The columns of all records."""
@@ -63,7 +69,7 @@ class Table:
     @property
     def has_classes(self) -> bool:
         """Whether each record has one class."""
-        return self.task in (TEXTS, IMAGES, FEATURES)
+        return self.spec.target is Target.CLASS
 
     @cached_property
     def required(self) -> tuple[str, ...]:
@@ -79,13 +85,14 @@ class Table:
             if has_tags and config.spans_column in self.names:
                 return ()  # each record may use either form
             return (config.tokens_column, config.tags_column) if has_tags else (config.text_column,)
-        inputs = {
-            TEXTS: (config.text_column, config.text_pair_column),
-            IMAGES: (config.image_column,),
-            FEATURES: (config.feature_column,),
-        }.get(self.task, ())
-        label = config.label_column if self.has_classes and not config.one_hot else None
-        return tuple(name for name in (*inputs, label) if name is not None)
+        if not self.spec.has_head:
+            keys = list(self.spec.columns)
+            if self.spec.target is Target.PREFERENCE and config.prompt_column not in self.names:
+                keys.remove("prompt_column")  # each response may be a whole conversation
+            return tuple(getattr(config, key) for key in keys)
+        pair = config.text_pair_column if self.spec.input is Input.TEXT else None
+        label = None if config.one_hot else config.label_column
+        return tuple(name for name in (getattr(config, self.spec.input.value), pair, label) if name is not None)
 
     @cached_property
     def unread(self) -> tuple[str, ...]:
@@ -99,6 +106,8 @@ class Table:
                 read -= {config.answer_column} - {*self.required, config.context_column}
         elif self.task == ENTITIES:
             read |= {config.text_column, config.tokens_column, config.tags_column, config.spans_column}
+        elif self.spec.input is Input.PROMPT:
+            read.add(config.context_column)
         elif config.one_hot:
             read |= class_columns(self.names, tuple(self.labels)).keys()
         return tuple(name for name in self.names if name not in read)
@@ -108,18 +117,18 @@ def unread_input(table: Table) -> str:
     """Return a message with advice about the unread columns that look like model input, or "" if there are none."""
     config, rows = table.config, table.rows
     # Features stand for the other columns, a custom script reads its own, and records without a format are rejected.
-    if table.task not in (TEXTS, IMAGES, ENTITIES) and not table.format:
+    if not (table.spec.processor and (table.spec.has_head or table.spec.columns or table.format)):
         return ""
     ignored = set(map(normalize_name, config.ignore_columns))
     unread = [name for name in table.unread if normalize_name(name) not in ignored]
     media = [name for name in unread if holds_media(rows, name) and not _names_the_image(table, name)]
-    inputs = [name for name in unread if holds_input(rows, name, has_classes=table.task != CAUSAL_LM)]
+    inputs = [name for name in unread if holds_input(rows, name, has_classes=table.spec.has_head)]
     texts = [name for name in inputs if name not in media and not _repeats(table, name)]
     if not (media or texts):
         return ""
     found = [f"{_columns(texts)} text that the model would not see"] if texts else []
     if media:
-        takes = "one image per record" if table.task == IMAGES else "only text"
+        takes = {Input.IMAGE: "one image per record", Input.AUDIO: "one recording"}.get(table.spec.input, "only text")
         found.append(f"{_columns(media)} images, sound or video, but the task {table.task} reads {takes}")
     ignore = setting("ignore_columns", [*config.ignore_columns, *texts, *media])
     use = "" if media else _advice_to_read(table, texts)
@@ -151,6 +160,8 @@ def filled_records(table: Table) -> list[Row]:
     """
     config, classes = table.config, Labels(table.labels)
     required = [name for name in table.required if name in table.names]
+    if table.spec.target is Target.LABEL_SET:  # a record may have no label
+        required = [name for name in required if name != config.label_column]
     skips_unmarked = config.skip_empty and config.one_hot and table.has_classes
 
     def empty_column(row: Row) -> str | None:
@@ -189,11 +200,10 @@ def _columns(names: Sequence[str]) -> str:
 
 
 def _names_the_image(table: Table, name: str) -> bool:
-    """Return whether the column only records where the image came from, beside a column with its bytes."""
+    """Return whether the column only records where a file came from, beside a column with its bytes."""
     first = table.rows[0].values
-    return (
-        table.task == IMAGES and isinstance(first.get(name), str) and not isinstance(first.get(table.required[0]), str)
-    )
+    is_name = isinstance(first.get(name), str)
+    return table.spec.reads_files and is_name and not isinstance(first.get(table.required[0]), str)
 
 
 def _repeats(table: Table, name: str) -> bool:
@@ -204,7 +214,7 @@ def _repeats(table: Table, name: str) -> bool:
     def is_repeated(row: Row) -> bool:
         own = " ".join([*strings_in(row.values[name])] or [str(row.values[name])]).strip()
         others = [text.strip() for each in read for text in strings_in(row.values.get(each)) if text.strip()]
-        is_rendering = table.task == CAUSAL_LM and len(others) > 1 and all(text in own for text in others[-2:])
+        is_rendering = table.spec.is_language_model and len(others) > 1 and all(text in own for text in others[-2:])
         is_part = table.format in (MESSAGES, TEXT) and any(own in text for text in others)
         return own in others or is_rendering or is_part or classes.named_by(own, may_be_place=False) is not None
 
@@ -215,14 +225,15 @@ def _advice_to_read(table: Table, texts: Sequence[str]) -> str:
     config, first = table.config, texts[0]
     if not holds_strings(table.rows, first):
         return ""
-    if table.task == TEXTS and config.text_pair_column is None:
+    if table.spec.input is Input.TEXT and table.task != ENTITIES and config.text_pair_column is None:
         flags = f"{setting('text_column', config.text_column)} {setting('text_pair_column', first)}"
         use = f"to read {first!r} after {config.text_column!r}: {flags}"
-    elif table.format == PROMPT_RESPONSE and config.context_column is None:
+    elif (table.format == PROMPT_RESPONSE or "prompt_column" in table.spec.columns) and config.context_column is None:
         use = f"to append {first!r} to the prompt: {setting('context_column', first)}"
     elif table.format == TEXT:
         flags = f"{setting('prompt_column', config.text_column)} {setting('response_column', first)}"
         use = f"to train {first!r} as the response to {config.text_column!r}: {flags}"
     else:
-        return "" if table.task in (IMAGES, ENTITIES) else "to use the text, merge it into a column that is read; "
+        can_merge = not table.spec.reads_files and table.task != ENTITIES
+        return "to use the text, merge it into a column that is read; " if can_merge else ""
     return f"{use}; "

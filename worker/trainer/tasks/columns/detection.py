@@ -4,29 +4,34 @@ All functions are pure. An ambiguous table raises an error that asks the user to
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
+from typing import Any
 
 from raflora.common.errors import ConfigError
+from raflora.common.lora.target_range import target_range
+from raflora.common.tasks import Input, Target
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import normalize_name, numbered
 from raflora.worker.readers.rows import DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns import contents
 from raflora.worker.trainer.tasks.columns.checks import (
     CAUSAL_LM,
-    IMAGES,
-    TEXTS,
     Table,
     check_class_order,
     filled_records,
     setting,
     unread_input,
 )
-from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, indicator_columns, marked_class
+from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, indicator_columns
+from raflora.worker.trainer.tasks.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+from raflora.worker.trainer.tasks.targets import LabelSetReader, readings_of, separator_in, target_reader
 
 _SAMPLE = 1000  # records from which settings are suggested
 _NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
+_NEEDED |= {"audio_column", "chosen_column", "rejected_column"}
 
 
 @dataclass(frozen=True)
@@ -65,8 +70,11 @@ def detect_columns(
         check_class_order(table)
         if not all(is_null(row.values.get(name)) for row in rows for name in table.required):
             table = replace(table, rows=filled_records(table))
-        for row in table.rows if found.one_hot else ():
-            marked_class(row, labels)
+        if table.spec.has_head and (found.one_hot or table.spec.target in (Target.LABEL_SET, Target.NUMBER)):
+            reader = target_reader(task, labels, table.config)
+            reader.look_at(table.rows)
+            for row in table.rows:
+                reader.value(row)
     except DataError as error:
         raise ConfigError(str(error)) from None
     if problem := unread_input(table):
@@ -88,6 +96,21 @@ def suggested_settings(table: Table) -> str:
     return " ".join([*flags, *([setting("one_hot", True)] if found.one_hot and not table.config.one_hot else [])])
 
 
+def usual_settings(table: Table) -> Mapping[str, Any]:
+    """Return the settings for records to predict, which may lack a target, as far as the columns' names give them."""
+    spec, config = table.spec, table.config
+    found: dict[str, Any] = {key: _first_named(usual, table.names) for key, usual in spec.columns.items()}
+    if spec.target is Target.NUMBER:
+        found["label_column"] = _first_named((normalize_name(target_range(table.labels).name), "target"), table.names)
+        column = config.label_column if config.label_column in table.names else found["label_column"]
+        found["decimal_separator"] = separator_in(table.rows, column)
+    if spec.target is Target.LABEL_SET and config.label_column not in table.names:
+        with suppress(ConfigError):
+            found["label_column"] = _label_set_column(table, table.names)
+            found["one_hot"] = not found["label_column"]
+    return {key: value for key, value in found.items() if value and getattr(config, key) not in table.names}
+
+
 def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
     """Raise ConfigError if a chosen input or target column is missing from every record."""
     known = set(map(normalize_name, names))
@@ -101,13 +124,16 @@ def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
     free = [name for name in table.names if normalize_name(name) not in taken]
     if table.task == CAUSAL_LM:
         return _language_columns(table, chosen, free)
-    if table.task not in (TEXTS, IMAGES):
+    if table.spec.columns:
+        return _named_columns(table, chosen, free)
+    find = {Target.CLASS: _class_column, Target.LABEL_SET: _label_set_column, Target.NUMBER: _number_column}
+    if table.spec.target not in find or table.spec.input is Input.FEATURES:
         return DetectedColumns(one_hot=table.config.one_hot)
-    target = "" if table.config.one_hot else chosen.get("label_column") or _class_column(table, free)
+    target = "" if table.config.one_hot else chosen.get("label_column") or find[table.spec.target](table, free)
     columns = {"label_column": target} if target else {}
     targets = [target] if target else indicator_columns(table.rows, free, table.labels)
     free = [name for name in free if name not in targets]
-    if table.task == IMAGES:
+    if table.spec.input is Input.IMAGE:
         images = [name for name in free if contents.holds_media(table.rows, name)]
         if table.config.image_column not in table.names and "image_column" not in chosen and images:
             columns["image_column"] = images[0]
@@ -119,6 +145,54 @@ def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
 def _first_named(words: Iterable[str], names: Iterable[str]) -> str:
     by_name = {normalize_name(name): name for name in names}
     return next((by_name[word] for word in words if word in by_name), "")
+
+
+def _named_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
+    """Find the columns that the task's description lists, by their usual names or else as the only ones that fit."""
+    found, keys = dict[str, str](), list(table.spec.columns)
+    for key, usual in table.spec.columns.items():
+        is_audio = key == Input.AUDIO.value
+        left = [n for n in free if n not in found.values() and contents.holds_media(table.rows, n) == is_audio]
+        name = chosen.get(key) or _first_named(usual, left)
+        others = {each for other, names in table.spec.columns.items() if other != key for each in names}
+        fitting = [n for n in left if normalize_name(n) not in others]
+        fitting = [n for n in fitting if is_audio or contents.holds_text(table.rows, n, has_classes=False)]
+        if name or len(fitting) == 1:
+            found[key] = name or fitting[0]
+        elif not (table.spec.target is Target.PREFERENCE and key == "prompt_column"):
+            flags = " ".join(setting(each, found.get(each, "NAME")) for each in keys)
+            raise ConfigError(f"data: the columns are {', '.join(table.names)}; name those to read with {flags}")
+    return DetectedColumns(found, found.get(keys[0], ""), found[keys[1]])
+
+
+def _label_set_column(table: Table, names: Sequence[str]) -> str:
+    """Return the column that lists each record's labels, or "" if each label has its own."""
+    if len(indicator_columns(table.rows, names, table.labels)) > 1:
+        return ""
+
+    def num_labeled(name: str) -> int:
+        reader = LabelSetReader(table.labels, table.config.model_copy(update={"label_column": name}))
+        return sum(map(bool, row_fingerprints(table.rows, lambda row: len(reader.indices(row)))))
+
+    found = [name for name in names if num_labeled(name)]
+    named = [name for name in found or names if normalize_name(name) in contents.LABEL_WORDS]
+    if len(found := named or found) == 1:
+        return found[0]
+    flags = " or ".join(setting("label_column", name) for name in found or ["NAME"])
+    raise ConfigError(
+        f"data: {'more than one' if found else 'no'} column lists the federation's labels "
+        f"({', '.join(table.labels):.200}); the columns are {', '.join(table.names)}; use {flags}"
+    )
+
+
+def _number_column(table: Table, names: Sequence[str]) -> str:
+    """Return the column with the target's name or a usual one. Any other number could be anything."""
+    target = target_range(table.labels).name
+    if name := _first_named((normalize_name(target), "label", "target"), names):
+        return name
+    numeric = [n for n in names if any(readings_of(row.values[n]) for row in contents.filled_rows(table.rows, n))]
+    flags = " or ".join(setting("label_column", name) for name in numeric or ["NAME"])
+    raise ConfigError(f"data: no column is called {target!r}; the columns are {', '.join(table.names)}; use {flags}")
 
 
 def _language_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:

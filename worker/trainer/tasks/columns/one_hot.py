@@ -55,8 +55,8 @@ def are_exclusive(rows: Sequence[Row], names: Sequence[str]) -> bool:
     return all(None not in each for each in marks) and 2 * sum(each.count(True) == 1 for each in marks) > len(marks)
 
 
-def marked_class(row: Row, labels: Sequence[str]) -> int:
-    """Return the index of the class that the record marks. Raises DataError unless it marks exactly one."""
+def marks_of(row: Row, labels: Sequence[str]) -> Mapping[int, bool]:
+    """Return whether the record marks each class that has a column, by class index. Raises DataError."""
     columns = class_columns(tuple(row.values), tuple(labels))
     if not columns:
         raise DataError(
@@ -67,13 +67,21 @@ def marked_class(row: Row, labels: Sequence[str]) -> int:
     for name, mark in marks.items():
         if mark is None:
             raise DataError(f"{row.where}: column {name!r} holds {row.values[name]!r:.60}; 0 or 1 is expected")
-    marked = [name for name, mark in marks.items() if mark]
+    marked = {columns[name] for name, mark in marks.items() if mark}
+    return {index: index in marked for index in columns.values()}
+
+
+def marked_class(row: Row, labels: Sequence[str]) -> int:
+    """Return the index of the class that the record marks. Raises DataError unless it marks exactly one."""
+    marks_of(row, labels)
+    columns = class_columns(tuple(row.values), tuple(labels))
+    marked = [name for name in columns if mark_in(row.values[name])]
     if len(marked) == 1:
         return columns[marked[0]]
     if marked:
         raise DataError(
             f"{row.where}: columns {' and '.join(marked)} are marked, but a record has exactly one class; for "
-            'multi-label data, the operator must choose the task "custom"'
+            'multi-label data, the operator must choose the task "multi-label-classification"'
         )
     first = next(iter(columns))
     if len(labels) == 2 and len(columns) == 1 and not is_null(row.values[first], may_lack=True):

@@ -10,11 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import datasets
-import numpy as np
 import structlog
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
-from transformers import AutoModelForCausalLM, EvalPrediction
+from transformers import AutoModelForCausalLM
 from trl.data_utils import pack_dataset
 
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
@@ -48,6 +47,7 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
     fused_head,
     losses_of_examples,
 )
+from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.summary import TextLengths
@@ -67,7 +67,7 @@ _ROUNDING = 2e-4  # of the largest logit; the experts of a mixture round differe
 _TRIED_TOKENS = 8  # the length of the probe sequences used to check the model
 
 
-class CausalLanguageModel:
+class CausalLanguageModel(TokenMetrics):
     """The task of predicting the next token of a text, an answer or a chat turn."""
 
     name = "causal-lm"
@@ -92,28 +92,6 @@ class CausalLanguageModel:
             _check_model(model, config)
         most = min(config.max_length, tokenizer.model_max_length, longest_input(model))
         return LanguagePreparation(Tokens(tokenizer, folder), config, _Limits(most, num_embeddings(model)))
-
-    def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
-        """Return the mean loss per token and the top-1 token accuracy.
-
-        `whole_answers` is the fraction of examples in which every token is correct, so the model would generate them.
-        """
-        found, lengths = np.asarray(prediction.predictions, dtype=np.float64), np.asarray(prediction.label_ids)
-        sums, tokens = found.sum(axis=0), int(lengths.sum())
-        return {
-            "loss": float(sums[0] / tokens),
-            "token_accuracy": float(sums[1] / tokens),
-            "whole_answers": float(np.mean(found[:, 1] == lengths)),
-        }
-
-    def outcomes(self, prediction: EvalPrediction) -> Sequence[float]:
-        """Return the top-1 token accuracy of each example."""
-        right: list[float] = (np.asarray(prediction.predictions)[:, 1] / np.maximum(1, prediction.label_ids)).tolist()
-        return right
-
-    def num_classes(self, prediction: EvalPrediction) -> int | None:  # noqa: ARG002
-        """Return None, because this task has no classes."""
-        return None
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return each example's mean loss over its own target tokens. A batch-wide mean would couple the examples."""
@@ -153,6 +131,14 @@ class LanguagePreparation:
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
+        found, lengths = self.fitting(rows, is_training=is_training)
+        kept = [example for example in found if example]
+        if is_training and self._config.packing:
+            return PreparedExamples(_packed(kept, self._limits.max_length), len(kept), lengths=lengths)
+        return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths)
+
+    def fitting(self, rows: Sequence[Row], *, is_training: bool) -> tuple[list[Example], TextLengths]:
+        """Return an example for each record, which is empty if the whole answer is cut off. Raises like `examples`."""
         kind = format_of(rows[0], self._config)
         self._kind = self._kind or kind
         if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
@@ -172,18 +158,15 @@ class LanguagePreparation:
             ids, labels = self._truncate(*full)
             if _is_learnt(labels):
                 num_cut += len(ids) < len(full[0])
-                kept.append({"input_ids": ids, "labels": labels})
-        longest, left_out = self._limits.max_length, len(rows) - len(kept)
+            kept.append({"input_ids": ids, "labels": labels} if _is_learnt(labels) else {})
+        longest, left_out = self._limits.max_length, kept.count({})
         warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
-        if not kept:
+        if not any(kept):
             raise DataError(
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
                 f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
             )
-        lengths = TextLengths(tokens, longest, num_cut + left_out)
-        if is_training and self._config.packing:
-            return PreparedExamples(_packed(kept, self._limits.max_length), len(kept), lengths=lengths)
-        return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths)
+        return kept, TextLengths(tokens, longest, num_cut + left_out)
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""

@@ -144,7 +144,7 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
         return Conversation(turns, tuple(tools))
     if kind == TEXT:
         return PlainText(row.text(config.text_column))
-    prompt, response = _prompt(row, config), _response(row, config)
+    prompt, response = prompt_in(row, config), _response(row, config)
     if config.chat:
         return Conversation((Message("user", prompt), Message(ASSISTANT, response)))
     return Instruction(config.prompt_template.replace(_PLACE, prompt), response)
@@ -175,7 +175,7 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
     return RenderedConversation(full, tuple(learnt))
 
 
-def _prompt(row: Row, config: DataConfig) -> str:
+def prompt_in(row: Row, config: DataConfig) -> str:
     """Return the prompt, followed by the record's context if it has one."""
     prompt, column = row.text(config.prompt_column), config.context_column
     if column is None or is_null(row.values.get(column), may_lack=True):  # many records have no context

@@ -178,10 +178,10 @@ def as_dataset(examples: Sequence[Any]) -> Dataset:
 
 
 @contextmanager
-def fused_head(base: Any) -> Iterator[None]:
+def fused_head(base: Any, outputs: tuple[str, ...] = ("log_probs", "entropy", "is_top1")) -> Iterator[None]:
     """Temporarily make `base(..., fused_lm_head=True)` compute as it does in training."""
     undo = _forward_restorer(base)
-    add_fused_lm_head(base, outputs=("log_probs", "entropy", "is_top1"))
+    add_fused_lm_head(base, outputs=outputs)
     try:
         yield
     finally:

@@ -1,0 +1,74 @@
+"""The closed-form head for label sets and numbers: a ridge regression, from the sums of x x^T and x y^T.
+
+With the features' covariance C of width d and their covariance c with a target:
+
+    w = (C + SHRINKAGE trace(C) / d I)^-1 c        b = mean(y) - w . mean(x)
+
+For a label, this fit is rescaled to the log-odds of two Gaussians, those of its records and of the others. As for the
+linear discriminant, a confident head is then damped, which changes no decision and leaves the adapter a gradient.
+"""
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+
+SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
+MAX_GAP = 8.0  # between the mean logits of a label's records and of the others
+_MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
+
+
+def with_ridge_head(adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, *, of_labels: bool) -> Adapter | None:
+    """Return the adapter with the computed output layer, or None if the features do not vary. Deterministic."""
+    total, width = float(sums.counts.sum()), layer.num_features
+    means = sums.sums[0] / max(total, 1.0)
+    moment = sums.second_moment[:width] / max(total, 1.0)
+    covariance, cross = np.hsplit(moment - np.outer(means[:width], means), [width])
+    if np.trace(covariance) <= _MIN_VARIANCE * np.trace(moment):
+        return None
+    with threadpool_limits(limits=1):  # the result can depend on the number of threads
+        weight = np.linalg.solve(covariance + SHRINKAGE * np.trace(covariance) / width * np.eye(width), cross).T
+        offset = means[width:]
+        if of_labels:
+            weight, offset = _log_odds(weight, covariance, cross, offset, total)
+        bias = offset - weight @ means[:width]
+        if not layer.has_bias:  # the direction u with u . x = 1 stands in for the bias
+            ridged = moment[:, :width] + _MIN_VARIANCE * np.trace(moment) * np.eye(width)
+            weight = weight + np.outer(bias, np.linalg.solve(ridged, means[:width]))
+    head = {f"{layer.name}.weight": weight, **({f"{layer.name}.bias": bias} if layer.has_bias else {})}
+    return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
+
+
+def without_small_groups(sums: HeadStatistics, layer: OutputLayer, min_records: int) -> HeadStatistics:
+    """Return a site's statistics of label sets without what the head does not need or a few records would reveal.
+
+    A label that fewer than `min_records` records have, or lack, counts as if none, or all, had it. How often two labels
+    occur together is replaced by an upper bound.
+    """
+    width, total = layer.num_features, sums.counts[0]
+    first, second = sums.sums.copy(), sums.second_moment.copy()
+    for place in range(width, layer.width):
+        if min(first[0, place], total - first[0, place]) < min_records:
+            is_common = float(2 * first[0, place] > total)
+            first[0, place] = is_common * total
+            second[place, :width] = second[:width, place] = is_common * first[0, :width]
+    second[width:, width:] = first[0, width:].sum() * np.eye(layer.num_targets)
+    return HeadStatistics(sums.counts, first, second)
+
+
+def _log_odds(
+    weight: Numbers, covariance: Numbers, cross: Numbers, shares: Numbers, total: float
+) -> tuple[Numbers, Numbers]:
+    """Return the weight of each label's logit, and the logit at the mean of the features."""
+    is_known = (shares * total >= 0.5) & ((1 - shares) * total >= 0.5)
+    shares = shares.clip(0.5 / total, 1 - 0.5 / total)
+    spread = shares * (1 - shares)
+    distance = is_known * np.sum(weight * cross.T, axis=1) / spread  # between the mean fits of the two groups
+    within = np.sum((weight @ covariance) * weight, axis=1) - distance**2 * spread
+    slope = distance / np.maximum(within, _MIN_VARIANCE * spread)
+    offset = np.log(shares / (1 - shares)) - slope * distance * (0.5 - shares)
+    damping = MAX_GAP / np.maximum(MAX_GAP, slope * distance)
+    # A label without records gets a random direction, which LoRA can learn to use.
+    drawn = np.random.default_rng(0).standard_normal(weight.shape) / np.sqrt(np.trace(covariance))
+    return np.where(is_known[:, None], (damping * slope)[:, None] * weight, drawn), damping * offset

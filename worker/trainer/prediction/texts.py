@@ -1,0 +1,61 @@
+"""Inference with an encoder-decoder model, which writes a text for a source text or a recording."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from raflora.common.tasks import Input, task_spec
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import Row, is_null
+from raflora.worker.trainer.measuring.generation import write_texts
+from raflora.worker.trainer.prediction.model import InferenceModel
+from raflora.worker.trainer.prediction.results import Prediction
+from raflora.worker.trainer.prediction.tally import TermTally
+from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.language.conversations import prompt_in
+
+_DEFAULT_NEW_TOKENS = 256
+
+
+class TextRecords:
+    """The checks of the records, which need no model."""
+
+    def __init__(self, task: str, config: DataConfig) -> None:
+        self.task: Any = task_named(task)
+        self.config, self._spec = config, task_spec(task)
+
+    def inputs(self, row: Row) -> Sequence[str]:  # noqa: ARG002
+        """See TaskRecords."""
+        return (self._spec.input.value,)
+
+    def check(self, row: Row) -> None:
+        """See TaskRecords."""
+        if self._spec.input is Input.AUDIO:
+            from raflora.worker.trainer.tasks.audio import check_audio  # noqa: PLC0415 # an extra
+
+            check_audio(row, self.config.audio_column)
+        else:
+            prompt_in(row, self.config)
+
+    def reference(self, row: Row) -> str | None:
+        """See TaskRecords."""
+        *_, key = self._spec.columns
+        is_given = not is_null(row.values.get(getattr(self.config, key)))
+        return self.task.reference(row, self.config) if is_given else None
+
+
+class TextWriter:
+    """A loaded encoder-decoder model."""
+
+    def __init__(self, model: InferenceModel, records: TextRecords, labels: Sequence[str], most: int | None) -> None:
+        self._model, self._records, self._most = model, records, most or _DEFAULT_NEW_TOKENS
+        self._preparation = records.task.prepare(model.folder, model.base, labels, records.config)
+
+    def predict(self, rows: Sequence[Row], batch_size: int, tally: TermTally | None = None) -> list[Prediction]:
+        """See TaskModel."""
+        examples, collator = [self._preparation.inputs(row) for row in rows], self._preparation.collator
+        texts = write_texts(self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None)
+        if tally is not None:
+            pairs = zip(map(self._records.reference, rows), texts, strict=True)
+            if known := [pair for pair in pairs if pair[0] is not None]:
+                tally.terms.append(self._records.task.compare(*zip(*known, strict=True)))
+        return [Prediction(text=text) for text in texts]

@@ -1,0 +1,151 @@
+"""Sequence-to-sequence learning with an encoder-decoder model, such as T5 or BART. Speech to text builds on it."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
+from transformers import AutoModelForSeq2SeqLM, DataCollatorWithPadding
+
+from raflora.common.lora.head_statistics import Numbers
+from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.measuring.record_scores import RecordScores
+from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.data_warnings import warn_truncated, warn_unknown_tokens, warn_unwritable
+from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.language.answers import normalize_answer
+from raflora.worker.trainer.tasks.language.conversations import check_language_settings, prompt_in, response_in
+from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
+from raflora.worker.trainer.tasks.summary import TextLengths
+from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
+from raflora.worker.trainer.tasks.trainers import ExactTrainer
+from raflora.worker.trainer_protocol import EXACT
+
+REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
+_IGNORED = -100
+# rouge-score's own tokenizer drops everything but a-z and 0-9. In scripts without spaces, each character is a word.
+_WORD = re.compile(
+    r"[\u0e00-\u0e7f\u3040-\u9fff]|(?:(?![\u0e00-\u0e7f\u3040-\u9fff])[^\W_]|[\u0300-\u036f\u0900-\u0dff])+"
+)
+
+
+def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return each target token's loss and whether it is the most likely token, both [examples, tokens]."""
+    labels, logits = inputs["labels"], live(**inputs).logits.float()
+    losses = functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none").view_as(labels)
+    return losses, logits.argmax(dim=-1).eq(labels)
+
+
+class _Seq2SeqTrainer(ExactTrainer):
+    def counted(self, inputs: Any) -> int:
+        return int(inputs["labels"].ne(_IGNORED).sum())
+
+    def prediction_step(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
+        """Return the sums that TokenMetrics expects, instead of logits over the whole vocabulary."""
+        inputs = self._prepare_inputs(inputs)
+        with torch.no_grad(), self.accelerator.autocast():
+            sums = torch.stack([each.float().sum(dim=1) for each in _token_losses(model, inputs)], dim=1)
+        return None, sums, inputs["labels"].ne(_IGNORED).sum(dim=1)
+
+
+class Seq2SeqCollator:
+    """A collator that pads the model's input with `pad` and the labels with an ignored value."""
+
+    def __init__(self, pad: Any, tokenizer: Any, generating: Mapping[str, Any]) -> None:
+        self._pad, self.tokenizer = pad, tokenizer
+        self.generating = generating  # the arguments of `generate` that go with this input
+
+    def __call__(self, examples: list[Any]) -> dict[str, Any]:
+        """Return a batch, which has labels if the examples have them."""
+        batch = dict(
+            self._pad([{key: one[key] for key in one if key not in ("labels", REFERENCE)} for one in examples])
+        )
+        if "labels" in examples[0]:
+            batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, _IGNORED)
+        return batch
+
+
+class Seq2Seq(TokenMetrics):
+    """The task of writing a target text for a source text."""
+
+    name = "seq2seq"
+    auto_class: Any = AutoModelForSeq2SeqLM
+    trainer_class = _Seq2SeqTrainer
+    evaluation_batch = 8
+
+    def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Any:  # noqa: ARG002
+        """Load the tokenizer."""
+        check_language_settings(config)
+        return _SourceTexts(tokenizer_in(folder), model, config)
+
+    def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
+        """Return each example's mean loss over its own target tokens."""
+        return torch.div(_token_losses(live, inputs)[0].sum(dim=1), inputs["labels"].ne(_IGNORED).sum(dim=1))
+
+    def reference(self, row: Row, config: DataConfig) -> str:
+        """Return the record's target text. Raises DataError."""
+        return response_in(row, config.response_column)
+
+    def compare(self, references: Sequence[str], outputs: Sequence[str]) -> Numbers:
+        """Return the terms of the metrics, [records, terms]: whether the texts are equal, and their ROUGE-L."""
+        from rouge_score.rouge_scorer import RougeScorer  # noqa: PLC0415 # slow to import
+
+        scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=lambda text: _WORD.findall(text.lower())))
+        pairs = list(zip(references, outputs, strict=True))
+        equal = [normalize_answer(EXACT, wanted) == normalize_answer(EXACT, text) for wanted, text in pairs]
+        return np.column_stack([equal, [scorer.score(*pair)["rougeL"].fmeasure for pair in pairs]]).astype(np.float64)
+
+    def text_scores(self, terms: Numbers) -> RecordScores:
+        """Return each record's score, with the metrics of all records as `others`."""
+        exact_match, rouge_l = terms.mean(axis=0).tolist()
+        return RecordScores("rouge_l", terms[:, 1], {"exact_match": exact_match, "rouge_l": rouge_l})
+
+
+class _SourceTexts:
+    def __init__(self, tokenizer: Any, model: Any, config: DataConfig) -> None:
+        self._tokenizer, self._config, self._num_known = tokenizer, config, num_embeddings(model)
+        self._max_length = min(config.max_length, longest_input(model))
+        self.collator = Seq2SeqCollator(DataCollatorWithPadding(tokenizer), tokenizer, {})
+
+    def inputs(self, row: Row) -> Example:
+        ids = self._tokenizer(self._source(row), truncation=True, max_length=self._max_length)["input_ids"]
+        check_known(ids, self._num_known, row.where)
+        return {"input_ids": ids}
+
+    def example(self, row: Row) -> Example:
+        target = response_in(row, self._config.response_column)
+        labels = self._tokenizer(text_target=target, truncation=True, max_length=self._max_length)["input_ids"]
+        check_known(labels, self._num_known, row.where)
+        return {**self.inputs(row), "labels": labels, REFERENCE: target}
+
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
+        found, most = [self.example(row) for row in rows], self._max_length
+        texts = [self._source(row) for row in rows], [one[REFERENCE] for one in found]
+        sources, targets = (list(map(len, self._tokenizer(each, verbose=False)["input_ids"])) for each in texts)
+        num_cut = sum(max(pair) > most for pair in zip(sources, targets, strict=True))
+        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=most)
+        unknown = self._tokenizer.unk_token_id
+        warn_unknown_tokens((one["input_ids"] for one in found), unknown)
+        warn_unwritable(sum(unknown in one["labels"] for one in found), len(rows))
+        return PreparedExamples(found, len(rows), lengths=TextLengths(sources, most, num_cut))
+
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
+        return row_fingerprints(rows, lambda row: text_fingerprint(self._source(row)))
+
+    def preprocessing(self) -> Preprocessing:
+        used = Preprocessing(self._max_length, has_context=self._config.context_column is not None)
+        return replace(used, prompt_format=TEMPLATE, prompt_template=self._config.prompt_template)
+
+    def longest_example(self, tokens: list[int]) -> Example:
+        return {"input_ids": tokens, "labels": tokens}
+
+    def _source(self, row: Row) -> str:
+        return self._config.prompt_template.replace("{prompt}", prompt_in(row, self._config))

@@ -1,0 +1,229 @@
+"""Reading of what a model with a head learns from a record: a class, a set of labels, or a number. No torch."""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, Protocol
+
+import structlog
+
+from raflora.common.lora.target_range import target_range
+from raflora.common.tasks import Target, task_spec
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
+from raflora.worker.trainer.tasks.columns.one_hot import class_columns, is_unmarked, marks_of
+from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes
+from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+
+_DELIMITERS = (r"[;|\n]", r"[;|\n,]", r"[;|,\s]")  # tried in this order, because a name may contain a comma or a space
+_SPACED_GROUP = re.compile(r"(?<=[0-9])[ '\u2019\u00a0\u202f\u2009](?=[0-9]{3}(?![0-9]))")
+_MAX_STANDARD_UNITS = 42.0  # ten times the range's width beyond either end; a larger value is in another unit
+
+log = structlog.get_logger()
+
+
+class TargetReader(Protocol):
+    """The reader of one kind of target."""
+
+    def value(self, row: Row) -> Any:
+        """Return the record's target as the `labels` of an example. Raises DataError."""
+        ...
+
+    def is_given(self, row: Row) -> bool:
+        """Return whether a record to predict comes with a target."""
+        ...
+
+    def shown(self, row: Row) -> str:
+        """Return the record's target as it is understood, for people. Raises DataError."""
+        ...
+
+    def look_at(self, rows: Sequence[Row]) -> None:
+        """Learn the conventions of a column from all of its cells, before any is read."""
+        return
+
+    def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
+        """Return the number of records of each label, if there are labels, and warn about what is unusual."""
+        ...
+
+
+def target_reader(task: str, labels: Sequence[str], config: DataConfig) -> TargetReader:
+    """Return the reader for a task with a head."""
+    readers: Mapping[Target, Any] = {Target.LABEL_SET: LabelSetReader, Target.NUMBER: NumberReader}
+    reader: TargetReader = readers.get(task_spec(task).target, ClassReader)(labels, config)
+    return reader
+
+
+class ClassReader(TargetReader):
+    """One class per record, as its index."""
+
+    def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
+        self._labels, self._config = Labels(labels), config
+        self._column = LabelColumn(config.label_column, labels, one_hot=config.one_hot)
+
+    def value(self, row: Row) -> int:
+        """See TargetReader."""
+        return self._column.number(row)
+
+    def is_given(self, row: Row) -> bool:
+        """See TargetReader."""
+        if self._config.one_hot:
+            return not is_unmarked(row, self._labels.names)
+        cell = row.values.get(self._config.label_column)
+        is_class = isinstance(cell, str) and self._labels.named_by(cell) is not None  # a class may be called "NA"
+        return is_class or not is_null(cell, may_lack=True)
+
+    def shown(self, row: Row) -> str:
+        """See TargetReader."""
+        return self._labels.names[self.value(row)]
+
+    def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
+        """See TargetReader."""
+        return _counted(Counter(map(self.value, rows)), self._labels.names, is_training=is_training)
+
+
+class LabelSetReader(TargetReader):
+    """Any number of labels per record, as 0 or 1 for each label. An empty cell means that none applies."""
+
+    def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
+        self._labels, self._config = Labels(labels), config
+
+    def value(self, row: Row) -> list[float]:
+        """See TargetReader."""
+        found = self.indices(row)
+        return [float(index in found) for index in range(len(self._labels.names))]
+
+    def is_given(self, row: Row) -> bool:
+        """See TargetReader."""
+        if self._config.one_hot:
+            return bool(class_columns(tuple(row.values), self._labels.names))
+        return self._config.label_column in row.values
+
+    def shown(self, row: Row) -> str:
+        """See TargetReader."""
+        return "; ".join(self._labels.names[index] for index in sorted(self.indices(row))) or "(no label)"
+
+    def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
+        """See TargetReader."""
+        counts = Counter(index for row in rows for index in self.indices(row))
+        return _counted(counts, self._labels.names, is_training=is_training)
+
+    def indices(self, row: Row) -> set[int]:
+        """Return the indices of the record's labels. Raises DataError."""
+        column, names = self._config.label_column, self._labels.names
+        if self._config.one_hot:
+            marks = marks_of(row, names)
+            if missing := [name for index, name in enumerate(names) if index not in marks]:
+                raise DataError(f"{row.where}: there is no column for the label {missing[0]!r}; add one with 0 and 1")
+            return {index for index, is_marked in marks.items() if is_marked}
+        if column not in row.values:
+            raise DataError(f"{row.where}: column {column!r} {row.why_missing(column)}")
+        parts = self._parts(row.values[column])
+        # Only names count: as indices, [0, 1] could be two labels or a mark for each label.
+        found = [self._labels.named_by(part, may_be_place=False) for part in parts]
+        if None in found:
+            raise DataError(
+                f"{row.where}: column {column!r} holds {parts[found.index(None)]!r:.60}, which is none of the "
+                f"federation's labels ({', '.join(names):.200}); list label names, separated by ; or |"
+            )
+        return {index for index in found if index is not None}
+
+    def _parts(self, cell: Any) -> Sequence[Any]:
+        if isinstance(cell, str) and cell.lstrip()[:1] in ("[", "{", "(") and not self._is_label(cell):
+            # numpy writes ['a' 'b'], which Python would read as one string, and PostgreSQL writes {a,b}.
+            parsed = parse_literal(re.sub(r"'\s+'", "', '", cell.strip()))
+            cell = cell.strip()[1:-1].replace('"', "") if isinstance(parsed, str) else parsed
+        cell = unwrapped(cell)
+        if isinstance(cell, list | tuple | set):
+            return [part for part in cell if not is_null(part)]
+        if self._is_label(cell):
+            return [cell]
+        if is_null(cell, may_lack=True) or cell == {}:
+            return []
+        splits = [[part.strip() for part in re.split(each, str(cell)) if part.strip()] for each in _DELIMITERS]
+        return next((parts for parts in splits if all(map(self._is_label, parts))), splits[1])
+
+    def _is_label(self, cell: Any) -> bool:
+        return not is_null(cell) and self._labels.named_by(cell, may_be_place=False) is not None
+
+
+class NumberReader(TargetReader):
+    """A number per record, in standard units."""
+
+    def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
+        self._range, self._column = target_range(labels), config.label_column
+        self._separator: str | None = config.decimal_separator
+
+    def value(self, row: Row) -> list[float]:
+        """See TargetReader."""
+        scale, number = self._range, self.number(row)
+        if abs(standard := (number - scale.center) / scale.unit) > _MAX_STANDARD_UNITS:
+            raise DataError(
+                f"{row.where}: column {self._column!r} holds {number:g}, far outside the federation's range of "
+                f"{scale.low:g} to {scale.high:g}; check the unit, and remove codes for missing values"
+            )
+        return [standard]
+
+    def is_given(self, row: Row) -> bool:
+        """See TargetReader."""
+        return not is_null(row.values.get(self._column), may_lack=True)
+
+    def shown(self, row: Row) -> str:
+        """See TargetReader."""
+        return f"{self.number(row):.10g}"
+
+    def look_at(self, rows: Sequence[Row]) -> None:
+        """See TargetReader."""
+        self._separator = self._separator or separator_in(rows, self._column)
+
+    def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
+        """See TargetReader."""
+        scale = self._range
+        outside = sum(not scale.low <= self.number(row) <= scale.high for row in rows)
+        if outside and is_training:
+            why = f"they are trained on as they are; the range is {scale.low:g} to {scale.high:g}"
+            log.warning("targets outside the federation's range", records=outside, of=len(rows), why=why)
+        return ()
+
+    def number(self, row: Row) -> float:
+        """Return the record's target in its own units. Raises DataError."""
+        cell = unwrapped(row[self._column])
+        found, where = readings_of(cell), f"{row.where}: column {self._column!r} holds {cell!r:.60}"
+        if not found:
+            raise DataError(f"{where}; a finite number without a unit is expected")
+        if self._separator is not None and self._separator not in found:
+            raise DataError(f"{where}, but the column's decimal separator is {self._separator!r}")
+        if self._separator is None and len(set(found.values())) > 1 and "," in cell:
+            raise DataError(
+                f"{where}, which may mean {found[',']:g} or {found['.']:g}; say which character starts the decimals: "
+                """--set 'data.decimal_separator=","' or --set 'data.decimal_separator="."'"""
+            )
+        return found[self._separator or next(iter(found))]
+
+
+def separator_in(rows: Sequence[Row], column: str) -> str | None:
+    """Return the decimal separator of the cells that can be read in only one way, if there are any and they agree."""
+    cells = {cell for row in rows if isinstance(cell := row.values.get(column), str)}
+    clear = {next(iter(found)) for found in map(readings_of, cells) if len(found) == 1}
+    return clear.pop() if len(clear) == 1 else None
+
+
+def readings_of(cell: Any) -> Mapping[str, float]:
+    """Return a cell's finite value under each decimal separator with which it is a number, the point first."""
+    if isinstance(cell, int | float | Decimal) and not isinstance(cell, bool):
+        with suppress(OverflowError):
+            return dict.fromkeys(".,", float(cell)) if math.isfinite(cell) else {}
+    text = _SPACED_GROUP.sub("", cell.strip()).replace("\u2212", "-") if isinstance(cell, str) else ""
+    found = {}
+    for point, group in (".,", ",."):
+        whole = f"[0-9]*|[1-9][0-9]{{0,2}}(?:[{group}][0-9]{{3}})+"
+        if re.fullmatch(f"[-+]?(?=[{point}]?[0-9])(?:{whole})(?:[{point}][0-9]*)?(?:[eE][-+]?[0-9]+)?", text):
+            found[point] = float(text.replace(group, "").replace(point, "."))
+    return {point: number for point, number in found.items() if math.isfinite(number)}
+
+
+def _counted(counts: Counter[int], names: Sequence[str], *, is_training: bool) -> tuple[int, ...]:
+    warn_missing_classes({names[index] for index in counts}, names, is_training=is_training)
+    return tuple(counts[index] for index in range(len(names)))
