@@ -40,7 +40,7 @@ class TargetReader(Protocol):
         """Return the record's target as it is understood, for people. Raises DataError."""
         ...
 
-    def look_at(self, rows: Sequence[Row]) -> None:
+    def look_at(self, rows: Sequence[Row]) -> None:  # noqa: ARG002
         """Learn the conventions of a column from all of its cells, before any is read."""
         return
 
