@@ -73,7 +73,7 @@ PURE = "coordinator/federation/*"
 # arithmetic of class counts.
 PURE_MAY_USE = frozenset(
     {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
-    | {"raflora.common.telemetry.metric_names", "raflora.common.reports.sums"}
+    | {"raflora.common.telemetry.metric_names", "raflora.common.reports.sums", "raflora.common.tasks"}
     | {f"raflora.common.reports.{name}" for name in ("counts", "curves", "data_summary", "preprocessing", "report")}
 )
 # Standard library modules that a pure function must not use.

@@ -106,8 +106,8 @@ class DataConfig(Section):
     """This site's training and test data. The data never leaves the site."""
 
     train: str = ""
-    """Training data: a CSV, TSV, JSON, JSONL or Parquet file, or a Hub dataset id. Required unless the worker is an
-    evaluator or runs a custom training script."""
+    """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), or a Hub
+    dataset id. Required unless the worker is an evaluator or runs a custom training script."""
     test: str | None = None
     """Test split used for evaluation: a file or a Hub dataset id. Required for an evaluator. Unset: the fraction
     `holdout` of the training data is held out as the test split."""
@@ -127,8 +127,8 @@ class DataConfig(Section):
     text_pair_column: str | None = None
     """Column with the second text, for sentence-pair classification. Unset: each record has a single text."""
     image_column: str = "image"
-    """Column with the image, for image classification: a PNG, JPEG or TIFF (as bytes, or as a path relative to the
-    data file), or rows of grayscale values."""
+    """Column with the image, for image classification: a PNG, JPEG, TIFF or DICOM file (as bytes, or as a path relative
+    to the data file), or rows of grayscale values."""
     image_range: tuple[float, float] | None = None
     """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. Unset: the
     range is derived from the site's images."""

@@ -14,6 +14,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.messages import Blob, Task
+from raflora.worker.readers.reading import file_of
 from raflora.worker.trainer_protocol import Trained
 
 _FILE = "update.json"
@@ -42,7 +43,7 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
 
     Call this when the data is read, because the files may change on disk afterwards.
     """
-    data = Path(config.data.train).expanduser()
+    data = file_of(Path(config.data.train).expanduser())
     if not config.data.train or not data.exists():
         return ""  # a hub dataset can change at any time
     # Images and recordings may be stored next to the table that lists them.

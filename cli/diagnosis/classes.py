@@ -7,7 +7,7 @@ from pathlib import Path
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.support.formatting import plain
 from raflora.worker.config import WorkerConfig
-from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records
@@ -35,7 +35,7 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
         return
     data = config.data
     paths = [Path(source).expanduser() for source in ("" if config.evaluator else data.train, data.test) if source]
-    files = [path for path in paths if kind_of(path) in FILE_KINDS and path.is_file()]
+    files = [path for path in paths if kind_of(path) in FILE_KINDS and file_of(path).is_file()]
 
     def read(names: Sequence[str]) -> None:
         column = LabelColumn(data.label_column, names, one_hot=data.one_hot)

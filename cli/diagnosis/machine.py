@@ -25,7 +25,7 @@ from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
 from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
-from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import columns_of
@@ -248,7 +248,7 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
                 return ok(name, f"{path}: images in one subfolder per class")
             advice = f"use a file that ends in {', '.join(FILE_KINDS)}, or a folder with one image subfolder per class"
             return failed(name, f"{path} is a folder", advice)
-        with path.open("rb") as file:
+        with file_of(path).open("rb") as file:
             is_empty = not file.read(1)
     except OSError as error:
         return failed(name, f"{path.absolute()}: {error.strerror}", f"set {name} to a file that this user can read")
@@ -259,7 +259,7 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
 
 def _columns(name: str, path: Path, config: DataConfig) -> Check:
     """Check that the file has an input column for at least one task. Only the coordinator knows the actual task."""
-    size, kind = path.stat().st_size, kind_of(path)
+    size, kind = file_of(path).stat().st_size, kind_of(path)
     if kind == ".parquet" or kind not in FILE_KINDS or (kind == ".json" and size > _MOST_JSON_BYTES):
         return ok(name, f"{path}: {human_bytes(size)}")  # the worker's data reader validates the contents
     try:

@@ -14,8 +14,8 @@ from typing import Any, BinaryIO, TextIO
 _PACKED = b"\x1f\x8b"  # gzip's first two bytes
 # The magic bytes of files that are not text, with a description and a remedy for each.
 _NO_TEXT = {
-    b"PK\x03\x04": "an Excel workbook or another zip file; save its table as CSV UTF-8, or unpack it",
-    b"\xd0\xcf\x11\xe0": "an Excel workbook; save its table as CSV UTF-8",
+    b"PK\x03\x04": "an Excel workbook or another zip file; give a workbook the extension .xlsx, or unpack it",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook; save it as .xlsx or as CSV UTF-8",
     b"BZh9": "compressed with bzip2; decompress it, or use gzip",
     b"\xfd7zXZ": "compressed with xz; decompress it, or use gzip",
     b"\x28\xb5\x2f\xfd": "compressed with zstd; decompress it, or use gzip",

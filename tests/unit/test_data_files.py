@@ -81,7 +81,7 @@ def test_the_error_for_another_encoding_gives_a_working_conversion_command(tmp_p
         ("a.csv", 'text,label\n"good,1\n', "a.csv, line 2: not CSV"),
         ("a.csv", "text,label\n", "holds no records"),
         ("a.parquet", "no parquet", "not a parquet file"),
-        ("a.xlsx", "", "a file that ends in .jsonl, .json, .csv, .*is expected"),
+        ("a.ods", "", "a file that ends in .jsonl, .json, .csv, .*is expected"),
     ],
 )
 def test_a_bad_file_is_named_with_its_line(tmp_path: Path, name: str, content: str, message: str) -> None:

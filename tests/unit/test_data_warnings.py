@@ -89,13 +89,13 @@ def test_entity_types_without_records_are_named(bert: Path, told: Any) -> None:
 
 
 def test_skipped_files_in_an_image_folder_are_counted(tmp_path: Path) -> None:
-    for name in ("pear/1.jfif", "pear/2.dcm", "pear/3.dcm", "pear/Thumbs.db", "apple/1.png", "loose.png"):
+    for name in ("pear/1.jfif", "pear/2.nii", "pear/3.nii", "pear/Thumbs.db", "apple/1.png", "loose.png"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     with capture_logs() as logs:
         assert [row["image"] for row in read_source(str(tmp_path), None, "train", offline=True)] == ["1.png", "1.jfif"]
     (line,) = logs
-    assert (line["files"], line["endings"]) == (3, ".dcm (2), .png (1)")
+    assert (line["files"], line["endings"]) == (3, ".nii (2), .png (1)")
 
 
 def test_another_models_tokenizer_is_refused_before_any_training(tmp_path: Path, told: Any) -> None:

@@ -133,7 +133,7 @@ def damaged() -> bytes:
     [
         (
             saved(Image.new("L", (2, 2)), "GIF"),
-            "is not a PNG, JPEG or TIFF, whatever its name; save it in one of these formats",
+            "is not a PNG, JPEG or TIFF, nor a DICOM file, whatever its name; save it in one of these formats",
         ),
         (damaged(), "cannot be decoded as PNG, JPEG or TIFF"),
         ("0xFFD8FF1", "is not an image in base64 or hexadecimal"),

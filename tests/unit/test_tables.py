@@ -120,7 +120,7 @@ def test_a_single_json_record_is_not_read_as_a_table(tmp_path: Path) -> None:
             r"line 3: not CSV: .* double quote inside a text twice",
         ),
         ("a.csv", 'text,label\nhi,card\n"ho,rate\nhe,rate\n', r"line 3: not CSV: unexpected end of data"),
-        ("a.csv", "PK\x03\x04 and more", "an Excel workbook .*save its table as CSV"),
+        ("a.csv", "PK\x03\x04 and more", "an Excel workbook .*the extension .xlsx"),
         (
             "a.jsonl",
             '{"text": "hi", "label": 1, "text": "note"}\n{}\n',

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.names import split_sheet
 
 _FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
 _LENGTH = 16
@@ -44,7 +45,8 @@ def discard_stale_runs(work: Path, train_digest: str) -> None:
 def _digest(source: str | None) -> str:
     if not source:
         return ""
-    path, total = Path(source).expanduser(), hashlib.sha256()
+    path, sheet = split_sheet(Path(source).expanduser())
+    total = hashlib.sha256(sheet.encode())
     try:
         for each in sorted(filter(Path.is_file, path.rglob("*"))) if path.is_dir() else [path]:
             total.update(bytes(each.relative_to(path)))  # in a folder of images, the path holds the label

@@ -1,1 +1,1 @@
-"""Readers that turn CSV, JSON, Parquet and CoNLL files into rows. They depend on neither torch nor the settings."""
+"""Readers that turn CSV, JSON, Parquet, Excel and CoNLL files into rows, without torch or the settings."""

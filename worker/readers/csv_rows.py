@@ -18,7 +18,7 @@ _SEPARATORS = ",;\t|"  # spreadsheets use the semicolon in locales with a decima
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's separator hint, which is not a header
 _JSON = ('{"', "[{")
 _COUNT = re.compile(r"\([0-9]+ (rows?|row\(s\))( affected)?\)")
-_HEADER_SEARCH_RECORDS = 30  # records searched for the header; bank exports can have a page of text above it
+HEADER_SEARCH_RECORDS = 30  # records searched for the header; bank exports can have a page of text above it
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
                 if cells and cells[0].startswith("(") and _is_count(cells):
                     continue
                 if any(map(str.strip, cells)) and not (
-                    cells[-1].endswith(titles) and _is_header(cells, dialect, where)
+                    cells[-1].endswith(titles) and repeats_header(cells, dialect.header, where)
                 ):
                     padded = cells if len(cells) == width else _fitted(cells, dialect, where)
                     yield Row(where, folder, dict(zip(names, padded, strict=True)))
@@ -77,12 +77,12 @@ def _is_count(cells: Sequence[str]) -> bool:
     return _COUNT.fullmatch(cells[0].strip()) is not None and not any(cells[1:])
 
 
-def _is_header(cells: Sequence[str], dialect: _Dialect, where: str) -> bool:
+def repeats_header(cells: Sequence[str], written: Sequence[str], where: str) -> bool:
     """Return whether the cells repeat the header, as in concatenated tables.
 
     Raises DataError if the repeated header has a different column order.
     """
-    found, header = tuple(map(normalize_name, cells)), tuple(map(normalize_name, dialect.header))
+    found, header = tuple(map(normalize_name, cells)), tuple(map(normalize_name, written))
     if found != header and sorted(found) == sorted(header):
         raise DataError(f"{where}: another table with a different column order starts here; move it to a separate file")
     return found == header
@@ -111,7 +111,7 @@ def _detect_dialect(file: TextIO, columns: Columns, preferred: str) -> _Dialect:
     named = _SEPARATOR_LINE.fullmatch(first)
     separators = named[1] if named else preferred + _SEPARATORS
     samples = {each: _beginning(file, each, int(named is not None)) for each in separators}
-    headers = {each: _header_in(records, columns) for each, records in samples.items()}
+    headers = {each: header_in(records, columns) for each, records in samples.items()}
 
     def fit(separator: str) -> tuple[int, int, int]:
         header, *more = samples[separator][headers[separator] :] or [[]]
@@ -142,12 +142,12 @@ def _is_underlined(header: Sequence[str], records: Sequence[Sequence[str]]) -> b
 def _beginning(file: TextIO, separator: str, lines_before: int) -> list[list[str]]:
     """Return the first records as split by `separator`, or an empty list if they cannot be parsed with it."""
     try:
-        return list(islice(csv.reader(_from_start(file, lines_before), delimiter=separator), _HEADER_SEARCH_RECORDS))
+        return list(islice(csv.reader(_from_start(file, lines_before), delimiter=separator), HEADER_SEARCH_RECORDS))
     except csv.Error:
         return []
 
 
-def _header_in(records: Sequence[Sequence[str]], columns: Columns) -> int:
+def header_in(records: Sequence[Sequence[str]], columns: Columns) -> int:
     """Return the index of the header: the first non-empty record, unless that record is a title above the header.
 
     A title contains none of the requested column names. A record with several cells may be a header even so, and is

@@ -1,18 +1,27 @@
-"""Column name matching: a column gets the spelling used in the settings if both names are equal once normalized."""
+"""Names of columns and sheets. A column gets the spelling in the settings if both names are equal once normalized."""
 
+import re
 from collections import Counter
 from collections.abc import Collection, Mapping
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 from unicodedata import category, normalize
 
 _MOST_KEPT = 1024  # cache size, in distinct sets of column names per file
+_WITH_SHEET = re.compile(r"(.+?\.xlsx)#(.+)", re.IGNORECASE)
 
 
 def normalize_name(name: str) -> str:
     """Normalize a name for comparison: ignore case and invisible characters, and collapse all whitespace."""
     visible = "".join(char for char in normalize("NFKC", name) if category(char) != "Cf")  # such as a byte-order mark
     return " ".join(visible.split()).casefold()
+
+
+def split_sheet(source: Path) -> tuple[Path, str]:
+    """Split `book.xlsx#sheet` into the file and the sheet's name. Any other source is its own file, with no name."""
+    found = _WITH_SHEET.fullmatch(source.name)
+    return (source.with_name(found[1]), found[2]) if found else (source, "")
 
 
 def numbered(column: str, number: int) -> str:

@@ -8,15 +8,17 @@ from raflora.common.text.text_files import NoText, undecodable
 from raflora.worker.readers.conll_rows import conll_rows
 from raflora.worker.readers.csv_rows import csv_rows
 from raflora.worker.readers.json_rows import json_rows
-from raflora.worker.readers.names import Columns
+from raflora.worker.readers.names import Columns, split_sheet
 from raflora.worker.readers.parquet_rows import parquet_rows
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.xlsx_rows import xlsx_rows
 
 _READERS = {
     ".jsonl": json_rows,
     ".json": json_rows,
     ".csv": csv_rows,
     ".parquet": parquet_rows,
+    ".xlsx": xlsx_rows,
     ".ndjson": json_rows,
     ".tsv": csv_rows,
     ".conll": conll_rows,
@@ -31,7 +33,12 @@ _GZIP_SUFFIX = ".gz"
 
 def kind_of(source: str | Path) -> str:
     """Return the lower-case extension of a path, ignoring ".gz". It is in FILE_KINDS if the file type is supported."""
-    return Path(str(source).lower().removesuffix(_GZIP_SUFFIX)).suffix
+    return Path(file_of(Path(source)).name.lower().removesuffix(_GZIP_SUFFIX)).suffix
+
+
+def file_of(source: Path) -> Path:
+    """Return the file that holds a source, which may also name a sheet."""
+    return split_sheet(source)[0]
 
 
 def read_rows(path: Path, asked: Collection[str] = ()) -> Iterator[Row]:

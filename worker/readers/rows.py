@@ -30,6 +30,12 @@ class ClassName(str):
     __slots__ = ()
 
 
+class NumberText(str):
+    """A number from a spreadsheet's numeric cell. Its point is a decimal point, whatever the user's region."""
+
+    __slots__ = ()
+
+
 class DataError(RafloraError):
     """An error in this site's data. The message gives the location and the reason."""
 

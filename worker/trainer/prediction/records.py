@@ -1,18 +1,17 @@
 """The records to predict: reading them one at a time, and checking all of them before the model is loaded."""
 
-import mimetypes
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from raflora.worker.config import DataConfig, not_found_hint
-from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns.checks import setting
 from raflora.worker.trainer.tasks.columns.contents import holds_media, holds_strings, holds_text
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.images.class_folders import images_of
+from raflora.worker.trainer.tasks.images.class_folders import images_of, is_image
 
 MAX_COLUMNS = 16_000  # about a spreadsheet's limit
 
@@ -47,9 +46,9 @@ class Survey:
 
 def rows_in(path: Path, config: DataConfig, *, has_images: bool) -> Iterator[Row]:
     """Yield the records of a data file or, for an image model, of an image or a folder of images. Raises DataError."""
-    if not path.exists():
+    if not file_of(path).exists():
         raise DataError(f"{path}: {not_found_hint(str(path))}")
-    if has_images and (path.is_dir() or _is_image(path)):
+    if has_images and (path.is_dir() or is_image(path)):
         yield from _image_rows(path, config)
     elif kind_of(path) in FILE_KINDS:
         yield from read_rows(path, columns_of(config))
@@ -115,16 +114,12 @@ def _advice(row: Row, key: str, config: DataConfig) -> str:
     return f"; for example: {setting(key, fitting[0] if fitting else 'NAME')}"
 
 
-def _is_image(path: Path) -> bool:
-    return (mimetypes.guess_type(path.name)[0] or "").startswith("image/") and not path.name.startswith(".")
-
-
 def _image_rows(path: Path, config: DataConfig) -> Iterator[Row]:
     """Yield the images directly in a folder without labels, then those in its subfolders, which name their class."""
     blank = Row("", path if path.is_dir() else path.parent, {})
     found: list[tuple[Path, Mapping[str, str]]] = [(path, {})]
     if path.is_dir():
-        found = [(each, {}) for each in sorted(path.iterdir()) if each.is_file() and _is_image(each)]
+        found = [(each, {}) for each in sorted(path.iterdir()) if each.is_file() and is_image(each)]
         try:
             below = images_of(path, config.test_split) if any(each.is_dir() for each in path.iterdir()) else []
         except LookupError as error:

@@ -4,15 +4,31 @@ The layout is `photos/apple/1.jpg`, or with splits `photos/train/apple/1.jpg` an
 """
 
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
+
+from raflora.worker.trainer.tasks.images.dicom_signature import is_dicom
 
 # Unsupported formats are included so that the reader reports the first such file and no class is silently dropped.
 _IMAGE_SUFFIXES = (
-    *(".png", ".jpg", ".jpeg", ".jfif", ".jpe", ".tif", ".tiff"),
+    *(".png", ".jpg", ".jpeg", ".jfif", ".jpe", ".tif", ".tiff", ".dcm", ".dicom"),
     *(".webp", ".heic", ".heif", ".avif", ".bmp", ".gif"),
 )
 _SYSTEM_FILES = frozenset({"thumbs.db", "desktop.ini"})
 _SPLITS = frozenset({"train", "training", "test", "testing", "validation", "valid", "val", "dev"})
+
+
+def is_image(path: Path) -> bool:
+    """Return whether a file is an image. Scanners often name DICOM files by a number, without an extension."""
+    if path.name.startswith("."):  # operating systems leave hidden files such as ._1.jpg, which are not images
+        return False
+    if path.suffix and not path.suffix[1:].isdigit():
+        return path.suffix.lower() in _IMAGE_SUFFIXES
+    with suppress(OSError):
+        if path.is_file() and path.name != "DICOMDIR":  # an index of other files
+            with path.open("rb") as file:
+                return is_dicom(file)
+    return False
 
 
 def holds_classes(folder: Path, *, tables: Collection[str]) -> bool:
@@ -39,11 +55,11 @@ def images_of(folder: Path, part: str) -> list[tuple[Path, str]]:
 
 
 def skipped_files(folder: Path) -> list[Path]:
-    """Return the files that have no image extension or are outside the class folders, except for system files."""
+    """Return the files that are not images or are outside the class folders, except for system files."""
     return [
         path
         for path in folder.rglob("*")
-        if (path.suffix.lower() not in _IMAGE_SUFFIXES or path.parent == folder)
+        if (not is_image(path) or path.parent == folder)
         and not (path.name[0] == "." or path.name.lower() in _SYSTEM_FILES or path.is_dir())
     ]
 
@@ -52,8 +68,6 @@ def _by_folder(folder: Path) -> dict[str, list[Path]]:
     """Return the images under each subfolder, with both folders and images sorted by name."""
     found = {}
     for inner in sorted(path for path in folder.iterdir() if path.is_dir() and not path.name.startswith(".")):
-        # Operating systems leave hidden files with image extensions (._1.jpg), which are not images.
-        below = (path for path in inner.rglob("*") if path.suffix.lower() in _IMAGE_SUFFIXES and path.name[0] != ".")
-        if paths := sorted(below):
+        if paths := sorted(filter(is_image, inner.rglob("*"))):
             found[inner.name] = paths
     return found

@@ -1,7 +1,7 @@
 """Image decoding that gives the model what a person would see in an image viewer.
 
 An image is given as PNG, JPEG or TIFF bytes (raw, base64 or hexadecimal), as the path of such a file, or as rows of
-grayscale values.
+grayscale values. A DICOM image is given as raw bytes or as a path.
 """
 
 import io
@@ -18,6 +18,8 @@ import numpy as np
 from PIL import ExifTags, Image, UnidentifiedImageError
 
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.tasks.images.dicom import dicom_extremes, needs_shared_range, read_dicom
+from raflora.worker.trainer.tasks.images.dicom_signature import is_dicom
 from raflora.worker.trainer.tasks.images.levels import Range, extremes_of, has_high_bit_depth, in_eight_bits
 
 GRAY_LEVELS = 255
@@ -46,7 +48,9 @@ def check_image(value: object, where: str, find: Callable[[str], Path]) -> bool:
     `find` resolves a path to a file. Raises DataError if the value is not an image.
     """
     with _source(value, where, find) as source:
-        return not isinstance(source, Image.Image) and has_high_bit_depth(_opened(source, where))
+        if isinstance(source, Image.Image):
+            return False
+        return needs_shared_range(source, where) if is_dicom(source) else has_high_bit_depth(_opened(source, where))
 
 
 def read_image(
@@ -59,6 +63,8 @@ def read_image(
     with _source(value, where, find) as source:
         if isinstance(source, Image.Image):
             return source.convert(mode)
+        if is_dicom(source):
+            return read_dicom(source, where, scale).convert(mode)
         image = _opened(source, where)
         with _decoding(where):
             is_high_depth = has_high_bit_depth(image)
@@ -75,6 +81,8 @@ def levels_in(value: object, where: str, find: Callable[[str], Path]) -> tuple[f
     with _source(value, where, find) as source, _decoding(where):
         if isinstance(source, Image.Image):
             return 0.0, float(GRAY_LEVELS)
+        if is_dicom(source):
+            return dicom_extremes(source, where)
         image = _opened(source, where)
         image.load()
         return extremes_of(image, source)
@@ -129,7 +137,10 @@ def _file(name: str, where: str, find: Callable[[str], Path]) -> Iterator[Binary
         why = error.strerror if isinstance(error, OSError) else error
         raise DataError(f"{where} names the image {path!s:.300}, which cannot be read: {why}") from None
     with file:
-        yield file
+        try:
+            yield file
+        except DataError as error:
+            raise DataError(f"{error} (the file is {path})") from None
 
 
 def _opened(file: BinaryIO, where: str) -> Image.Image:
@@ -148,7 +159,7 @@ def _decoding(where: str) -> Iterator[None]:
         yield
     except UnidentifiedImageError:
         raise DataError(
-            f"{where} is not a PNG, JPEG or TIFF, whatever its name; save it in one of these formats"
+            f"{where} is not a PNG, JPEG or TIFF, nor a DICOM file, whatever its name; save it in one of these formats"
         ) from None
     except _DAMAGED as error:
         raise DataError(f"{where} cannot be decoded as PNG, JPEG or TIFF: {error}") from None

@@ -1,0 +1,127 @@
+"""DICOM images: the pixels that a viewer shows, and no header field in any message."""
+
+import logging
+from pathlib import Path
+
+import numpy as np
+import pytest
+from pydicom import Dataset, uid
+
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.prediction.records import rows_in
+from raflora.worker.trainer.tasks.data import read_source
+from raflora.worker.trainer.tasks.images.levels import Range
+from raflora.worker.trainer.tasks.images.reading import check_image, levels_in, read_image
+
+PATIENT = "Doe^Jane"
+CT = np.array([[0, 864, 1064, 1263, 4000]], np.uint16)  # -1024, -160, 40, 239 and 2976 Hounsfield units
+RESCALE = {"RescaleSlope": 1, "RescaleIntercept": -1024}
+WINDOW = {"WindowCenter": 40, "WindowWidth": 400}
+WINDOWED = [0, 0, 128, 255, 255]
+
+
+def saved(path, pixels=CT, kind="MONOCHROME2", syntax=None, **fields):
+    data = Dataset()
+    data.set_pixel_data(pixels, kind, 8 * pixels.itemsize)
+    data.SOPClassUID, data.PatientName = uid.CTImageStorage, PATIENT
+    data.update(fields)
+    if syntax == uid.RLELossless:
+        data.compress(syntax)
+    elif syntax:
+        data.file_meta.TransferSyntaxUID = syntax
+    path.parent.mkdir(exist_ok=True)
+    data.save_as(path, enforce_file_format=True)
+    return str(path)
+
+
+def seen(value, mode="L", **given):
+    return np.asarray(read_image(value, "row 1", Path, mode=mode, **given))[0].tolist()
+
+
+@pytest.mark.parametrize("syntax", [uid.ImplicitVRLittleEndian, uid.ExplicitVRLittleEndian, uid.RLELossless])
+def test_the_window_applies_to_rescaled_values(tmp_path, syntax):
+    name = saved(tmp_path / "a.dcm", syntax=syntax, **RESCALE, **WINDOW)
+    assert seen(name) == seen(Path(name).read_bytes()) == WINDOWED
+    assert not check_image(name, "row 1", Path)
+
+
+@pytest.mark.parametrize(
+    ("pixels", "fields"),
+    [
+        (CT.astype(np.int16) - 1024, WINDOW),
+        (CT, RESCALE | {"WindowCenter": [40, -600], "WindowWidth": [400, 1500]}),
+        (4000 - CT, WINDOW | {"RescaleSlope": -1, "RescaleIntercept": 2976}),
+    ],
+    ids=["signed", "two windows", "negative slope"],
+)
+def test_the_same_scan_looks_the_same_however_it_is_stored(tmp_path, pixels, fields):
+    assert seen(saved(tmp_path / "a.dcm", pixels, **fields)) == WINDOWED
+
+
+def test_monochrome1_is_inverted(tmp_path):
+    assert seen(saved(tmp_path / "a.dcm", kind="MONOCHROME1", **RESCALE, **WINDOW)) == [255, 255, 127, 0, 0]
+    assert seen(saved(tmp_path / "b.dcm", np.array([[0, 55]], np.uint8), "MONOCHROME1")) == [255, 200]
+
+
+def test_a_voi_lookup_table_replaces_a_missing_window(tmp_path):
+    table = Dataset()
+    table.add_new("LUTDescriptor", "US", [3, 10, 12])
+    table.add_new("LUTData", "US", [0, 819, 4095])
+    name = saved(tmp_path / "a.dcm", np.array([[0, 11, 500]], np.uint16), VOILUTSequence=[table])
+    assert seen(name) == [0, 51, 255]
+
+
+def test_a_scan_without_a_window_uses_the_shared_range(tmp_path):
+    name = saved(tmp_path / "a.dcm", **RESCALE)
+    assert check_image(name, "row 1", Path)
+    assert levels_in(name, "row 1", Path) == (-1024, 2976)
+    assert seen(name, scale=Range(-160, 239)) == WINDOWED
+
+
+def test_colors_are_kept(tmp_path):
+    colors = [[255, 0, 0], [0, 9, 200]]
+    assert seen(saved(tmp_path / "a.dcm", np.array([colors], np.uint8), "RGB"), "RGB") == colors
+    palette = {}
+    for color, levels in zip(("Red", "Green", "Blue"), np.array(colors, "<u2").T * 257, strict=True):
+        palette[f"{color}PaletteColorLookupTableDescriptor"] = [2, 0, 16]
+        palette[f"{color}PaletteColorLookupTableData"] = levels.tobytes()
+    assert seen(saved(tmp_path / "b.dcm", np.array([[0, 1]], np.uint8), "PALETTE COLOR", **palette), "RGB") == colors
+
+
+def test_class_folders_hold_dicom_files_under_any_usual_name(tmp_path):
+    for name in ("ill/a.DCM", "ill/IM0001", "well/1.2.840.7", "well/DICOMDIR"):
+        saved(tmp_path / name)
+    (tmp_path / "well/README").write_text("notes")
+    assert [row["label"] for row in read_source(str(tmp_path), None, "train", offline=True)] == ["ill", "ill", "well"]
+    assert len(list(rows_in(tmp_path / "ill", DataConfig(), has_images=True))) == 2
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"pixels": np.stack([CT, CT])}, "with several frames"),
+        ({"Rows": 60_000, "Columns": 60_000}, "of more than 67,108,864 pixels"),
+        ({"syntax": uid.DeflatedExplicitVRLittleEndian}, "deflated"),
+    ],
+)
+def test_an_unusable_file_is_refused_by_name_from_its_header(tmp_path, given, message):
+    with pytest.raises(DataError, match=f"{message}.*the file is .*a.dcm"):
+        check_image(saved(tmp_path / "a.dcm", **given), "row 1", Path)
+
+
+def test_no_header_value_reaches_an_error_a_warning_or_the_log(tmp_path, caplog, recwarn):
+    path = Path(saved(tmp_path / "a.dcm", **RESCALE, WindowCenter="12345678", WindowWidth=400))
+    content, draw, errors = path.read_bytes(), np.random.default_rng(0), []
+    damaged = [content.replace(b"12345678", PATIENT.encode()), content[:-4]]
+    places = (draw.integers(132, len(content)) for _ in range(200))
+    damaged += [content[:place] + draw.bytes(1) + content[place + 1 :] for place in places]
+    with caplog.at_level(logging.DEBUG):
+        for each in damaged:
+            try:
+                seen(each)
+            except DataError as error:
+                errors.append(str(error))
+    assert errors[:2] == ["row 1 is a DICOM file that is damaged or holds no image; export it again"] * 2
+    assert PATIENT not in "".join(errors) + caplog.text
+    assert not recwarn.list

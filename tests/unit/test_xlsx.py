@@ -1,0 +1,143 @@
+"""Excel workbooks as rows: sheets, titles, cell types, and files that are damaged or too large."""
+
+import zipfile
+from datetime import date, datetime, time
+
+import numpy as np
+import pytest
+from openpyxl import Workbook
+
+from raflora.cli.diagnosis.checks import Verdict
+from raflora.cli.diagnosis.machine import check_data
+from raflora.worker.config import DataConfig
+from raflora.worker.personalization.data_digest import digests_of
+from raflora.worker.readers import xlsx_rows
+from raflora.worker.readers.reading import read_rows
+from raflora.worker.readers.rows import DataError, NumberText
+from raflora.worker.trainer.prediction.records import rows_in
+from raflora.worker.trainer.tasks.data import read_first
+
+TABLE = [["text", "label"], ["good", "yes"], ["bad", "no"]]
+RECORDS = [{"text": "good", "label": "yes"}, {"text": "bad", "label": "no"}]
+SHEET = "xl/worksheets/sheet1.xml"
+
+
+def saved(folder, hidden=(), **sheets):
+    book = Workbook()
+    book.remove(book.active)
+    for name, rows in sheets.items():
+        sheet = book.create_sheet(name)
+        sheet.sheet_state = "hidden" if name in hidden else "visible"
+        for row in rows:
+            sheet.append(row)
+    book.active = len(hidden)
+    book.save(folder / "book.xlsx")
+    return folder / "book.xlsx"
+
+
+def rewritten(path, change):
+    with zipfile.ZipFile(path) as archive:
+        parts = {name: archive.read(name) for name in archive.namelist()}
+    changed = change(parts[SHEET])
+    assert changed != parts[SHEET]
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, content in (parts | {SHEET: changed}).items():
+            archive.writestr(name, content)
+    return path
+
+
+def values(path, asked=("text", "label")):
+    return [row.values for row in read_rows(path, asked)]
+
+
+def test_the_first_visible_sheet_is_read_unless_one_is_named(tmp_path):
+    path = saved(tmp_path, hidden=["lists"], lists=[["a"], ["b"]], Train=TABLE, **{"Test #2": TABLE[::2]})
+    assert values(path) == RECORDS
+    assert values(path.with_name("book.xlsx#test #2")) == RECORDS[1:]
+    with pytest.raises(DataError, match="no sheet 'Tset'; the sheets are 'lists', 'Train', 'Test #2'"):
+        values(path.with_name("book.xlsx#Tset"))
+
+
+def test_a_named_sheet_works_wherever_a_file_does(tmp_path):
+    path = saved(tmp_path, one=TABLE, two=TABLE[::2])
+    config = DataConfig(train=f"{path}#two", test=f"{path}#one")
+    assert read_first(config, offline=True).values == RECORDS[1]
+    assert [check.verdict for check in check_data(config)] == [Verdict.OK] * 2
+    assert len(list(rows_in(path.with_name("book.xlsx#two"), config, has_images=False))) == 1
+    assert len({"", digests_of(config).train, digests_of(config).test}) == 3
+
+
+@pytest.mark.parametrize("asked", [("text", "label"), ()])
+def test_titles_empty_rows_a_repeated_header_and_a_total_are_skipped(tmp_path, asked):
+    path = saved(tmp_path, one=[["Export of 1 March"], [], *TABLE[:2], [None, " "], *TABLE[::2], ["Total", 2]])
+    assert values(path, asked) == RECORDS
+    assert [row.where for row in read_rows(path, asked)] == [f"{path}, row 4", f"{path}, row 7"]
+
+
+@pytest.mark.parametrize(
+    ("cell", "text"),
+    [
+        (7, "7"),
+        ("007", "007"),
+        (0.1 + 0.2, "0.3"),
+        (123456789012345, "123456789012345"),
+        ("1,5", "1,5"),
+        (True, "TRUE"),
+        (date(2024, 3, 1), "2024-03-01"),
+        (datetime.fromisoformat("2024-03-01 08:30"), "2024-03-01 08:30:00"),
+        (time(8, 30), "08:30:00"),
+        ("#DIV/0!", ""),
+        ("one_x000D_\ntwo", "one\r\ntwo"),
+    ],
+)
+def test_a_cell_reads_as_its_text(tmp_path, cell, text):
+    (record,) = values(saved(tmp_path, one=[TABLE[0], [cell, "yes"]]))
+    assert record["text"] == text
+    assert isinstance(record["text"], NumberText) == (type(cell) in (int, float))
+
+
+def test_a_formula_gives_its_saved_result(tmp_path):
+    path = saved(tmp_path, one=[TABLE[0], ["good", "=1+1"]])
+    rewritten(path, lambda xml: xml.replace(b"<v />", b"<v>2</v>").replace(b"<v></v>", b"<v>2</v>"))
+    assert values(path) == [{"text": "good", "label": "2"}]
+
+
+def test_a_wrong_recorded_range_drops_no_rows(tmp_path):
+    assert values(rewritten(saved(tmp_path, one=TABLE), lambda xml: xml.replace(b"A1:B3", b"A1:A1"))) == RECORDS
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda xml: xml[: xml.index(b"</sheetData>") - 9],
+        lambda xml: xml.replace(b'<row r="3"', b'<row r="99999999999"'),
+        lambda xml: b'<!DOCTYPE a [<!ENTITY b "c">]>' + xml,
+    ],
+    ids=["truncated", "absurd row", "entities"],
+)
+def test_a_damaged_sheet_is_refused_by_name(tmp_path, change):
+    with pytest.raises(DataError, match=r"book\.xlsx: not an Excel workbook that can be read"):
+        values(rewritten(saved(tmp_path, one=TABLE), change))
+
+
+def test_a_password_and_an_oversized_workbook_are_refused(tmp_path, monkeypatch):
+    path = saved(tmp_path, one=TABLE)
+    monkeypatch.setattr(xlsx_rows, "MAX_UNPACKED_BYTES", 1000)
+    with pytest.raises(DataError, match=r"book\.xlsx: the workbook unpacks to"):
+        values(path)
+    path.write_bytes(b"\xd0\xcf\x11\xe0" + bytes(600))
+    with pytest.raises(DataError, match=r"book\.xlsx: the workbook has a password"):
+        values(path)
+
+
+def test_a_flipped_byte_is_refused_or_harmless(tmp_path):
+    path, draw, refused = saved(tmp_path, one=TABLE), np.random.default_rng(0), 0
+    content = path.read_bytes()
+    for _ in range(60):
+        place = draw.integers(len(content))
+        path.write_bytes(content[:place] + bytes([content[place] ^ 0x55]) + content[place + 1 :])
+        try:
+            assert values(path) == RECORDS
+        except DataError:
+            refused += 1
+    assert refused > 10
