@@ -120,7 +120,7 @@ class IdentityMap(nn.Module):
 def collate_features(examples: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Collate `features` and `labels`. Token features are zero-padded to the longest and get an attention mask."""
     features: list[np.ndarray[Any, Any]] = [example["features"] for example in examples]
-    labels = torch.tensor([example["labels"] for example in examples])
+    labels = torch.tensor([example.get("labels", 0) for example in examples])
     if features[0].ndim == 1:
         return {"features": torch.from_numpy(np.stack(features)), "labels": labels}
     lengths = [len(each) for each in features]

@@ -174,7 +174,8 @@ def _label_set_column(table: Table, names: Sequence[str]) -> str:
         reader = LabelSetReader(table.labels, table.config.model_copy(update={"label_column": name}))
         return sum(map(bool, row_fingerprints(table.rows, lambda row: len(reader.indices(row)))))
 
-    found = [name for name in names if num_labeled(name)]
+    counts = {name: num_labeled(name) for name in names}
+    found = [name for name in names if 2 * counts[name] > max(counts.values())]  # a short text may be a label too
     named = [name for name in found or names if normalize_name(name) in contents.LABEL_WORDS]
     if len(found := named or found) == 1:
         return found[0]

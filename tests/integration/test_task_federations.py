@@ -1,0 +1,81 @@
+"""Every task, from `raflora init` and `raflora worker --join` to `raflora predict` and an export under transformers."""
+
+import asyncio
+import json
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+from coordinators import serving
+from exporting import printed_lines
+from task_cases import CASES
+
+from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.main import main
+from raflora.cli.support.roles import settings_of
+from raflora.common.tasks import TASKS, Input, Target
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.run import work
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+PRIVATE = ("policy.privacy.epsilon=8", 'policy.privacy.metrics="exact"')
+
+
+async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+    capsys.readouterr()
+    code = await asyncio.to_thread(main, list(arguments))
+    said = capsys.readouterr()
+    assert code == 0, said
+    return said.out
+
+
+@pytest.mark.parametrize("mode", ["default", "secure-aggregation"])
+@pytest.mark.parametrize("task", [name for name, spec in TASKS.items() if spec.auto_class])
+async def test_a_task_needs_no_written_settings(
+    task: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    case, spec, is_secure = CASES[task], TASKS[task], mode != "default"
+    model = str(case.save(tmp_path / "model"))
+    with socket.create_server(("", 0)) as probe:
+        flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), *[f"--{mode}"] * is_secure]
+    labels = ["--labels", ",".join(case.labels)] if case.labels else []
+    await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *flags)
+    short = ("rounds.num_rounds=2", "evaluation.max_new_tokens=4")
+    # In the default mode, one site trains with DP-SGD and the other personalizes afterwards.
+    sites = dict.fromkeys("abc", ('home="off"',)) if is_secure else {"a": (), "b": (*PRIVATE, 'home="off"')}
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)):
+        files = []
+        for place, (name, settings) in enumerate(sites.items()):
+            token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
+            data = case.write(tmp_path / "data" / f"{name}.jsonl", range(16 * place, 16 * place + 16))
+            joining = JoinOptions(token, data, model, rank=4, yes=True)
+            files.append(await ensure_settings(joining, (*settings, f"data.test={json.dumps(str(data))}")))
+            assert "not counted" not in capsys.readouterr().out
+        await asyncio.gather(*(work(settings_of(WorkerConfig, file)) for file in files))
+        operator = ("--identity", "fed/operator")
+        last = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))["rounds"][-1]
+        code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
+        await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
+    assert len(last["contributions"]) == len(sites)
+    assert (tmp_path / "a/home/adapter_config.json").is_file() != is_secure
+    assert ("offers head statistics" in (tmp_path / "a/egress.jsonl").read_text()) == spec.has_head
+
+    everything = str(case.write(tmp_path / "data/all.jsonl", range(16 * len(sites))))
+    options = ("--out", "out.jsonl", "--max-new-tokens", "4", "--format", "json")
+    options += ("--config", "a.toml") if spec.target is Target.CLASS or spec.is_language_model else ()
+    for folder in ("adapter", "fed/adapter", "merged"):
+        report = json.loads(await run(capsys, "predict", folder, everything, *options))["report"]
+        for name in {"accuracy", "f1", "r2", "rmse", "rouge_l", "wer"} & last["federated_metrics"].keys():
+            # The sites evaluate their rank slices in bfloat16, so a few close decisions may differ.
+            found, expected = report["metrics"][name]["value"], last["federated_metrics"][name]
+            assert found == pytest.approx(expected, rel=0.1, abs=0 if name == "rmse" else 0.1), name
+
+    stock: dict[str, Any] = {}
+    exec("\n".join(code).replace("'model'", repr(model)), stock)  # noqa: S102
+    if spec.target is Target.NUMBER and spec.input is Input.TEXT:
+        first = json.loads((tmp_path / "out.jsonl").read_text().splitlines()[0])
+        logit = stock["model"](**stock["encode"](first["note"])).logits.item()
+        assert logit == pytest.approx(first["prediction"], rel=1e-5)
