@@ -3,7 +3,8 @@
 #   docker build --target worker      -t raflora-worker .          the same plus torch, transformers and PEFT
 #
 # To get a torch build that matches your driver, or one without CUDA, set TORCH (the pip requirement) and TORCH_INDEX
-# (its package index; default: pip's). MORE lists additional packages for the worker, such as bitsandbytes for QLoRA.
+# (its package index; default: pip's). MORE lists additional packages for the worker, such as bitsandbytes for QLoRA,
+# pydicom for DICOM, or "jiwer soundfile soxr" for speech to text.
 # docs/how-to/devices.md lists the builds. PYTHON_IMAGE needs Python 3.11 or newer, which JetPack 6's images lack.
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 

@@ -9,7 +9,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-round load load-growth soak picture rank-collapse theorem proto docs site compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -101,6 +101,9 @@ bench-rivals: setup  ## only create .venv-rivals, in which Flower, NVIDIA FLARE 
 
 bench-worker: setup  ## a worker's training step against a bare PEFT loop, on the CPU, about a minute
 	$(BIN)/python -m benchmarks.worker_step
+
+bench-tasks: setup  ## a training step of five more tasks against bare transformers or trl, on the CPU, a few minutes
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.task_step
 
 bench-round: setup  ## a round's overhead besides training, on the CPU, about a minute
 	$(BIN)/python -m benchmarks.worker_round

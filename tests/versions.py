@@ -13,13 +13,14 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-EXTRAS = ("worker", "demo", "quantized")
+EXTRAS = ("worker", "demo", "quantized", "speech")
 TESTED = (
     "tests/unit/test_model_families.py",
     "tests/unit/test_causal_training.py",
     "tests/unit/test_worker_training.py",
     "tests/unit/test_model_memory.py",
     "tests/unit/test_export_kinds.py",
+    "tests/unit/test_task_conformance.py",
     "tests/integration/test_federated_trainer.py",
     "tests/integration/test_federation.py",
 )

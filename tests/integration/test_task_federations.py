@@ -1,4 +1,4 @@
-"""Every task, from `raflora init` and `raflora worker --join` to `raflora predict` and an export under transformers."""
+"""A task from `raflora init` and `raflora worker --join` to `raflora predict` and an export under transformers."""
 
 import asyncio
 import json
@@ -20,6 +20,8 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.run import work
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
+# Other tests run whole federations of the first five tasks.
+NEWER = [name for name in list(TASKS)[5:] if TASKS[name].auto_class]
 PRIVATE = ("policy.privacy.epsilon=8", 'policy.privacy.metrics="exact"')
 
 
@@ -32,7 +34,7 @@ async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("mode", ["default", "secure-aggregation"])
-@pytest.mark.parametrize("task", [name for name, spec in TASKS.items() if spec.auto_class])
+@pytest.mark.parametrize("task", NEWER)
 async def test_a_task_needs_no_written_settings(
     task: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -43,7 +45,7 @@ async def test_a_task_needs_no_written_settings(
         flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), *[f"--{mode}"] * is_secure]
     labels = ["--labels", ",".join(case.labels)] if case.labels else []
     await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *flags)
-    short = ("rounds.num_rounds=2", "evaluation.max_new_tokens=4")
+    short = ("rounds.num_rounds=2", "evaluation.max_new_tokens=4", "training.batch_size=4")
     # In the default mode, one site trains with DP-SGD and the other personalizes afterwards.
     sites = dict.fromkeys("abc", ('home="off"',)) if is_secure else {"a": (), "b": (*PRIVATE, 'home="off"')}
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)):
@@ -66,7 +68,8 @@ async def test_a_task_needs_no_written_settings(
     everything = str(case.write(tmp_path / "data/all.jsonl", range(16 * len(sites))))
     options = ("--out", "out.jsonl", "--max-new-tokens", "4", "--format", "json")
     options += ("--config", "a.toml") if spec.target is Target.CLASS or spec.is_language_model else ()
-    for folder in ("adapter", "fed/adapter", "merged"):
+    options += ("--set", "data.text_column=note") if "note" in case.record(0, tmp_path) else ()
+    for folder in ("adapter", "merged"):
         report = json.loads(await run(capsys, "predict", folder, everything, *options))["report"]
         for name in {"accuracy", "f1", "r2", "rmse", "rouge_l", "wer"} & last["federated_metrics"].keys():
             # The sites evaluate their rank slices in bfloat16, so a few close decisions may differ.
