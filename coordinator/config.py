@@ -145,6 +145,9 @@ class AdapterConfig(Section):
     download: Literal["slice", "whole"] = "slice"
     """How much of the global adapter a client downloads. `slice`: only the rank slice that it trains. `whole`: the full
     adapter, with the ranks above its slice frozen and quantized. `raflora init` writes `whole`."""
+    remainder: Literal["coarse", "fine"] = "coarse"
+    """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
+    which low-rank sites train and score better. `raflora init` writes `fine`."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
@@ -160,6 +163,11 @@ class AdapterConfig(Section):
     def gives_whole_adapter(self) -> bool:
         """Whether every site downloads the full adapter, including the directions that it does not train."""
         return self.download == "whole"
+
+    @property
+    def has_fine_remainder(self) -> bool:
+        """Whether workers that support it download the frozen ranks at the higher precision."""
+        return self.remainder == "fine"
 
     @model_validator(mode="before")
     @classmethod
@@ -287,8 +295,8 @@ class MethodConfig(Section):
 
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
-    `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init` writes `auto`, except
-    with `--secure-aggregation` or `--method core`."""
+    It applies from round 3. `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init`
+    writes `auto`, except with `--secure-aggregation` or `--method core`."""
 
     @property
     def options(self) -> MethodOptions:

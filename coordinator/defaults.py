@@ -14,6 +14,7 @@ from raflora.common.telemetry.metric_names import POOLED
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
 download = "whole"                # each site downloads the full adapter and trains only its rank slice
+remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
 """
 _HEAD = """\
@@ -73,7 +74,7 @@ def default_sections(
         aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
     else:
         ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
-        optimizer = _MUON.format(batch_size=16 if has_head or task in ("", CUSTOM) else 8)  # a text has many targets
+        optimizer = _MUON.format(batch_size=8 if has_head or task in ("", CUSTOM) else 4)  # a text has many targets
     head = _HEAD if method != "core" and (has_head or not task) else ""
     return {
         "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + head + _WIRE_DTYPE,

@@ -72,6 +72,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
 _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("model", "prefer_chat"): False,
     ("adapter", "download"): "slice",
+    ("adapter", "remainder"): "coarse",
     ("adapter", "core"): False,
     ("adapter", "head"): "trained",
     ("training", "core_optimizer"): "adamw",
@@ -224,7 +225,7 @@ class Manifest:
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
         """Return the file layout of the remainder that accompanies a slice at this rank."""
-        return RemainderLayout(self.spec, rank, self.adapter.global_rank)
+        return RemainderLayout(self.spec, rank, self.adapter.global_rank, self.adapter.has_fine_remainder)
 
     def remainder_bytes(self, rank: int) -> int:
         """Return the number of bytes that a client of this rank downloads in addition to its slice."""
@@ -386,7 +387,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:
     """Return the number of bytes that a client of this rank downloads in addition to its slice."""
     has_more = adapter.gives_whole_adapter and rank < adapter.global_rank
-    return RemainderLayout(spec, rank, adapter.global_rank).size_bytes if has_more else 0
+    return RemainderLayout(spec, rank, adapter.global_rank, adapter.has_fine_remainder).size_bytes if has_more else 0
 
 
 def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raflora.common.lora.adapter import Adapter, slice_adapter
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout
 from raflora.coordinator.aggregation.momentum import Momentum, StoredAdapter, coefficient_of
 from raflora.coordinator.federation.step import Aggregate
@@ -13,14 +13,14 @@ from raflora.coordinator.stores.blobs import FileBlobs
 def momentum_of(
     command: Aggregate, manifest: Manifest, adapter_of: Callable[[str], Adapter | StoredAdapter]
 ) -> Momentum | None:
-    """Return the round's momentum, or None if it has none. `adapter_of` finds a published adapter by its digest."""
+    """Return the round's momentum, or None if it has none. `adapter_of` finds a published adapter by its digest.
+
+    Round 1's change is not repeated: it is what all sites agree on, so averaging does not shorten it.
+    """
     beta = coefficient_of(manifest.aggregation.momentum, [each.update.num_examples for each in command.inputs])
-    if not beta or command.number < 2:
+    if not beta or command.number < 3 or not command.earlier_digest:
         return None
-    if command.earlier_digest:
-        return Momentum(beta, adapter_of(command.earlier_digest))
-    # The initial adapter is not kept after round 1, but the manifest determines it. Its product is zero at any rank.
-    return Momentum(beta, slice_adapter(manifest.first_adapter(), 1, scaling=1.0))
+    return Momentum(beta, adapter_of(command.earlier_digest))
 
 
 def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:

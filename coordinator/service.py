@@ -243,10 +243,13 @@ class CoordinatorService:
 
     # ------------------------------------------------------------ tasks
 
-    async def next_task(self, client_id: str, enrol_key: str, wait_seconds: float, session: str = "") -> Task | None:
+    async def next_task(
+        self, client_id: str, enrol_key: str, wait_seconds: float, session: str = "", takes_fine: bool = False
+    ) -> Task | None:
         """Wait for the client's next task and lease it. Returns None on timeout, or if the federation has finished.
 
-        Raises IdentityConflict if the client has a newer session, or if one starts during the wait.
+        Raises IdentityConflict if the client has a newer session, or if one starts during the wait. `takes_fine` says
+        whether the worker decodes a fine remainder.
         """
         await self.known_member(client_id, enrol_key)
         self.sessions.hear(client_id, session, self.engine.now)
@@ -261,7 +264,7 @@ class CoordinatorService:
             opened = self.engine.state.open
             assignment = self.engine.state.takeable_by(client_id)
             if opened is not None and assignment is not None:
-                task = await self._claim(opened, assignment, session)
+                task = await self._claim(opened, assignment, session, takes_fine)
                 if task is not None:
                     return task
             left = deadline - self.engine.now
@@ -393,7 +396,7 @@ class CoordinatorService:
         except CorruptStore as error:  # from now on, every task request gets this error
             log.error("the global adapter is damaged, so no slice can be made of it", why=str(error))
 
-    async def _claim(self, opened: OpenRound, assignment: Assignment, session: str) -> Task | None:
+    async def _claim(self, opened: OpenRound, assignment: Assignment, session: str, takes_fine: bool) -> Task | None:
         manifest, client_id = self.foundation.known_manifest, assignment.client_id
         held_token = self.sessions.lease_of(client_id, session)
         is_first = not assignment.lease_token and not assignment.failures
@@ -402,7 +405,9 @@ class CoordinatorService:
         state, slices = self.engine.state, self.foundation.slices
         reference = await slices.slice_of(state.start_digest, assignment.rank)
         is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
-        remainder = None if is_exchange else await slices.remainder_of(state.start_digest, assignment.rank)
+        remainder = None
+        if not is_exchange:
+            remainder = await slices.remainder_of(state.start_digest, assignment.rank, takes_fine=takes_fine)
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
             Claim(client_id, opened.kind, opened.number, opened.attempt, reference.digest, held_token, assignment.step)

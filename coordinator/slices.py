@@ -9,7 +9,7 @@ import asyncio
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Set
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -46,6 +46,7 @@ class _SliceKey:
     rank: int
     is_remainder: bool = False
     is_as_lora: bool = False  # core matrices are converted to LoRA factors
+    is_fine: bool = False  # of a remainder
 
     @property
     def name(self) -> str:
@@ -59,15 +60,15 @@ class _LoadedAdapter:
     def __init__(self, task: asyncio.Future[Adapter], users: int = 0) -> None:
         self.task = task
         self.users = users
-        self._coarse: QuantizedAdapter | None = None
-        self._coarsening = threading.Lock()  # the remainders of all ranks come from the same quantized adapter
+        self._quantized: dict[bool, QuantizedAdapter] = {}  # by whether it is fine
+        self._quantizing = threading.Lock()  # the remainders of all ranks come from the same quantized adapter
 
-    def coarse_of(self, adapter: Adapter) -> QuantizedAdapter:
+    def quantized(self, adapter: Adapter, *, is_fine: bool) -> QuantizedAdapter:
         """Return the quantized adapter, computing it on first use. Blocking."""
-        with self._coarsening:
-            if self._coarse is None:
-                self._coarse = quantize_adapter(adapter)
-            return self._coarse
+        with self._quantizing:
+            if is_fine not in self._quantized:
+                self._quantized[is_fine] = quantize_adapter(adapter, is_fine=is_fine)
+            return self._quantized[is_fine]
 
 
 class Slices:
@@ -104,16 +105,23 @@ class Slices:
         is_another = self._manifest.trains_core or self._manifest.adapter.core
         return await self._part(_SliceKey(adapter_digest, rank, is_as_lora=is_another))
 
-    async def remainder_of(self, adapter_digest: str, rank: int) -> BlobReference | None:
-        """Return the quantized directions above `rank`, or None if clients of this rank download only their slice."""
+    async def remainder_of(self, adapter_digest: str, rank: int, *, takes_fine: bool = True) -> BlobReference | None:
+        """Return the quantized directions above `rank`, or None if clients of this rank download only their slice.
+
+        An older worker, which does not take a fine remainder, gets a coarse one.
+        """
         if not self._manifest.remainder_bytes(rank):
             return None
-        return await self._part(_SliceKey(adapter_digest, rank, is_remainder=True))
+        is_fine = takes_fine and self._manifest.adapter.has_fine_remainder
+        return await self._part(_SliceKey(adapter_digest, rank, is_remainder=True, is_fine=is_fine))
 
     async def goes_with(self, adapter_digest: str, rank: int, digest: str) -> bool:
         """Return whether `digest` is this rank's remainder. After a restart, a resumed download rebuilds it here."""
-        remainder = await self.remainder_of(adapter_digest, rank)
-        return remainder is not None and remainder.digest == digest
+        for takes_fine in (True, False):
+            remainder = await self.remainder_of(adapter_digest, rank, takes_fine=takes_fine)
+            if remainder is not None and remainder.digest == digest:
+                return True
+        return False
 
     async def _part(self, part: "_SliceKey") -> BlobReference:
         if part not in self._made:
@@ -152,9 +160,10 @@ class Slices:
         Raises CorruptStore, and rebuilds nothing, if the adapter itself is corrupt.
         """
         await self._rebuild_if_corrupt(_SliceKey(adapter_digest, rank), slice_digest)
-        remainder = _SliceKey(adapter_digest, rank, is_remainder=True)
-        if remainder in self._made and (digest := _digest_in(self._made[remainder])):
-            await self._rebuild_if_corrupt(remainder, digest)
+        coarse = _SliceKey(adapter_digest, rank, is_remainder=True)
+        for remainder in (coarse, replace(coarse, is_fine=True)):
+            if remainder in self._made and (digest := _digest_in(self._made[remainder])):
+                await self._rebuild_if_corrupt(remainder, digest)
 
     async def _rebuild_if_corrupt(self, part: "_SliceKey", digest: str) -> None:
         try:
@@ -197,7 +206,7 @@ class Slices:
         async with self._global_adapter(part.adapter_digest) as reading, self._making:
             adapter = await asyncio.shield(reading.task)  # verified or produced by this process
             if part.is_remainder:
-                return await self._in_thread(self._make_remainder, reading, adapter, part.rank)
+                return await self._in_thread(self._make_remainder, reading, adapter, part)
             if self._is_the_adapter_itself(part):
                 return BlobReference(part.adapter_digest, self._manifest.layout(part.rank).size_bytes)
             return await self._in_thread(self._make, adapter, part)
@@ -238,10 +247,10 @@ class Slices:
         reach("slice.stored")
         return reference
 
-    def _make_remainder(self, reading: "_LoadedAdapter", adapter: Adapter, rank: int) -> BlobReference:
-        content = reading.coarse_of(adapter).remainder(rank)
+    def _make_remainder(self, reading: "_LoadedAdapter", adapter: Adapter, part: "_SliceKey") -> BlobReference:
+        content = reading.quantized(adapter, is_fine=part.is_fine).remainder(part.rank)
         reach("slice.made")
-        reference = BlobReference(self._blobs.put_pieces(content), self._manifest.remainder_bytes(rank))
+        reference = BlobReference(self._blobs.put_pieces(content), sum(map(len, content)))
         reach("slice.stored")
         return reference
 

@@ -232,6 +232,8 @@ class Arm(MethodConfig):
     download: Literal["slice", "whole"] = "slice"
     """How much of the global adapter a client downloads, as in `adapter.download`. `slice`: only its rank slice.
     `whole`: the full adapter, with the ranks above its slice frozen."""
+    remainder: Literal["coarse", "fine"] = "coarse"
+    """The precision of the frozen ranks, as in `adapter.remainder`."""
     core: bool = False
     """Have every client also train a small core matrix that mixes all directions of the global adapter, as in
     `adapter.core`."""
@@ -260,7 +262,7 @@ class Arm(MethodConfig):
     @property
     def adapter_settings(self) -> dict[str, Any]:
         """The arm's non-default settings of the global adapter, excluding the aggregation options."""
-        return self.model_dump(include={"download", "core", "global_rank", "head"}, exclude_defaults=True)
+        return self.model_dump(include={"download", "remainder", "core", "global_rank", "head"}, exclude_defaults=True)
 
 
 class TuningSection(Section):

@@ -286,7 +286,7 @@ class Assignment:
         rank, global_rank = self._task.lora_rank, self._terms.global_rank
         found, expected = self._task.remainder.size_bytes, 0
         if rank < global_rank:
-            expected = RemainderLayout(self._terms.spec, rank, global_rank).size_bytes
+            expected = RemainderLayout(self._terms.spec, rank, global_rank).with_size(found).size_bytes
         if found != expected:
             raise AdapterMismatch(
                 f"round {self._task.round}: the remainder has {found} bytes, but the part above rank {rank} of "

@@ -13,7 +13,7 @@ from raflora.common.errors import ConfigError
 from raflora.simulation.data import digits
 
 MARKER = "made-by-raflora-demo"  # a folder is only ever cleared if it contains this file
-_DOWNLOAD = {"raflora": 'download = "whole"\ncore = true', "flexlora": 'download = "slice"'}
+_DOWNLOAD = {"raflora": 'download = "whole"\nremainder = "fine"\ncore = true', "flexlora": 'download = "slice"'}
 _AGGREGATION = {"raflora": 'shrinkage = "sqrt-share"\nmomentum = "auto"', "flexlora": ""}
 _OPTIMIZER = {"raflora": 'learning_rate = 1e-3\ncore_optimizer = "muon"', "flexlora": "learning_rate = 4e-3"}
 DIRICHLET_ALPHA = 1.0  # Dirichlet alpha: each site sees some digits often and others rarely

@@ -37,7 +37,7 @@ _MIN_COLUMN_NORM = np.float32(
 CORE_STEP = 5.0  # step size of a core matrix trained with a slice, relative to the factors; both use one learning rate
 MUON_STEP = 300.0  # the spectral norm of Muon's largest step, as a multiple of the learning rate
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
-_FULL_MUON_STEPS = 8  # a round with more steps takes shorter ones
+_FULL_MUON_STEPS = 16  # a round with more steps takes shorter ones
 
 
 def muon_step_factor(steps: int) -> float:

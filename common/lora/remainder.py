@@ -1,12 +1,13 @@
-"""The remainder: the directions of the global adapter above a client's rank, frozen and coarsely quantized.
+"""The remainder: the directions of the global adapter above a client's rank, frozen and quantized.
 
 With its slice and the remainder, a client runs the full adapter but trains only the slice. A value takes 8/3 bits,
 plus one scale per block of a few hundred values. It decodes as `(code - 2) * scale`, with codes from 0 to 5 packed
-three to a byte.
+three to a byte. This loses 7 to 9 % of the energy. A fine remainder also holds the error of those codes, quantized in
+the same way, and loses under 1 % at twice the size.
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil
 from types import MappingProxyType
@@ -72,12 +73,18 @@ class RemainderLayout(TensorFile):
     spec: AdapterSpec
     rank: int  # the rank of the matching slice
     global_rank: int
+    is_fine: bool = False  # whether each row of codes is followed by the codes of its error
+
+    def with_size(self, size_bytes: int) -> "RemainderLayout":
+        """Return the fine layout if it has this size, or else this layout. Only the size tells a client the kind."""
+        fine = replace(self, is_fine=True)
+        return fine if fine.size_bytes == size_bytes else self
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The shapes of the packed codes and scales by wire name, in file order."""
-        above = self.global_rank - self.rank
-        shapes = {name: (above, _Blocks(width).size_bytes) for name, width in _widths(self.spec)}
+        above, parts = self.global_rank - self.rank, 2 if self.is_fine else 1
+        shapes = {name: (above, parts * _Blocks(width).size_bytes) for name, width in _widths(self.spec)}
         return dict(sorted(shapes.items()))
 
     @property
@@ -102,36 +109,39 @@ class QuantizedAdapter:
 
     spec: AdapterSpec
     codes: Mapping[str, Codes]  # by wire name, one row per direction
+    is_fine: bool = False
 
     def remainder(self, rank: int) -> list[bytes | memoryview]:
         """Return the remainder file for a slice of this rank, as a list of its header and tensors."""
         global_rank = len(next(iter(self.codes.values())))
-        layout = RemainderLayout(self.spec, rank, global_rank)
+        layout = RemainderLayout(self.spec, rank, global_rank, self.is_fine)
         return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in layout.shapes)]
 
 
-def quantize_adapter(adapter: Adapter) -> QuantizedAdapter:
+def quantize_adapter(adapter: Adapter, *, is_fine: bool = False) -> QuantizedAdapter:
     """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
-    codes = {}
+    codes, quantize = {}, _quantize_twice if is_fine else _quantize
     for name, factors in adapter.modules.items():
-        codes[name_of_lora_A(name)] = _quantize(factors.lora_A)
-        codes[name_of_lora_B(name)] = _quantize(factors.lora_B.T)
-    return QuantizedAdapter(adapter.spec, codes)
+        codes[name_of_lora_A(name)] = quantize(factors.lora_A)
+        codes[name_of_lora_B(name)] = quantize(factors.lora_B.T)
+    return QuantizedAdapter(adapter.spec, codes, is_fine)
 
 
 def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose: str) -> Remainder:
-    """Decode a remainder into each module's effective factors above the client's rank.
+    """Decode a coarse or fine remainder into each module's effective factors above the client's rank.
 
     Raises AdapterMismatch or WrongSize if the file does not match the layout, and NotFinite or OutOfBounds if it
     contains invalid values.
     """
     view = memoryview(content)
+    layout = layout.with_size(view.nbytes)
     check_header(bytes(view[: start_bytes(layout)]), view.nbytes, layout, whose)
 
     def read(name: str, width: int) -> Array:
         rows, size_bytes = layout.shapes[name]
         codes = np.frombuffer(view, np.uint8, rows * size_bytes, layout.offsets[name]).reshape(rows, size_bytes)
-        return _dequantize(codes, width, f"{whose}: {name}")
+        first, *error = (_dequantize(part, width, f"{whose}: {name}") for part in np.hsplit(codes, 1 + layout.is_fine))
+        return sum(error, first)
 
     return {
         module.name: Factors(
@@ -161,6 +171,11 @@ def _quantize(matrix: Array) -> Codes:
         numbers[:, width:] = 0.0
         _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), quantized[start : start + step])
     return quantized.reshape(rows, -1)
+
+
+def _quantize_twice(matrix: Array) -> Codes:
+    coarse = _quantize(matrix)
+    return np.hstack([coarse, _quantize(matrix - _dequantize(coarse, matrix.shape[1], "the global adapter"))])
 
 
 def _pack(blocks: Array, quantized: Codes) -> None:

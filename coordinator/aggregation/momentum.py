@@ -26,6 +26,7 @@ from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.aggregation.stacking import canonical
 
 MAX_AUTO = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
+_SITES_WITHOUT_MOMENTUM = 3  # so few sites fit their records without it, and overfit with it
 
 
 @dataclass(frozen=True)
@@ -72,9 +73,9 @@ def coefficient_of(setting: float | Literal["auto"], num_examples: Sequence[int]
     """Return beta for a round whose updates have these weights.
 
     The mean of K unrelated updates is sqrt(K) times shorter than each of them, and momentum lengthens steps by up to
-    1 / (1 - beta). `auto` makes the two cancel, with K the effective number of sites.
+    1 / (1 - beta). `auto` keeps the step at that of three sites, with K the effective number of sites.
     """
     if setting != "auto":
         return setting
     sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
-    return min(MAX_AUTO, 1.0 - 1.0 / sqrt(sites))
+    return min(MAX_AUTO, max(0.0, 1.0 - sqrt(_SITES_WITHOUT_MOMENTUM / sites)))

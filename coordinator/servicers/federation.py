@@ -145,7 +145,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
     async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
         """Return the client's next task as soon as there is one (long poll)."""
         task = await self._service.next_task(
-            request.client_id, request.enrol_key, request.wait_seconds, request.session
+            request.client_id, request.enrol_key, request.wait_seconds, request.session, request.takes_fine_remainder
         )
         if task is not None:
             reach("task.answering")
@@ -153,7 +153,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         return pb.PollTaskResponse(
             task=None if task is None else self._message_of(task),
             finished=is_finished,
-            result=await self._result_for(request.client_id) if is_finished and request.wants_result else None,
+            result=await self._result_for(request) if is_finished and request.wants_result else None,
             # Explain only the absence of a task: the explanation scans the whole cohort, which polls all at once.
             status_sentence="" if task is not None else self._service.explanation_to_sites(),
         )
@@ -306,13 +306,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("leave.answering")
         return pb.LeaveResponse()
 
-    async def _result_for(self, client_id: str) -> pb.Result | None:
+    async def _result_for(self, request: pb.PollTaskRequest) -> pb.Result | None:
         """Return the final adapter at this client's rank, or None if no adapter was ever published."""
         state, foundation = self._service.engine.state, self._service.foundation
         if state.round == 0:
             return None
-        rank = state.clients[client_id].rank
-        remainder = await foundation.slices.remainder_of(state.adapter_digest, rank)
+        rank, takes_fine = state.clients[request.client_id].rank, request.takes_fine_remainder
+        remainder = await foundation.slices.remainder_of(state.adapter_digest, rank, takes_fine=takes_fine)
         return pb.Result(
             adapter=_reference(await foundation.slices.to_keep(state.adapter_digest, rank)),
             remainder=None if remainder is None else _reference(remainder),

@@ -32,13 +32,13 @@ class AdapterDistributor:
         own = decode(content, manifest.layout(rank), f"the slice of rank {rank}")
         if not manifest.remainder_bytes(rank):
             return ReceivedAdapter(own, digest_of(content))
-        coarse = b"".join(self._coarse.remainder(rank))
-        remainder = decode_remainder(coarse, manifest.remainder_layout(rank), f"the remainder of rank {rank}")
+        quantized = b"".join(self._quantized.remainder(rank))
+        remainder = decode_remainder(quantized, manifest.remainder_layout(rank), f"the remainder of rank {rank}")
         return ReceivedAdapter(own, digest_of(content), remainder)
 
     @cached_property
-    def _coarse(self) -> QuantizedAdapter:
-        return quantize_adapter(self.adapter)
+    def _quantized(self) -> QuantizedAdapter:
+        return quantize_adapter(self.adapter, is_fine=self.manifest.adapter.has_fine_remainder)
 
 
 Slice = ReceivedAdapter

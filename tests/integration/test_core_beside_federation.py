@@ -18,11 +18,13 @@ from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge,
 from raflora.common.lora.adapter import CORE, Adapter, effective, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.core_matrix import balanced, slice_and_core_spec, with_zero_cores
+from raflora.common.lora.remainder import RemainderLayout
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.messages import Outcome, Task
+from raflora.worker.transport.wire_messages import task_of
 
 RANK = 8
 RANKS = {"ada": 2, "bob": 4}
@@ -138,6 +140,15 @@ async def test_a_core_that_is_not_finite_is_refused(tmp_path: Path) -> None:
         broken = {**update.tensors, name: np.full((RANK, RANK), np.nan, np.float32)}
         with pytest.raises(NotFinite, match=f"{name} holds nan"):
             await sent(ada, task, encode(Adapter(update.modules, broken)))
+
+
+async def test_an_older_worker_gets_a_coarse_remainder_in_place_of_a_fine_one(tmp_path: Path) -> None:
+    async with serving(federation(tmp_path, adapter__remainder="fine")) as address, two_clients(address) as (ada, bob):
+        older = await ada.rpc._connection.federation.PollTask(pb.PollTaskRequest(**ada.rpc._me, wait_seconds=30))
+        for client, task, is_fine in ((ada, task_of(older.task), False), (bob, await bob.fetch_task(), True)):
+            content = b"".join([chunk async for chunk in client.rpc.download(task.remainder, 0)])
+            assert len(content) == task.remainder.size_bytes
+            assert len(content) == RemainderLayout(SPEC, client.rank, RANK, is_fine).size_bytes
 
 
 async def test_a_worker_without_support_is_told_to_upgrade(tmp_path: Path) -> None:

@@ -103,7 +103,7 @@ def test_the_mean_core_matrix_is_added_to_the_aggregated_slices(federation: Fede
     np.testing.assert_allclose(found.lora_B @ found.lora_A, truncated(expected, rank), atol=1e-5 * scale)
 
 
-@pytest.mark.parametrize(("optimizer", "share"), [("muon", 1 / 5), ("adamw", 1 / 129)])
+@pytest.mark.parametrize(("optimizer", "share"), [("muon", 1 / 5), ("adamw", 1 / 257)])
 def test_with_muon_a_large_site_does_not_count_twice(optimizer: str, share: float) -> None:
     spec = AdapterSpec((ModuleShape("q", 9, 9),), (TensorShape("head", (1,)),))
     config = config_of(
@@ -122,8 +122,8 @@ def test_with_muon_a_large_site_does_not_count_twice(optimizer: str, share: floa
         tensors = {"q.core": np.full((4, 4), value, np.float32), "head": np.full(1, value, np.float32)}
         return EffectiveUpdate(name, Adapter(previous.modules, tensors), count, core_steps=manifest.core_steps(count))
 
-    # One step of full length against 128 steps of a quarter: weights of 16 / 1 and 2048 / 32.
-    merged = aggregate_adapters(previous, [update("small", 16, 1.0), update("large", 2048, 0.0)], SQRT_SHARE).adapter
+    # One step of full length against 256 steps of a quarter: weights of 16 / 1 and 4096 / 64.
+    merged = aggregate_adapters(previous, [update("small", 16, 1.0), update("large", 4096, 0.0)], SQRT_SHARE).adapter
     assert np.linalg.norm(merged.modules["q"].lora_B) == pytest.approx(4 * share, rel=1e-4)
     assert merged.tensors["head"] == pytest.approx(1 / 129)
 

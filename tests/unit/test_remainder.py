@@ -115,3 +115,13 @@ def test_a_damaged_file_raises_a_raflora_error_or_decodes_to_finite_values(place
         return
     assert np.isfinite(found["q"].lora_A).all()
     assert np.isfinite(found["q"].lora_B).all()
+
+
+def test_a_fine_remainder_is_recognized_by_its_size_and_loses_under_one_percent() -> None:
+    adapter = adapter_of()
+    content = b"".join(quantize_adapter(adapter, is_fine=True).remainder(2))
+    found, exact = decode_remainder(content, layout_of(2), "fine")["q"], adapter.modules["q"]
+    assert lost(found.lora_A, exact.lora_A[2:]) < 0.01
+    assert lost(found.lora_B, exact.lora_B[:, 2:]) < 0.01
+    with pytest.raises(AdapterMismatch):
+        decode_remainder(content[:-1], layout_of(2), "truncated")

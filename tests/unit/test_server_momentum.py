@@ -45,7 +45,7 @@ def test_the_previous_change_is_added_within_the_row_space_of_the_aggregate(rank
 
 
 @pytest.mark.parametrize(
-    ("num_examples", "expected"), [([7], 0.0), ([5] * 4, 0.5), ([10_000, 1, 1, 1], 0.0), ([5] * 1000, 0.7)]
+    ("num_examples", "expected"), [([7], 0.0), ([5] * 3, 0.0), ([5] * 12, 0.5), ([10_000, 1, 1, 1], 0.0), ([5] * 1000, 0.7)]
 )
 def test_the_automatic_coefficient_follows_the_effective_number_of_sites(num_examples, expected):
     assert coefficient_of("auto", num_examples) == pytest.approx(expected, abs=1e-3)
@@ -56,7 +56,7 @@ def published_in(folder):
 
 
 def test_an_interrupted_simulation_resumes_to_the_same_bytes(tmp_path):
-    plan, material = run_plan(method={"momentum": "auto"}), material_on(NumpyWork())
+    plan, material = run_plan(method={"momentum": 0.5}), material_on(NumpyWork())
 
     def interrupt(progress):
         if progress.round == 2:
@@ -68,7 +68,7 @@ def test_an_interrupted_simulation_resumes_to_the_same_bytes(tmp_path):
         execute_run(each, material, tmp_path / name)
     resumed, whole, plain = (published_in(tmp_path / name) for name in ("resumed", "whole", "plain"))
     assert resumed == whole
-    assert [one == other for one, other in zip(whole, plain, strict=True)] == [True, False, False, False]
+    assert [one == other for one, other in zip(whole, plain, strict=True)] == [True, True, False, False]
 
 
 def test_a_method_that_discards_the_previous_adapter_rejects_momentum():

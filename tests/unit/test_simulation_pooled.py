@@ -89,7 +89,7 @@ def test_the_preset_is_not_tuned_but_is_reported_beside_the_tuned_arms():
 
 def test_an_arm_can_override_the_preset_s_learning_rate():
     (plan, *_) = first_plans(experiment_with({"name": "fast", **PRESET, "set": {"training.learning_rate": 3e-3}}))
-    assert (plan.key.learning_rate, plan.experiment.training.batch_size) == (3e-3, 16)
+    assert (plan.key.learning_rate, plan.experiment.training.batch_size) == (3e-3, 8)
 
 
 def test_the_report_gives_the_ratio_to_pooled_training(tmp_path):

@@ -102,8 +102,8 @@ async def fetch_result(means: WorkerContext, terms: JoinTerms, result: FinalAdap
         raise AdapterMismatch(f"result: rank {result.lora_rank}; 1 to {most} is expected")
     expected = {"slice": (result.adapter, Layout(terms.spec, result.lora_rank, terms.wire_dtype).size_bytes)}
     if result.remainder is not None:
-        size_bytes = RemainderLayout(terms.spec, result.lora_rank, terms.global_rank).size_bytes
-        expected["remainder"] = (result.remainder, size_bytes)
+        layout = RemainderLayout(terms.spec, result.lora_rank, terms.global_rank)
+        expected["remainder"] = (result.remainder, layout.with_size(result.remainder.size_bytes).size_bytes)
     for what, (blob, size_bytes) in expected.items():
         if blob.size_bytes != size_bytes or size_bytes > means.config.policy.max_update_bytes:
             raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, expected exactly {size_bytes}")

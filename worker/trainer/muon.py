@@ -3,7 +3,7 @@
 A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
 fast as the strong ones. With the orthogonalized momentum O, the gradient G and S steps in the round:
 
-    K -= muon_step  min(1, MAX_SLOPE / slope, slope / MIN_SLOPE)  min(1, sqrt(8 / S))  O
+    K -= muon_step  min(1, MAX_SLOPE / slope, slope / MIN_SLOPE)  min(1, sqrt(16 / S))  O
 
 The slope, the sum of <G, O> over the cores, is the fall of the loss per unit step. It grows with the number of adapted
 layers and differs tenfold between models, so bounding it lets one setting serve all. It vanishes once the records are

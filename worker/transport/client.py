@@ -178,7 +178,11 @@ class CoordinatorClient:
     async def poll_task(self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False) -> PollResult:
         """Long-poll for a task."""
         request = pb.PollTaskRequest(
-            **self._me, wait_seconds=wait_seconds, session=self._session, wants_result=wants_result
+            **self._me,
+            wait_seconds=wait_seconds,
+            session=self._session,
+            wants_result=wants_result,
+            takes_fine_remainder=True,
         )
         answer = await self._answer(
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
